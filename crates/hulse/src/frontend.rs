@@ -375,6 +375,7 @@ impl Frontend {
             None => None,
         };
         let memory = Vec::from_iter(broker.memory_budgets().cloned());
+        let publish_buffer = network.clone();
         let samples = move || {
             protocol_samples()
                 .into_iter()
@@ -382,10 +383,12 @@ impl Frontend {
                 .chain(tracer::samples())
                 .chain(offloading.samples(has_topic_metrics))
                 .chain(samples::client_memory(&memory))
+                .chain(publish_buffer.buffer_samples())
                 .chain(samples::process())
                 .collect()
         };
         let (api, sockets) = api.start(&services, &deployment, &budget, protocols.names(), samples)?;
+        let api = api.with_shares_of(&web_limits);
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let advertised = keys.advertised_listeners.by_name.values();

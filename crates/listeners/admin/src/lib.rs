@@ -56,6 +56,7 @@ mod header_case;
 mod health;
 mod last_hour;
 mod log_filter;
+mod long_requests;
 mod lookup;
 mod message_traces;
 mod message_views;
@@ -107,6 +108,8 @@ use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
 use websocket::WebSockets;
 
+use crate::long_requests::LongRequests;
+
 pub use authentication::Authentication;
 pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
@@ -136,6 +139,7 @@ pub struct Admin {
     network: Network,
     /// `None` if WebSockets are disabled.
     websockets: Option<WebSockets>,
+    long_requests: LongRequests,
     extensions: Arc<Vec<Arc<dyn Extension>>>,
 }
 
@@ -225,6 +229,7 @@ impl Admin {
             }),
             network: network.clone(),
             websockets: None,
+            long_requests: LongRequests::new(None),
             extensions: Arc::default(),
         }
     }
@@ -233,6 +238,12 @@ impl Admin {
     #[must_use]
     pub fn with_websockets(self, websockets: Option<WebSockets>) -> Self {
         Self { websockets, ..self }
+    }
+
+    /// Keeps the WebSockets and the publishes of each tenant within a share of the limits that the server has.
+    #[must_use]
+    pub fn with_shares_of(self, limits: &Limits) -> Self {
+        Self { long_requests: LongRequests::new(Some(limits)), ..self }
     }
 
     /// Also serves the routes of another crate, unless the argument is `None`. Each call adds one.

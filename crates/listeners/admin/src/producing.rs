@@ -10,14 +10,14 @@ use std::time::Duration;
 use authorization::{Caller, Permission, TopicOperation};
 use axum::Extension;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use broker::api::{
     NewProducer, Outbox, Outgoing, Peer, Position, Producer, PublishHeader, REST_PRODUCER, SchemaType, TopicName,
     ValidPublish, shared_producer,
 };
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use network::{Lease, Network};
+use network::{Lease, PublishAccount};
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::{KeyValue, MessageMetadata};
@@ -88,6 +88,7 @@ async fn produce(
     path_params: PathParams,
     caller: Option<Extension<Caller>>,
     client: Option<Extension<http_server::DisconnectWatch>>,
+    headers: HeaderMap,
     body: Body,
 ) -> Answer {
     let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
@@ -100,6 +101,7 @@ async fn produce(
         )));
     }
     let topic = choose_topic(&admin, &path_params).await?;
+    let _held_until_answered = admin.long_requests.admit_publish(topic.tenant(), &headers)?;
     if admin.broker.effective_policies(&topic).await?.encryption_required {
         return Err(Refusal::precondition("the topic takes encrypted messages only"));
     }
@@ -131,7 +133,7 @@ async fn produce(
     let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
     let publishes = validate(&producer, messages, created.schema_version).map_err(bad)?;
     let disconnected = client.map(|Extension(client)| client.disconnected());
-    let outcomes = send(&producer, &outbox, &admin.network, publishes, disconnected).await;
+    let outcomes = send(&producer, &outbox, &admin.network.account(topic.tenant()), publishes, disconnected).await;
 
     let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
     let to_json = |outcome: &Outcome| match outcome {
@@ -239,7 +241,7 @@ pub(crate) fn validate(
 pub(crate) async fn send(
     producer: &Producer,
     outbox: &Outbox,
-    network: &Network,
+    account: &PublishAccount,
     publishes: Vec<ValidPublish>,
     disconnected: Option<impl Future<Output = ()>>,
 ) -> Vec<Outcome> {
@@ -247,7 +249,7 @@ pub(crate) async fn send(
     let mut sending = Sending { producer, outbox, outcomes: Vec::with_capacity(count), unanswered: VecDeque::new() };
     // The order of the branches does not matter. Dropping the first loses only the messages that it has not sent.
     runtime::select! {
-        () = sending.send_all(network, publishes) => {}
+        () = sending.send_all(account, publishes) => {}
         Some(()) = OptionFuture::from(disconnected) => {
             sending.await_outcomes().await;
         }
@@ -269,17 +271,17 @@ struct Sending<'a> {
 impl Sending<'_> {
     /// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
     /// rate limit, all other messages are also sent one at a time.
-    async fn send_all(&mut self, network: &Network, publishes: Vec<ValidPublish>) {
+    async fn send_all(&mut self, account: &PublishAccount, publishes: Vec<ValidPublish>) {
         let count = publishes.len();
         for (index, publish) in publishes.into_iter().enumerate() {
             let bytes = publish.payload.len();
-            let mut lease = network.try_acquire(bytes);
+            let mut lease = account.try_acquire(bytes);
             if lease.is_none() {
                 // Requests that kept their room while they waited for more could wait for each other.
                 if !self.await_outcomes().await {
                     return;
                 }
-                lease = timeout(RECEIPT_TIMEOUT, network.acquire(bytes)).await.ok();
+                lease = timeout(RECEIPT_TIMEOUT, account.acquire(bytes)).await.ok();
             }
             let Some(lease) = lease else {
                 let refusal = "the publish buffer is full, so the message was not stored: send it again";

@@ -151,7 +151,8 @@ impl SessionRequest {
                 () = wait_until(expires) => "Credentials have expired",
             }
         });
-        Ok(AuthorizedSession { sockets, parameters, upgrade, termination, caller })
+        let connections = admin.long_requests.connections.clone();
+        Ok(AuthorizedSession { sockets, connections, parameters, upgrade, termination, caller })
     }
 }
 

@@ -206,6 +206,7 @@ async fn confirm_closes(transport: &mut Transport<Frames>) -> Result<(), Stop> {
 impl Connection {
     fn new(shared: Arc<Shared>, mut terms: Terms, mut transport: Transport<Frames>) -> Box<Connection> {
         transport.mark_established();
+        transport.set_tenant(terms.vhost.namespace.tenant());
         let (broker, principal) = (shared.gateway.broker(), &terms.principal);
         let peer = principal.peer(format!("AMQP {}", terms.product).trim_end());
         let client = Client {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker::api::{Access, BrokerError, Peer, Session};
 use gateway::{LinkEvent, Links, Message, ProducerId, now_ms};
-use network::Lease;
+use network::{Lease, PublishAccount};
 use runtime::{HashMap, HashSet};
 use tokio::time::timeout;
 
@@ -35,6 +35,7 @@ pub(crate) struct Copies {
 pub(crate) struct Forwarder<T> {
     vhost: Arc<VirtualHost>,
     links: Links<(T, Arc<Queue>, u64)>,
+    account: PublishAccount,
     /// The room of the unconfirmed copies in the publish buffer, keyed by the number in their tokens.
     rooms: HashMap<u64, (Arc<Queue>, Lease)>,
     last_number: u64,
@@ -50,12 +51,18 @@ impl<T: Clone> Forwarder<T> {
         Forwarder {
             vhost: vhost.clone(),
             links,
+            account: vhost.network.account(vhost.namespace.tenant()),
             rooms: HashMap::default(),
             last_number: 0,
             producers: HashMap::default(),
             unconfirmed_bytes: 0,
             failures: Vec::new(),
         }
+    }
+
+    /// See [`Links::without_waiting_for_quotas`].
+    pub(crate) fn without_waiting_for_quotas(self) -> Forwarder<T> {
+        Forwarder { links: self.links.without_waiting_for_quotas(), ..self }
     }
 
     pub(crate) async fn send(&mut self, all: Vec<Copies>, token: T) {
@@ -83,9 +90,9 @@ impl<T: Clone> Forwarder<T> {
         };
         if fits {
             self.send_to(queue, message, token).await;
-        } else if queue.spec.arguments.overflow == Overflow::RejectPublishDlx
+        } else if queue.current().arguments.overflow == Overflow::RejectPublishDlx
             && let Some(letter) =
-                DeadLetter::of(message, &queue.name, &queue.spec.arguments, Reason::MaxLength, now_ms())
+                DeadLetter::of(message, &queue.name, &queue.current().arguments, Reason::MaxLength, now_ms())
         {
             self.send(route_dead_letter(&self.vhost, publisher, queue, &letter).await?, token).await;
         }
@@ -117,12 +124,12 @@ impl<T: Clone> Forwarder<T> {
     }
 
     async fn take_room(&mut self, bytes: usize) -> Lease {
-        if let Some(room) = self.vhost.network.try_acquire(bytes) {
+        if let Some(room) = self.account.try_acquire(bytes) {
             return room;
         }
         // Nobody would release the room of the earlier copies during the wait.
         self.await_answers().await;
-        self.vhost.network.acquire(bytes).await
+        self.account.acquire(bytes).await
     }
 
     async fn await_answers(&mut self) {

@@ -93,6 +93,8 @@ struct Context {
     peer: Peer,
     inbox: Arc<Inbox>,
     relayed: Option<Arc<Relayed>>,
+    /// See [`Links::without_waiting_for_quotas`].
+    waits_for_quotas: bool,
 }
 
 /// Receives what does not come from a shard: the outcomes of openings, and the answers of other brokers.
@@ -148,7 +150,7 @@ impl<T> Links<T> {
     pub fn new(gateway: &Gateway, session: Session, peer: Peer, outbox: Arc<Outbox>) -> Self {
         let inbox = Arc::new(Inbox { notices: Mutex::default(), outbox });
         Links {
-            context: Context { gateway: gateway.clone(), session, peer, inbox, relayed: None },
+            context: Context { gateway: gateway.clone(), session, peer, inbox, relayed: None, waits_for_quotas: true },
             producers: FxHashMap::default(),
             consumers: FxHashMap::default(),
             next_id: 0,
@@ -157,6 +159,14 @@ impl<T> Links<T> {
             unconfirmed: 0,
             throttle: Duration::ZERO,
         }
+    }
+
+    /// Makes a publish fail at once if a backlog quota holds its topic. It is for a task that serves many topics, and
+    /// that tries again by itself.
+    #[must_use]
+    pub fn without_waiting_for_quotas(mut self) -> Self {
+        self.context.waits_for_quotas = false;
+        self
     }
 
     pub fn session(&self) -> &Session {

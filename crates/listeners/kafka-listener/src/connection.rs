@@ -11,14 +11,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::api::Outbox;
+use broker::api::{Charge, Outbox, Purpose};
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::ApiKey;
 use network::{
-    Closed, FrameTooLarge, Framing, Intake, Lease, OUTPUT_HIGH_WATERMARK, SMALL_FRAME, SizePrefixed, Transport,
+    Closed, FrameTooLarge, Framing, Intake, Network, OUTPUT_HIGH_WATERMARK, PublishAccount, SMALL_FRAME, SizePrefixed,
+    Transport,
 };
 use runtime::TaskKind;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
@@ -54,6 +54,9 @@ pub(crate) struct ConnectionState {
     /// Set while no request may start because the client exceeds a rate limit.
     throttle: Option<Pin<Box<Sleep>>>,
     shard_votes: ShardVotes,
+    network: Network,
+    /// The account of the tenant of the latest batch. The connection charges all its unanswered requests to it.
+    account: Option<PublishAccount>,
 }
 
 /// The shard that leads among those that a connection has worked with, by the Boyer-Moore majority vote.
@@ -88,7 +91,7 @@ struct Started {
     header: ResponseHeader,
     reply: Reply,
     since: Instant,
-    _memory: Memory,
+    memory: Memory,
 }
 
 /// How the bytes of an unanswered request are accounted for.
@@ -97,8 +100,9 @@ struct Started {
 /// budget that all producers share. A connection has only one at a time, and the large ones get a part of the budget.
 #[derive(Default)]
 struct Memory {
-    _budget: Option<Lease>,
-    _large_requests: Option<OwnedSemaphorePermit>,
+    /// What is charged to the publish buffer.
+    bytes: usize,
+    _large_requests: Option<Charge>,
 }
 
 /// What precedes the body of a response, after its size.
@@ -153,6 +157,14 @@ impl ConnectionState {
         }
     }
 
+    /// Names the tenant for which the connection's requests wait from now on.
+    #[inline]
+    pub(crate) fn produces_to(&mut self, tenant: &str) {
+        if self.account.as_ref().is_none_or(|account| account.tenant() != tenant) {
+            self.account = Some(self.network.account(tenant));
+        }
+    }
+
     /// Records work on a topic of this shard. The connection moves to the shard that has most of its work.
     #[inline]
     pub(crate) fn worked_on_shard(&mut self, shard: usize) {
@@ -189,6 +201,8 @@ impl Connection {
                 outbox: Arc::clone(transport.outbox()),
                 throttle: None,
                 shard_votes: ShardVotes::default(),
+                network: transport.network().clone(),
+                account: None,
             },
             started: VecDeque::new(),
             waiting: None,
@@ -262,6 +276,10 @@ impl Connection {
             while self.start_requests(cx)? {
                 self.collect_replies(cx)?;
             }
+            if let Some(account) = &self.state.account {
+                self.transport.set_account(account);
+            }
+            self.transport.update_budget();
             let votes = &mut self.state.shard_votes;
             if let Some(shard) = self.transport.better_shard(|| votes.take()) {
                 return Poll::Ready(Ok(shard));
@@ -336,7 +354,7 @@ impl Connection {
             };
             self.state.shared.requests.started(key);
             self.is_producing = key == ApiKey::Produce;
-            self.started.push_back(Started { key, header, reply, since: Instant::now(), _memory: memory });
+            self.started.push_back(Started { key, header, reply, since: Instant::now(), memory });
             has_started = true;
         }
         Ok(has_started)
@@ -388,16 +406,22 @@ impl Connection {
             && self.transport.front_frame_len().is_some_and(|bytes| bytes > SMALL_FRAME)
     }
 
-    fn memory_for(&self, api: Option<Api>, bytes: usize) -> Result<Memory, CloseReason> {
-        let permit = match api {
+    fn memory_for(&mut self, api: Option<Api>, bytes: usize) -> Result<Memory, CloseReason> {
+        let charge = match api {
             Some(Api { key: ApiKey::Produce, .. }) => None,
             _ if bytes <= SMALL_FRAME => return Ok(Memory::default()),
             _ => {
-                let permit = Arc::clone(&self.state.shared.large_requests).try_acquire_many_owned(bytes as u32);
-                Some(permit.map_err(|_| CloseReason::Other("too many large requests are unanswered"))?)
+                let account =
+                    self.state.shared.large_requests.account(self.state.client.namespace.tenant(), Purpose::Count);
+                Some(
+                    account
+                        .try_charge(bytes)
+                        .map_err(|_| CloseReason::Other("too many large requests are unanswered"))?,
+                )
             }
         };
-        Ok(Memory { _budget: Some(self.transport.network().lease(bytes)), _large_requests: permit })
+        self.transport.charge_memory(bytes);
+        Ok(Memory { bytes, _large_requests: charge })
     }
 
     /// Parses the header of a request and calls its handler.
@@ -445,7 +469,8 @@ impl Connection {
     }
 
     fn answer_oldest(&mut self) -> Result<(), CloseReason> {
-        let Some(Started { key, header, reply, since, .. }) = self.started.pop_front() else { return Ok(()) };
+        let Some(Started { key, header, reply, since, memory }) = self.started.pop_front() else { return Ok(()) };
+        self.transport.release_memory(memory.bytes);
         self.last_active = Instant::now();
         self.state.shared.requests.answered(key, self.last_active - since);
         if !self.is_established && sasl::is_admitted(&self.state) {

@@ -105,8 +105,8 @@ pub(crate) struct Shared {
     nodes: nodes::Nodes,
     leader_epoch: epochs::LeaderEpoch,
     requests: metrics::Requests,
-    /// One permit for each byte that unanswered large requests other than Produce may hold.
-    large_requests: Arc<tokio::sync::Semaphore>,
+    /// The bytes of unanswered large requests other than Produce, by the tenant of their client's namespace.
+    large_requests: broker::api::TenantBudget,
 }
 
 /// Converts text to the string type of responses.

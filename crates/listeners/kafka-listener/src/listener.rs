@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use broker::api::TenantBudget;
 use metadata::MetadataStore;
 use network::{Listener, ListenerStats, Network, Port, Protocol, Transport};
 use peers::{Address, Offer};
 use runtime::TaskKind;
-use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
 use crate::connection::{Connection, KafkaFraming};
@@ -59,7 +59,8 @@ impl KafkaListener {
         let nodes = Nodes::new(network, offer.clone());
         let (areas, offered) = Areas::new(&settings);
         let (requests, catalog) = (Requests::new(&offered), Catalog::default());
-        let large_requests = Arc::new(Semaphore::new(broker.config().max_publish_buffer_bytes / 4));
+        // One tenant gets nine tenths of this, which is a quarter of the publish buffer.
+        let large_requests = TenantBudget::new("--memory-limit", broker.config().max_publish_buffer_bytes / 18 * 5);
         let shared = Arc::new(Shared {
             broker,
             network: network.clone(),

@@ -458,6 +458,9 @@ impl Connection {
             true => Intake::Publishes,
             false => Intake::Requests,
         };
+        if self.transport.is_large_frame_starting() {
+            self.guess_tenant_of_large_packet();
+        }
         let (was_paused, buffered) = (self.transport.is_paused(), self.transport.input().len());
         let read = self.transport.poll_read(intake, cx);
         if matches!(read, Poll::Ready(Ok(()))) || (was_paused && !self.transport.is_paused()) {

@@ -171,7 +171,7 @@ async fn answer_calls<A: Future<Output = Result<Bytes, BrokerError>>>(
                 return transport.close_gracefully(CLOSE_TIMEOUT).await;
             }
         };
-        let _memory = transport.network().lease(frame.len());
+        let _memory = transport.account().lease(frame.len());
         transport.update_budget();
         let Ok(answered) = timeout(CALL_TIMEOUT, answer(frame.slice(size_of::<u32>()..))).await else { return };
         write_answer(&mut transport, answered.map_err(|error| error.message.into()));

@@ -103,6 +103,14 @@ impl<F: Framing> Input<F> {
         }
     }
 
+    /// Returns to the small block size at once, so that the next read takes little.
+    #[cold]
+    pub(crate) fn shrink(&mut self) {
+        if std::mem::replace(&mut self.block, SMALL_BLOCK) > SMALL_BLOCK {
+            self.bytes = BytesMut::from(&self.bytes[..]);
+        }
+    }
+
     /// Frees an empty small block before the connection waits, so that even 10,000 idle connections use no buffer
     /// memory.
     pub(crate) fn before_wait(&mut self) {

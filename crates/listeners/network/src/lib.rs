@@ -8,6 +8,7 @@
 //! # Invariants
 //!
 //! - The memory for a frame follows the bytes that the peer has sent, not the size that it has announced.
+//! - Every byte of the publish buffer is charged to a tenant, and one that waits keeps nothing beyond its share.
 //! - Only a connection that has not completed its handshake is evicted to make space for a new one.
 //! - A function that every message passes through is generic or `#[inline]`.
 //!
@@ -44,11 +45,12 @@ mod transport;
 pub use self::admission::{ConnectionLimitExceeded, ConnectionLimits};
 pub use self::audit::{AuditLog, AuditedChange, AuditedError};
 pub use self::brokers::Opening;
+pub use self::budget::{Lease, PublishAccount};
 pub use self::counters::ListenerStats;
 pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
 pub use self::overdraft::max_overdraft_bytes;
-pub use self::shared::{Lease, Network};
-pub use self::transport::{Closed, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, Transport};
+pub use self::shared::Network;
+pub use self::transport::{Closed, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};

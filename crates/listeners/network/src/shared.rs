@@ -8,11 +8,13 @@ use broker::api::Broker;
 use parking_lot::Mutex;
 use peers::Peers;
 use runtime::clock::since_start;
+use telemetry::Sample;
+use tenant_budget::{BufferUsage, NO_TENANT};
 
 use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
-use crate::budget::PublishBudget;
+use crate::budget::{PublishAccount, PublishBudget};
 use crate::inspection::Inspectors;
 use crate::overdraft::Overdraft;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
@@ -23,7 +25,7 @@ pub struct Network(Arc<Inner>, Option<Arc<Overdraft>>);
 
 struct Inner {
     broker: Broker,
-    budget: PublishBudget,
+    budget: Arc<PublishBudget>,
     limits: ConnectionLimits,
     half_open: HalfOpenLimit,
     has_proxy_protocol: AtomicBool,
@@ -40,18 +42,11 @@ struct Inner {
     accept_throttles: Box<[AcceptThrottle]>,
 }
 
-/// Memory that is charged to the budget of a [`Network`] until this value is dropped.
-#[must_use]
-pub struct Lease {
-    network: Network,
-    bytes: usize,
-}
-
 impl Network {
     /// Creates the network layer of a broker. The size of the budget is the broker's publish buffer.
     pub fn new(broker: Broker, limits: ConnectionLimits) -> Self {
         let inner = Inner {
-            budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), largest_frame(&broker)),
+            budget: Arc::new(PublishBudget::new(broker.config().max_publish_buffer_bytes, largest_frame(&broker))),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
             has_proxy_protocol: AtomicBool::new(false),
@@ -115,33 +110,29 @@ impl Network {
 
     /// Bytes that are charged to the budget: unanswered publishes and partly read large frames.
     pub fn used_bytes(&self) -> usize {
-        self.0.budget.used_bytes()
+        self.0.budget.buffer.used()
     }
 
-    /// Charges bytes that are already in memory. It never waits, but connections that publish stop reading while the
-    /// budget is used up.
-    pub fn lease(&self, bytes: usize) -> Lease {
-        self.0.budget.charge(bytes);
-        self.lease_charged(bytes)
+    /// Opens an account in a tenant's share of the budget, for one connection or task.
+    pub fn account(&self, tenant: &str) -> PublishAccount {
+        self.0.budget.account(tenant, self.1.clone())
     }
 
-    /// Like [`Self::acquire`], but returns `None` if the message may have to wait.
-    pub fn try_acquire(&self, bytes: usize) -> Option<Lease> {
-        self.0.budget.try_acquire(bytes).then(|| self.lease_charged(bytes))
+    /// Returns what each tenant with a publisher holds of the budget, and how long it has waited for room.
+    pub fn buffer_usage(&self) -> Vec<BufferUsage> {
+        self.0.budget.buffer.usage()
     }
 
-    /// Waits for room for a message that does not come straight from a frame. One above [`Self::largest_frame`] waits
-    /// only for the room of such a frame, and may exceed the budget by the rest.
-    ///
-    /// This is cancel-safe. Others queue behind the caller, which must keep polling, and keep releasing what it holds.
-    pub async fn acquire(&self, bytes: usize) -> Lease {
-        self.0.budget.acquire(bytes).await;
-        self.lease_charged(bytes)
-    }
-
-    fn lease_charged(&self, bytes: usize) -> Lease {
-        self.update_overdraft(bytes, 0);
-        Lease { network: self.clone(), bytes }
+    /// Returns [`Self::buffer_usage`] as metrics. The series without a tenant are always there.
+    pub fn buffer_samples(&self) -> Vec<Sample> {
+        let (_listed, usage) = (self.account(NO_TENANT), self.buffer_usage());
+        let family = |name, kind, value: fn(&BufferUsage) -> f64| {
+            let labels = |of: &BufferUsage| vec![("tenant", of.tenant.to_string())];
+            usage.iter().map(move |of| Sample { name, kind, labels: labels(of), value: value(of) })
+        };
+        family("hulse_publish_buffer_bytes", "gauge", |of| of.bytes as f64)
+            .chain(family("hulse_publish_buffer_wait_seconds_total", "counter", |of| of.waited.as_secs_f64()))
+            .collect()
     }
 
     /// The read buffer size, in bytes, that one connection may use. All connections share a quarter of the publish
@@ -157,23 +148,9 @@ impl Network {
         self.accept_throttle(shard).run_throttled(AcceptCost::Plain, work).await
     }
 
-    #[inline]
-    pub(crate) fn budget(&self) -> &PublishBudget {
-        &self.0.budget
-    }
-
-    #[inline]
-    pub(crate) fn overdraft(&self) -> Option<&Overdraft> {
-        self.1.as_deref()
-    }
-
-    #[inline]
-    pub(crate) fn update_overdraft(&self, added_bytes: usize, released_bytes: usize) {
-        if let Some(overdraft) = self.overdraft()
-            && added_bytes != released_bytes
-        {
-            overdraft.update(added_bytes, released_bytes);
-        }
+    /// Whether any connection or task waits for room in the budget.
+    pub(crate) fn is_budget_contended(&self) -> bool {
+        self.0.budget.buffer.has_waiters()
     }
 
     pub(crate) fn accept_throttle(&self, shard: usize) -> &AcceptThrottle {
@@ -221,11 +198,4 @@ impl Network {
 #[inline]
 fn largest_frame(broker: &Broker) -> usize {
     broker.max_frame_bytes().max(broker.config().max_publish_buffer_bytes / 8)
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.network.update_overdraft(0, self.bytes);
-        self.network.budget().release(self.bytes);
-    }
 }

@@ -1,7 +1,7 @@
 //! One connection without its protocol: the socket, both buffers, and its share of the memory budget.
 //!
 //! A *shard* is a broker thread that owns a share of the topics. Shards send receipts and messages to the connection
-//! through a queue, its *outbox*. The *budget* is the process-wide memory limit for publishes that are not durable yet.
+//! through a queue, its *outbox*. The *budget* is the publish buffer, which tenants share for what is not durable yet.
 
 mod reading;
 mod writing;
@@ -26,7 +26,7 @@ use crate::shard_affinity::ShardAffinity;
 use crate::shared::Network;
 use crate::stream::Stream;
 
-pub use self::reading::Intake;
+pub use self::reading::{Intake, TenantSlot};
 pub use self::writing::{OUTPUT_HIGH_WATERMARK, QueuedItems};
 
 /// The network side of one connection, owned by the task that serves it. Dropping it closes the socket and the outbox,

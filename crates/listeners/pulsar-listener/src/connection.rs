@@ -18,7 +18,9 @@ use authorization::Caller;
 use broker::api::{Consumer, ErrorChain, Outbox, Outgoing, Peer, ReconnectHint, TxnId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use network::{Closed, ConnectionLimitExceeded, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, SMALL_FRAME, Transport};
+use network::{
+    Closed, ConnectionLimitExceeded, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, SMALL_FRAME, TenantSlot, Transport,
+};
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, FrameDecoder, PayloadBlock};
@@ -353,9 +355,10 @@ impl Connection {
         self.throttle.published();
     }
 
-    /// Records that `count` publishes, holding `bytes` of memory in total, are no longer pending.
-    pub(super) fn settle(&mut self, count: usize, bytes: usize) {
+    /// Records that `count` publishes, holding `bytes` of a tenant's memory in total, are no longer pending.
+    pub(super) fn settle(&mut self, tenant: TenantSlot, count: usize, bytes: usize) {
         self.throttle.answered(count);
+        self.transport.select_tenant(tenant);
         self.transport.release_memory(bytes);
     }
 
@@ -589,8 +592,8 @@ impl Connection {
             Outgoing::CloseProducer { producer_id, moved, is_sealed } => {
                 let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
                 self.discard_held_publishes(producer_id);
-                let (count, bytes) = self.producers.closed_by_broker(producer_id);
-                self.settle(count, bytes);
+                let (tenant, count, bytes) = self.producers.closed_by_broker(producer_id);
+                self.settle(tenant, count, bytes);
                 if version < CLOSE_BY_BROKER {
                     return Err(CloseReason::TooOldToCloseResource(version));
                 }

@@ -102,14 +102,11 @@ impl Connection {
 
     /// Forwards a publish to its topic.
     fn forward_publish(&mut self, producer_id: u64, publish: ValidPublish) {
-        match self.producers.slots.get_mut(&producer_id) {
-            Some(ProducerSlot::Open(open)) => {
-                open.send(publish);
-                self.producers.non_persistent += usize::from(open.created.is_non_persistent);
-                self.published();
-            }
-            // Only an open producer can send. The code that closes a producer handles its held publishes.
-            _ => self.transport.release_memory(PUBLISH_OVERHEAD + publish.payload.len()),
+        // Only an open producer can send. The code that closes a producer handles its held publishes.
+        if let Some(ProducerSlot::Open(open)) = self.producers.slots.get_mut(&producer_id) {
+            open.send(publish);
+            self.producers.non_persistent += usize::from(open.created.is_non_persistent);
+            self.published();
         }
     }
 
@@ -135,6 +132,8 @@ impl Connection {
     /// Discards the held publishes of a producer that the broker has closed. Its client resends them.
     pub(super) fn discard_held_publishes(&mut self, producer_id: u64) {
         let (count, bytes) = self.publish_pause.queues.discard_sender(producer_id);
-        self.transport.release_memory(count * PUBLISH_OVERHEAD + bytes);
+        if let Some(ProducerSlot::Open(open)) = self.producers.slots.get(&producer_id) {
+            self.settle(open.in_flight.tenant, 0, count * PUBLISH_OVERHEAD + bytes);
+        }
     }
 }

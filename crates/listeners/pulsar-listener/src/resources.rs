@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broker::api::{
-    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, Translator,
-    ValidPublish, WatcherEnd, source_property,
+    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicName, TopicWatcher,
+    Translator, ValidPublish, WatcherEnd, source_property,
 };
+use network::TenantSlot;
 use pulsar_proto::proto::ServerError;
 use pulsar_proto::{Command, PayloadBlock};
 use rustc_hash::FxHashMap;
@@ -73,6 +74,8 @@ pub(super) struct Closing {
 /// Sizes of a producer's unanswered publishes. Publishes are answered in order.
 #[derive(Default)]
 pub(super) struct InFlight {
+    /// The tenant to which they are charged.
+    pub(super) tenant: TenantSlot,
     /// Whether the producer's topic is non-persistent.
     is_non_persistent: bool,
     sizes: VecDeque<u32>,
@@ -130,6 +133,7 @@ pub(super) enum RequestOutcome {
         producer_id: u64,
         request_id: u64,
         attempt: Attempt,
+        topic: TopicName,
         result: Result<(Producer, ProducerCreated), BrokerError>,
     },
     /// The producer has to wait for exclusive access.
@@ -204,8 +208,8 @@ pub(super) enum WatcherEvent {
 }
 
 impl InFlight {
-    fn new(created: &ProducerCreated) -> Self {
-        Self { is_non_persistent: created.is_non_persistent, ..Self::default() }
+    fn new(tenant: TenantSlot, created: &ProducerCreated) -> Self {
+        Self { tenant, is_non_persistent: created.is_non_persistent, ..Self::default() }
     }
 
     pub(super) fn push(&mut self, bytes: u32) {
@@ -225,8 +229,8 @@ impl InFlight {
         Some(bytes)
     }
 
-    fn total(&self) -> (usize, usize) {
-        (self.sizes.len(), self.bytes)
+    fn total(&self) -> (TenantSlot, usize, usize) {
+        (self.tenant, self.sizes.len(), self.bytes)
     }
 }
 
@@ -274,9 +278,9 @@ impl Producers {
         self.closed_recently[0].clear();
     }
 
-    /// Handles a producer that the broker has closed. Returns the count and the bytes of its publishes that will never
-    /// be answered.
-    pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (usize, usize) {
+    /// Handles a producer that the broker has closed. Returns the tenant, the count and the bytes of its publishes that
+    /// will never be answered.
+    pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (TenantSlot, usize, usize) {
         self.closed_recently[0].insert(producer_id);
         let in_flight = match self.slots.remove(&producer_id) {
             Some(ProducerSlot::Open(open)) => open.in_flight,
@@ -357,7 +361,8 @@ impl Connection {
         };
         if let Some(bytes) = in_flight.pop() {
             self.producers.non_persistent -= usize::from(in_flight.is_non_persistent);
-            self.settle(1, bytes);
+            let tenant = in_flight.tenant;
+            self.settle(tenant, 1, bytes);
         }
         if closing {
             self.finish_closing(producer_id);
@@ -384,12 +389,12 @@ impl Connection {
                 self.answer(command);
             }
             RequestOutcome::ConsumerAnswer(command) => self.answer_in_order(command),
-            RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result } => {
+            RequestOutcome::ProducerOpened { producer_id, request_id, attempt, topic, result } => {
                 let is_current = self.producers.is_opening(producer_id, attempt);
                 match (is_current, result) {
                     (true, Ok((handle, created))) => {
                         self.answer(replies::producer_success(request_id, &created));
-                        let mut in_flight = InFlight::new(&created);
+                        let mut in_flight = InFlight::new(self.transport.tenant_slot(topic.tenant()), &created);
                         if created.is_replicator && !created.is_non_persistent && self.sends_source_positions() {
                             (in_flight.source_receipts, self.producers.has_source_receipts) =
                                 (Some(Box::default()), true);

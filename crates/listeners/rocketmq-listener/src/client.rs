@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use broker::api::{Outbox, Peer, Session};
 use bytes::Bytes;
 use gateway::Principal;
-use network::Network;
+use network::{Network, PublishAccount};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -40,6 +40,8 @@ pub(crate) struct Origin {
     pub(crate) is_relayed: bool,
     /// The connection's own handle, so that the messages of a relay count against its overdraft.
     pub(crate) network: Network,
+    /// The account of the tenant of the latest send. The connection charges the bodies of all its requests to it.
+    pub(crate) account: RefCell<PublishAccount>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) pusher: Pusher,
 }
@@ -109,6 +111,14 @@ impl Client {
     /// The connection's number, which is unique in this process.
     pub(crate) fn id(&self) -> u64 {
         self.origin.outbox.id()
+    }
+
+    /// Names the tenant for which the connection's sends wait from now on.
+    pub(crate) fn sends_to(&self, tenant: &str) {
+        let mut account = self.origin.account.borrow_mut();
+        if account.tenant() != tenant {
+            *account = self.origin.network.account(tenant);
+        }
     }
 
     /// Returns the response to a request.

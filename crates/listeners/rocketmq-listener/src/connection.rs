@@ -24,7 +24,7 @@ use crate::listener::RocketMqPort;
 use crate::login::{self, Login};
 use crate::refusal::Refusal;
 use crate::wire::{Command, MAX_FRAME_BYTES, Malformed, code};
-use crate::{grpc, sending};
+use crate::{grpc, names, sending};
 
 /// The interval of the checks for idleness. A client's first frame must not be incomplete at two of them.
 const TICK: Duration = Duration::from_secs(4);
@@ -48,8 +48,7 @@ pub(crate) struct Connection {
     port: Arc<RocketMqPort>,
     /// Set by the first request.
     client: Option<(Rc<Client>, Login)>,
-    /// Each yields the bytes that it has counted for, and its response unless the request was one-way.
-    running: FuturesUnordered<LocalBoxFuture<'static, (usize, Option<Command>)>>,
+    running: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     running_bytes: usize,
     /// The overhead of the running requests, most of which are pulls that wait. Their bodies are in the publish buffer.
     /// A connection has no tenant, because each request names its namespace.
@@ -66,6 +65,16 @@ pub(crate) struct Connection {
     last_request: Instant,
     tick: Pin<Box<Sleep>>,
     transport: Transport,
+}
+
+/// A request whose handler has ended.
+struct Finished {
+    /// What it has counted for in `running_bytes`.
+    bytes: usize,
+    /// What it has charged to the publish buffer.
+    charged_bytes: usize,
+    /// `None` if the request was one-way.
+    response: Option<Command>,
 }
 
 /// What the event loop cannot do without waiting.
@@ -191,6 +200,7 @@ impl Connection {
         let outbox = Arc::clone(self.transport.outbox());
         let mut poll_drained = |cx: &mut Context<'_>| {
             while self.poll_response(cx).is_ready() {}
+            self.transport.update_budget();
             if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         };
         loop {
@@ -235,6 +245,7 @@ impl Connection {
             while self.tick.as_mut().poll(cx).is_ready() {
                 self.on_tick()?;
             }
+            self.transport.update_budget();
             let has_room = self.has_room();
             if was_full && has_room {
                 continue;
@@ -285,6 +296,12 @@ impl Connection {
         }
         // Large frames use the memory that is reserved for messages, so a stranger's must show credentials first.
         let is_large = self.transport.front_frame_len().is_some_and(|bytes| bytes > SMALL_FRAME);
+        if is_large
+            && !self.transport.has_tenant()
+            && let Ok(Some((request, _))) = Command::decode_header(self.transport.input())
+        {
+            self.guess_tenant(&request);
+        }
         if self.client.is_none()
             && is_large
             && !self.is_large_frame_admitted
@@ -294,6 +311,20 @@ impl Connection {
             return Ok((!self.is_large_frame_admitted).then_some(Step::AuthenticateHeader(request)));
         }
         Ok(None)
+    }
+
+    /// Charges a connection's first send to the tenant that it names, before its topic is looked up. With
+    /// authorization, that would let a client use up the share of a tenant to which it has no access.
+    #[cold]
+    fn guess_tenant(&mut self, request: &Command) {
+        let name = sending::topic_of(request).filter(|_| sending::is_send(request.code));
+        let topic = name.and_then(|name| names::to_pulsar(name, &self.port.shared.settings.namespace).ok());
+        if let (Some(topic), Some((client, _))) = (topic, &self.client)
+            && !client.shared.broker.is_authorization_enabled()
+        {
+            client.sends_to(topic.tenant());
+            self.transport.set_account(&client.origin.account.borrow());
+        }
     }
 
     /// Makes the sender of a request the connection's client, or renews that client's credentials.
@@ -327,6 +358,7 @@ impl Connection {
             host: relayed_host.or(self.transport.local_address()).unwrap_or(unspecified),
             is_relayed: relayed_host.is_some(),
             network: self.transport.network().clone(),
+            account: self.transport.account().clone().into(),
             outbox: Arc::clone(self.transport.outbox()),
             pusher: self.pusher.clone(),
         };
@@ -336,10 +368,14 @@ impl Connection {
 
     fn start(&mut self, request: Command) {
         self.last_request = Instant::now();
+        if sending::is_send(request.code) && !self.transport.has_tenant() {
+            self.guess_tenant(&request);
+        }
         // All requests of the server are one-way, so a response answers nothing.
         let Some((client, _)) = self.client.as_ref().filter(|_| !request.is_response) else { return };
         let request_bytes = request.fields.len_bytes() + request.remark.len() + request.body.len();
-        let lease = (!request.body.is_empty()).then(|| self.transport.network().lease(request_bytes));
+        let charged_bytes = if request.body.is_empty() { 0 } else { request_bytes };
+        self.transport.charge_memory(charged_bytes);
         let (client, bytes) = (Rc::clone(client), request_bytes + REQUEST_OVERHEAD_BYTES);
         self.is_sending = sending::is_send(request.code);
         self.running_bytes += bytes;
@@ -348,9 +384,9 @@ impl Connection {
                 debug!(request = request.code, code = refusal.code, reason = refusal.remark, "request refused");
                 refusal.into()
             });
-            drop(lease);
             let Command { format, opaque, is_one_way, .. } = request;
-            (bytes, (!is_one_way).then_some(Command { format, opaque, is_response: true, ..response }))
+            let response = (!is_one_way).then_some(Command { format, opaque, is_response: true, ..response });
+            Finished { bytes, charged_bytes, response }
         }));
     }
 
@@ -359,7 +395,9 @@ impl Connection {
         let Some((client, _)) = &self.client else { return Poll::Pending };
         client.publisher.borrow_mut().collect_receipts();
         let finished = self.running.poll_next_unpin(cx);
-        if let Poll::Ready(Some((bytes, response))) = finished {
+        self.transport.set_account(&client.origin.account.borrow());
+        if let Poll::Ready(Some(Finished { bytes, charged_bytes, response })) = finished {
+            self.transport.release_memory(charged_bytes);
             self.running_bytes -= bytes;
             response.into_iter().for_each(|response| self.write(response));
             return Poll::Ready(());

@@ -44,6 +44,8 @@ enum Purpose {
 pub(crate) async fn serve(shared: &Shared) -> Infallible {
     let tenure = async || {
         let mut publisher = Publisher::internal(&shared.gateway);
+        // Otherwise the messages for a few held partitions would fill the window, which all tenants share.
+        publisher.links = publisher.links.without_waiting_for_quotas();
         let Err(reason) = release(shared, &mut publisher).await;
         // Returns the weight of the messages in memory to the broker's budget.
         publisher.links.outbox().close();

@@ -64,6 +64,11 @@ pub(crate) fn is_send(code: i32) -> bool {
     matches!(code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2 | request::SEND_BATCH_MESSAGE)
 }
 
+/// Returns the topic that a send names. The request need not have its body yet.
+pub(crate) fn topic_of(request: &Command) -> Option<&str> {
+    request.fields.get(if request.code == request::SEND_MESSAGE { "topic" } else { "b" })
+}
+
 /// Stores a message or a batch, and answers when it is durable.
 pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, Refusal> {
     let order = client.send_order.lock().await;
@@ -73,6 +78,7 @@ pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, 
         None => (std::borrow::Cow::from(header.topic), header.queue_id(client).await?),
     };
     let partition = client.partition(&topic, queue_id, IfMissing::Create).await?;
+    client.sends_to(partition.tenant());
     let mut properties = Properties::decode(header.get("properties", "i").unwrap_or_default())?;
     let is_transactional = properties.get(transactions::IS_PREPARED) == Some("true") && !topic.starts_with('%');
     if let Some(owner) =
@@ -161,7 +167,8 @@ async fn store(
 ) -> Result<Option<u64>, Refusal> {
     let (shared, bytes) = (&client.shared, entry.payload.len());
     let _room = client.unconfirmed.acquire_many((bytes as u32).min(MAX_UNCONFIRMED_BYTES)).await;
-    let _memory = client.origin.network.lease(bytes);
+    client.sends_to(partition.tenant());
+    let _memory = client.origin.account.borrow().lease(bytes);
     let held = match route {
         Route::Now => None,
         Route::At(due_ms) => Some(Envelope::new(partition, due_ms)),

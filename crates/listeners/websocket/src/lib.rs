@@ -115,6 +115,8 @@ struct SessionClient {
     client: Client,
     memory: MemoryAccount,
     _charge: Charge,
+    /// The session's HTTP connection. The client for dead letters has none.
+    _connection: Option<Charge>,
 }
 
 impl Drop for SessionClient {
@@ -162,6 +164,8 @@ impl WebSockets {
 /// An authorized request for a session, ready to be upgraded to a producer, consumer or reader.
 pub struct AuthorizedSession {
     pub sockets: WebSockets,
+    /// Counts the connections that tenants keep of the HTTP server.
+    pub connections: TenantBudget,
     pub parameters: Parameters,
     pub upgrade: Upgrade,
     pub termination: Termination,
@@ -175,7 +179,7 @@ impl AuthorizedSession {
     /// Opens a producer on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn produce(self, topic: &str) -> Result<Response, Refused> {
         let info = self.session_info(topic, None)?;
-        let client = self.new_client(&info)?;
+        let client = self.main_client(&info)?;
         let producing = producing::open(&client.client, topic, &self.parameters).await?;
         Ok(self.accept(info, client, Incoming::Publishes, |session| producing::run(producing, session)))
     }
@@ -191,7 +195,7 @@ impl AuthorizedSession {
         let policy = DeadLetterPolicy::read(&topics, subscription, &self.parameters)?;
         let letters =
             policy.map(|policy| self.new_client(&info).map(|client| DeadLetters::new(policy, client))).transpose()?;
-        let client = self.new_client(&info)?;
+        let client = self.main_client(&info)?;
         let consuming = consuming::subscribe(&client.client, &topics, subscription, &self.parameters, letters).await?;
         let window = self.window_charge(&info);
         Ok(self.accept(info, client, Incoming::Commands, |session| consuming::run(consuming, window, session)))
@@ -201,7 +205,7 @@ impl AuthorizedSession {
     pub async fn read(self, topic: &str) -> Result<Response, Refused> {
         let subscribed = SubscriptionInfo { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
         let info = self.session_info(topic, Some(subscribed))?;
-        let client = self.new_client(&info)?;
+        let client = self.main_client(&info)?;
         let role = self.caller.original_principal().or(self.caller.role());
         let consuming = consuming::read(&client.client, topic, role, &self.parameters).await?;
         let window = self.window_charge(&info);
@@ -217,6 +221,12 @@ impl AuthorizedSession {
         CoarseCharge::new(&self.sockets.budget.account(session.topic.tenant(), Purpose::Deliveries), WINDOW_STEP_BYTES)
     }
 
+    fn main_client(&self, session: &SessionInfo) -> Result<SessionClient, ShareExceeded> {
+        let mut client = self.new_client(session)?;
+        client._connection = Some(self.connections.account(session.topic.tenant(), Purpose::Count).try_charge(1)?);
+        Ok(client)
+    }
+
     fn new_client(&self, session: &SessionInfo) -> Result<SessionClient, ShareExceeded> {
         let (budget, tenant) = (&self.sockets.budget, session.topic.tenant());
         let account = budget.account(tenant, Purpose::Connections);
@@ -227,7 +237,7 @@ impl AuthorizedSession {
         let (url, options) = (brokers.own_url.clone(), brokers.options.clone());
         let connect = Arc::new(move || (brokers.connect)(caller.clone()));
         let client = Client::embedded(url, options, Embedding { connect, memory: memory.clone() });
-        Ok(SessionClient { client, memory, _charge: charge })
+        Ok(SessionClient { client, memory, _charge: charge, _connection: None })
     }
 
     /// Accepts the upgrade. `serve` runs the session until either side closes it.

@@ -16,7 +16,7 @@ const BYTES_PER_SECOND: usize = 1024;
 
 /// The part of a body that does not count against the shared memory budget, so that clients who exhaust the budget with
 /// large bodies cannot block ordinary requests.
-const UNBUDGETED_BYTES: usize = 16 << 10;
+pub const UNBUDGETED_BYTES: usize = 16 << 10;
 
 /// The reason why a request body could not be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

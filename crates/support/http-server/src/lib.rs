@@ -55,6 +55,7 @@ use tower::Service;
 use crate::refusals::Refusals;
 
 pub use crate::audit::AuditEvent;
+pub use crate::body::UNBUDGETED_BYTES;
 pub use crate::origins::{LOCAL_CLIENT, OriginCheck, Site, VIA_PROXY};
 
 /// The limits on connections and requests.
@@ -137,6 +138,13 @@ impl DisconnectWatch {
     }
 }
 
+impl Limits {
+    /// Returns the memory for all request bodies that are held at once, beyond [`UNBUDGETED_BYTES`] of each.
+    pub fn bodies_bytes(&self) -> usize {
+        BODIES_BYTES.max(self.body_bytes).min(Semaphore::MAX_PERMITS)
+    }
+}
+
 /// The delay after `accept` fails, usually because of too many open files. It gives other connections time to close.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -179,7 +187,7 @@ where
         }),
         requests: Mutex::new(AttemptLimiter::new(limits.requests_per_second.map(Rate::fractional))),
         opened: Instant::now(),
-        memory: Arc::new(Semaphore::new(BODIES_BYTES.max(limits.body_bytes).min(Semaphore::MAX_PERMITS))),
+        memory: Arc::new(Semaphore::new(limits.bodies_bytes())),
         upload_memory: Arc::new(Semaphore::new(largest_upload)),
         rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)),
         refusals: Refusals::default(),

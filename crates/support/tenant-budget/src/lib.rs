@@ -6,6 +6,7 @@
 //! a tenant whose stored state is at its limit can still connect and delete some of it.
 //!
 //! This crate knows no protocol. Read [`TenantBudget`], [`Account`] and [`Charge`]. The tests are in `tests.rs`.
+//! [`TenantBuffer`] has the same shares for bytes that change with every message, and is tested with its user in `network`.
 //!
 //! # Invariants
 //!
@@ -13,6 +14,7 @@
 //! - Only a forced charge exceeds a share. Nothing is ever taken back: an account over its share just cannot grow.
 //! - Other accounts lose no more room to a forced charge than a regular one could have taken from them, except in a count.
 
+mod buffer;
 mod coarse;
 #[cfg(test)]
 mod tests;
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::sync::Notify;
 
+pub use self::buffer::{BufferShare, BufferUsage, Level, TenantBuffer};
 pub use self::coarse::CoarseCharge;
 
 /// The tenant of everything that belongs to none. It all has one share, because a share for each role or address would
@@ -200,10 +203,12 @@ impl Budget {
     }
 }
 
+#[inline]
 fn share_of_tenant(left: usize) -> usize {
     left - left / 10
 }
 
+#[inline]
 fn share_of_purpose(left: usize) -> usize {
     left - left / 4
 }

@@ -28,8 +28,9 @@ fn a_sent_message_keeps_its_room_after_its_client_has_disconnected() {
 
         fixture.bookie.hold_adds();
         let (client, disconnected) = oneshot::channel::<()>();
+        let account = network.account("public");
         let mut sending =
-            pin!(unconstrained(send(&producer, &outbox, network, publishes, Some(disconnected.map(drop)))));
+            pin!(unconstrained(send(&producer, &outbox, &account, publishes, Some(disconnected.map(drop)))));
         assert!(sending.as_mut().now_or_never().is_none());
         drop(client);
         assert!(sending.as_mut().now_or_never().is_none());

@@ -35,7 +35,7 @@ impl Connection {
         self.transport.update_budget();
         let room = match &mut self.pacing.awaited {
             Some(awaited) => Some(awaited.try_recv().ok()?),
-            None => self.transport.network().try_acquire(bytes),
+            None => self.transport.account().try_acquire(bytes),
         };
         match room {
             Some(_) => self.pacing = Pacing::default(),
@@ -44,12 +44,12 @@ impl Connection {
         room
     }
 
-    /// A task does the waiting, so that a connection that is busy with a method does not hold up those behind it.
+    /// A task does the waiting, so that it goes on while the connection is busy with a method.
     #[cold]
     fn start_waiting_for_room(&mut self, bytes: usize) {
         // A dead letter can arise in the middle of a frame, which may hold the very room that it waits for.
         self.transport.release_frame();
-        let (network, outbox) = (self.transport.network().clone(), self.links.outbox().clone());
+        let (account, outbox) = (self.transport.account().clone(), self.links.outbox().clone());
         let (mut granted, awaited) = oneshot::channel();
         self.pacing.awaited = Some(awaited);
         runtime::spawn(TaskKind::Critical("waiting for the publish buffer"), async move {
@@ -57,7 +57,7 @@ impl Connection {
             let room = runtime::select! {
                 biased;
                 () = granted.closed() => return,
-                room = network.acquire(bytes) => room,
+                room = account.acquire(bytes) => room,
             };
             if granted.send(room).is_ok() {
                 outbox.wake();

@@ -41,6 +41,7 @@ const PRODUCER_TIME: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// For how long the copies for a queue that has failed are not tried, because each attempt may hold up all others.
+/// An attempt that a backlog quota refuses takes no time, so it causes no pause.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// With this many messages [`Held`], later ones wait.
@@ -68,11 +69,14 @@ struct Held {
 /// The index of a message in its batch, and the queue of one copy. `None` stands for all copies.
 type CopyOf = (usize, Option<Arc<Queue>>);
 
+/// The id of a queue, and the role and host for which a copy goes to it.
+type Attempt = (u64, Option<String>, Option<IpAddr>);
+
 struct Releaser {
     vhost: Arc<VirtualHost>,
     forwarder: Forwarder<CopyOf>,
-    /// When each queue has failed, by its id and the role and host for which it has.
-    failed: HashMap<(u64, Option<String>, Option<IpAddr>), Instant>,
+    /// When and why each queue has failed.
+    failed: HashMap<Attempt, (Instant, BrokerErrorKind)>,
     /// When each message with missing copies was last tried, and the [targets](Due::target) of those.
     unstored: BTreeMap<MessageId, (Instant, Vec<Option<String>>)>,
     held: VecDeque<Held>,
@@ -89,7 +93,7 @@ pub(super) async fn run(vhost: Arc<VirtualHost>) {
         force_topic_creation: false,
         ..waiting.new_consumer(CONSUME, links.outbox())
     });
-    let new_forwarder = || Forwarder::new(&vhost, session.clone());
+    let new_forwarder = || Forwarder::new(&vhost, session.clone()).without_waiting_for_quotas();
     let (failed, unstored, held) = Default::default();
     let mut releaser = Releaser { vhost: vhost.clone(), forwarder: new_forwarder(), failed, unstored, held };
     let (mut feed, mut last_acks) = (Feed::new(max_unpacked_bytes(broker)), Vec::new());
@@ -220,7 +224,7 @@ impl Releaser {
     /// Returns the copies that must be tried again.
     async fn store_copies(&mut self, batch: &[Due]) -> Vec<CopyOf> {
         let (vhost, mut postponed, mut is_current) = (self.vhost.clone(), Vec::new(), None);
-        self.failed.retain(|_, at| at.elapsed() < PAUSE_AFTER_FAILURE);
+        self.failed.retain(|_, (at, _)| at.elapsed() < PAUSE_AFTER_FAILURE);
         if vhost.is_clustered() && !vhost.has_lease() {
             vhost.catch_up_briefly().await;
         }
@@ -243,7 +247,8 @@ impl Releaser {
             let publisher = vhost.broker().session(stored_caller(route.role.as_deref(), route.host));
             for queue in queues {
                 let copy = (at, Some(queue.clone()));
-                if !self.failed.contains_key(&(queue.spec.id, route.role.clone(), route.host)) {
+                let failure = self.failed.get(&(queue.spec.id, route.role.clone(), route.host));
+                if failure.is_none_or(|(_, kind)| *kind == BrokerErrorKind::ProducerBlockedQuotaExceeded) {
                     match self.forwarder.offer(&publisher, &queue, &message, copy.clone()).await {
                         Ok(false) if queue.current().arguments.overflow == Overflow::RejectPublish => {}
                         Ok(_) => continue,
@@ -261,7 +266,8 @@ impl Releaser {
     }
 
     fn note_failure(&mut self, queue: &Queue, route: &DelayedRoute, error: &BrokerError) {
-        let is_first = self.failed.insert((queue.spec.id, route.role.clone(), route.host), Instant::now()).is_none();
+        let is_first =
+            self.failed.insert((queue.spec.id, route.role.clone(), route.host), (Instant::now(), error.kind)).is_none();
         if is_first && error.kind != BrokerErrorKind::ServiceNotReady {
             warn!(topic = %queue.topic, %error, "cannot store delayed AMQP messages in their queue: they keep waiting");
         }

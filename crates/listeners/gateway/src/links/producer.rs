@@ -322,7 +322,7 @@ impl<T> ProducerLink<T> {
         let must_exist = self.needs_existing_topic;
         // The name is busy until the owner has noticed that an earlier connection is lost. An internal producer does not
         // wait for a quota, because its task may be the one that must reduce the backlog.
-        let also: &[BrokerErrorKind] = match self.is_internal {
+        let also: &[BrokerErrorKind] = match self.is_internal || !context.waits_for_quotas {
             true => &[BrokerErrorKind::ProducerBusy],
             false => &[BrokerErrorKind::ProducerBusy, BrokerErrorKind::ProducerBlockedQuotaExceeded],
         };

@@ -19,7 +19,7 @@ use runtime::clock::since_start;
 use rustc_hash::FxHashMap;
 
 use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
-use super::partition::{Failure, PartitionKey};
+use super::partition::{Failure, PartitionKey, TopicKey};
 use super::produce_response;
 use super::requests::ProduceRequest;
 use crate::quotas::Direction;
@@ -192,6 +192,14 @@ impl Producing {
                 if !prepare_now(&mut request.parts) {
                     let (transactional_id, timeout) = (request.transactional_id.clone(), request.timeout);
                     let (cx, outbox) = (state.cx(&request.call), Arc::clone(&self.outbox));
+                    // The later requests wait while a partition opens. With authorization, a name proves nothing yet.
+                    if let Some(TopicKey::Name(name)) =
+                        request.parts.iter().find(|part| part.target.is_none()).map(|part| &part.key.topic)
+                        && !cx.broker().is_authorization_enabled()
+                        && let Ok(topic) = crate::names::to_pulsar(name, cx.client.namespaces())
+                    {
+                        state.produces_to(topic.tenant());
+                    }
                     let preparation = Preparation { cx, outbox, transactional_id, timeout };
                     self.preparing = Some(Box::pin(prepare(preparation, std::mem::take(&mut request.parts))));
                     continue;
@@ -257,6 +265,7 @@ impl Producing {
                         target.sent_bytes.fetch_add(part.bytes, Relaxed);
                     }
                     state.worked_on_shard(target.shard);
+                    state.produces_to(target.partition.name.tenant());
                     Stage::Sent
                 }
                 (stage, _) => stage,

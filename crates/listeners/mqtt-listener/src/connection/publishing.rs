@@ -52,6 +52,9 @@ const IDLE_TICKS: u8 = 10;
 const MANY_ROUTES: usize = 64;
 const IDLE_TICKS_IF_USED_ONCE: u8 = 2;
 
+/// The packet type of PUBLISH.
+const PUBLISH_TYPE: u8 = 3;
+
 const REFUSED: &str = "a message was refused, which only MQTT 5 can report";
 const RESERVED: &str = "no client may publish below $SYS";
 const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of the memory";
@@ -303,14 +306,39 @@ impl Connection {
         {
             return self.publish(session, publish, verdict);
         }
+        self.guess_tenant(&publish.topic);
         // Finding a route may create its topic.
         if self.check_content(&publish).is_ok() && !self.rules.is_moving(&publish.topic, &self.shared.settings.scope) {
             self.find_route(&publish.topic);
         }
         let (bytes, queue) = (publish.encoded_len(self.client.version), self.publishing.queue.get_or_insert_default());
         queue.bytes += bytes;
-        queue.messages.push_back(Queued { publish, unroutable: None, _memory: self.transport.network().lease(bytes) });
+        queue.messages.push_back(Queued { publish, unroutable: None, _memory: self.transport.account().lease(bytes) });
         Ok(())
+    }
+
+    /// Charges the first message of a connection to the tenant that it names while it is still being read.
+    #[cold]
+    pub(super) fn guess_tenant_of_large_packet(&mut self) {
+        let input = self.transport.input();
+        // More than 16 KiB of the packet have arrived, and its length takes three or four bytes.
+        let name_at = if input[3] < 0x80 { 6 } else { 7 };
+        let length = usize::from(u16::from_be_bytes([input[name_at - 2], input[name_at - 1]]));
+        let name = input.get(name_at..name_at + length).filter(|_| input[0] >> 4 == PUBLISH_TYPE);
+        if let Some(name) = name.and_then(|name| String::from_utf8(name.to_vec()).ok()) {
+            self.guess_tenant(&name);
+        }
+    }
+
+    /// Names the tenant of a connection that has no route yet. With authorization, that would let a client use up the
+    /// share of a tenant to which it has no access.
+    fn guess_tenant(&mut self, name: &str) {
+        if !self.transport.has_tenant()
+            && !self.shared.broker.is_authorization_enabled()
+            && let Some((scope, _)) = self.shared.settings.scope.split(name)
+        {
+            self.transport.set_tenant(scope.namespace.tenant());
+        }
     }
 
     /// Publishes the queued messages up to the first that must still wait.
@@ -374,7 +402,9 @@ impl Connection {
         let route = publishing.routes.get_mut(route).expect("a prepared message has a route");
         (route.idle_ticks, route.uses) = (0, route.uses.saturating_add(1));
         let mut message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
-        let (destination, network) = (&route.destination, self.transport.network());
+        let destination = &route.destination;
+        self.transport.set_tenant(destination.scope.namespace.tenant());
+        let account = self.transport.account();
         let partition = destination.place(&mut message, mapped, session.origin);
         let path = mapped.map_or(&*destination.path, |(_, path)| path);
         let retain = retain.then(|| self.shared.retaining.begin(&destination.scope, path));
@@ -390,13 +420,13 @@ impl Connection {
                 message.key = Some(path.to_owned().into());
             }
             let (topic, message) =
-                (first.cloned().unwrap_or_else(topic), Incoming { message, retain, _memory: network.lease(bytes) });
+                (first.cloned().unwrap_or_else(topic), Incoming { message, retain, _memory: account.lease(bytes) });
             self.apply(session, Event::Publish { id, topic, message });
             return Ok(());
         }
         let retain = retain.map(|update| {
             let message = RetainedMessage::of(path, &message);
-            Box::new(ToRetain { update, _memory: network.lease(message.entry.len()), message })
+            Box::new(ToRetain { update, _memory: account.lease(message.entry.len()), message })
         });
         let links = &mut self.links;
         let producer =

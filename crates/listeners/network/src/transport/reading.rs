@@ -4,13 +4,14 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use tenant_budget::NO_TENANT;
 use tokio::io::AsyncReadExt as _;
 
 use super::{Closed, Transport};
+use crate::budget::{FrameRoom, Lease, PublishAccount, Room};
 use crate::frame_progress::FrameProgress;
 use crate::framing::{FrameTooLarge, Framing};
 use crate::input::Input;
-use crate::overdraft::Overdraft;
 
 /// The block of a larger frame is freed with the frame. Otherwise the connection would keep it, outside the budget.
 const MAX_REUSED_BYTES: usize = 4 << 20;
@@ -22,21 +23,36 @@ pub enum Intake {
     Paused,
     /// Requests that add nothing to the memory budget. They keep flowing while it is used up.
     Requests,
-    /// Messages, which are read only while the memory budget has room.
+    /// Messages, which are read only while their tenant has room in the memory budget.
     Publishes,
+}
+
+/// Names one of the tenants of a connection that keeps the messages of several apart; see [`Transport::tenant_slot`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TenantSlot(u32);
+
+/// What a connection has charged to one tenant.
+struct Holding {
+    account: PublishAccount,
+    /// Bytes of unanswered publishes, apart from those with a [`Lease`].
+    charged: usize,
 }
 
 /// The read buffer of a connection, and the memory that it has charged to the budget.
 pub(super) struct Reading<F> {
     input: Input<F>,
-    /// Bytes of unanswered publishes that are charged to the budget.
-    charged: usize,
+    /// Indexed by [`TenantSlot`]. It is empty until the connection needs memory.
+    holdings: Vec<Holding>,
+    /// The holding that the next two fields and new large frames refer to.
+    current: TenantSlot,
     /// Bytes to charge to the budget at the next update.
     uncharged: usize,
     /// Bytes to release from the budget at the next update.
     unreleased: usize,
-    /// Bytes acquired from the budget for the large frame that is being read.
-    reserved: usize,
+    /// The memory for the large frame that is being read.
+    frame: Option<Box<FrameRoom>>,
+    /// The memory of the last large frame, until the next update.
+    finished_frame: Option<Lease>,
     /// Detects a peer that stalls in the middle of a large frame.
     frame_progress: FrameProgress,
     /// Whether reading from the socket is paused by back-pressure or for lack of memory.
@@ -49,10 +65,12 @@ impl<F: Framing> Reading<F> {
     pub(super) fn new() -> Self {
         Self {
             input: Input::new(),
-            charged: 0,
+            holdings: Vec::new(),
+            current: TenantSlot::default(),
             uncharged: 0,
             unreleased: 0,
-            reserved: 0,
+            frame: None,
+            finished_frame: None,
             frame_progress: FrameProgress::default(),
             paused: false,
             paused_since_tick: false,
@@ -63,11 +81,16 @@ impl<F: Framing> Reading<F> {
         self.paused_since_tick = false;
         self.input.tick();
     }
+
+    /// Bytes acquired from the budget for the large frame that is being read.
+    fn reserved(&self) -> usize {
+        self.frame.as_ref().map_or(0, |room| room.bytes())
+    }
 }
 
 impl<F: Framing> Transport<F> {
     /// Removes the first frame from the input if it is complete, and returns it with its header. Call it until it
-    /// returns `None` before reading more. A frame that is kept needs a [`Lease`](crate::Lease).
+    /// returns `None` before reading more. A frame that is kept needs a [`Lease`].
     ///
     /// A large frame stays charged until the next read or [`Self::update_budget`]. Otherwise other threads could take
     /// its room before its message is charged.
@@ -95,11 +118,8 @@ impl<F: Framing> Transport<F> {
         if bytes > MAX_REUSED_BYTES {
             *self.input() = BytesMut::from(&self.input()[..]);
         }
-        if self.reading.reserved > 0 {
-            let reserved = std::mem::take(&mut self.reading.reserved);
-            self.reading.charged += reserved;
-            self.network.update_overdraft(reserved, 0);
-            self.release_memory(reserved);
+        if let Some(room) = self.reading.frame.take() {
+            self.reading.finished_frame = Some(room.into_lease());
             self.release_frame();
         }
         Ok(Some(frame))
@@ -120,7 +140,7 @@ impl<F: Framing> Transport<F> {
     /// publish, its message must be charged by now.
     #[inline]
     pub fn finish_frame(&mut self) {
-        if self.reading.reserved > 0 {
+        if self.reading.frame.is_some() {
             self.update_budget();
             self.release_frame();
         }
@@ -129,16 +149,13 @@ impl<F: Framing> Transport<F> {
     /// Gives up what the connection has acquired for reading a large frame. If the frame is incomplete, the next read
     /// acquires it again.
     pub fn release_frame(&mut self) {
-        if let Some(overdraft) = self.network.overdraft() {
-            overdraft.release_frame(self.outbox.id());
-        }
-        self.network.budget().release_frame(self.outbox.id(), std::mem::take(&mut self.reading.reserved));
+        self.reading.frame = None;
         self.reading.frame_progress = FrameProgress::default();
     }
 
     /// Whether a large frame has started for which no memory has been acquired yet.
     pub fn is_large_frame_starting(&self) -> bool {
-        self.reading.reserved == 0 && self.reading.input.large_frame_bytes().is_some()
+        self.reading.reserved() == 0 && self.reading.input.large_frame_bytes().is_some()
     }
 
     /// Whether reading is paused by back-pressure or for lack of memory.
@@ -149,6 +166,61 @@ impl<F: Framing> Transport<F> {
     /// Whether reading was paused at any time since the last [`Self::tick`], so that the peer's silence proves nothing.
     pub fn was_paused_since_tick(&self) -> bool {
         self.reading.paused_since_tick || self.reading.paused
+    }
+
+    /// Returns the account of the connection's tenant, which is [`NO_TENANT`] until the protocol has named one.
+    #[inline]
+    pub fn account(&mut self) -> &PublishAccount {
+        &self.holding().account
+    }
+
+    /// Whether the protocol has named a tenant.
+    pub fn has_tenant(&self) -> bool {
+        self.reading.holdings.iter().any(|holding| holding.account.tenant() != NO_TENANT)
+    }
+
+    /// Names the tenant of a connection that usually has only one. What the connection has charged moves to that tenant,
+    /// because it waits behind the tenant's message. Leases stay where they are.
+    #[inline]
+    pub fn set_tenant(&mut self, tenant: &str) {
+        if self.account().tenant() != tenant {
+            self.set_account(&self.network.account(tenant));
+        }
+    }
+
+    /// Like [`Self::set_tenant`], with an account from [`Self::network`] that the caller also uses.
+    pub fn set_account(&mut self, account: &PublishAccount) {
+        let holding = self.holding();
+        if !holding.account.is_same(account) {
+            account.update(holding.charged, 0);
+            std::mem::replace(&mut holding.account, account.clone()).update(0, holding.charged);
+            // A frame that has begun must not go on waiting for room that it no longer needs.
+            if self.reading.frame.is_some() {
+                self.release_frame();
+            }
+        }
+    }
+
+    /// Adds a tenant to a connection that may have any number of them, and selects it. The connection is read only while
+    /// each tenant for which it holds messages has room.
+    pub fn tenant_slot(&mut self, tenant: &str) -> TenantSlot {
+        let at = self.reading.holdings.iter().position(|holding| holding.account.tenant() == tenant);
+        let at = at.unwrap_or_else(|| {
+            self.reading.holdings.push(Holding { account: self.network.account(tenant), charged: 0 });
+            self.reading.holdings.len() - 1
+        });
+        let slot = TenantSlot(at as u32);
+        self.select_tenant(slot);
+        slot
+    }
+
+    /// Makes the following charges and releases refer to this tenant.
+    #[inline]
+    pub fn select_tenant(&mut self, slot: TenantSlot) {
+        if slot != self.reading.current {
+            self.update_budget();
+            self.reading.current = slot;
+        }
     }
 
     /// Records that a publish has been read and will hold `bytes` of memory.
@@ -163,24 +235,23 @@ impl<F: Framing> Transport<F> {
 
     /// Applies the recorded charges and releases to the shared budget, which is thus not updated for every message.
     /// Call it before waiting.
+    #[inline]
     pub fn update_budget(&mut self) {
-        let reading = &mut self.reading;
-        let (added, released) = (std::mem::take(&mut reading.uncharged), std::mem::take(&mut reading.unreleased));
-        let held = reading.charged + added;
-        assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
-        reading.charged = held - released;
-        self.network.update_overdraft(added, released);
-        if added > 0 {
-            self.network.budget().charge(added);
+        if self.reading.uncharged > 0 || self.reading.unreleased > 0 {
+            let added = std::mem::take(&mut self.reading.uncharged);
+            let released = std::mem::take(&mut self.reading.unreleased);
+            let holding = self.holding();
+            let held = holding.charged + added;
+            assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
+            holding.charged = held - released;
+            holding.account.update(added, released);
         }
-        self.network.budget().release(released);
+        self.reading.finished_frame = None;
     }
 
     /// Reads from the socket once. Ready when input has arrived.
     pub fn poll_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
-        if self.reading.unreleased > 0 {
-            self.update_budget();
-        }
+        self.update_budget();
         if self.poll_may_read(intake, cx).is_pending() {
             self.note_paused(true);
             return Poll::Pending;
@@ -222,21 +293,34 @@ impl<F: Framing> Transport<F> {
 
     /// Gives back all memory of a connection that is closing.
     pub(super) fn stop_reading(&mut self) {
-        self.network.update_overdraft(0, self.reading.charged);
-        self.network.budget().release(self.reading.charged);
+        self.reading.holdings.drain(..).for_each(|holding| holding.account.update(0, holding.charged));
+        self.reading.finished_frame = None;
         self.release_frame();
         self.note_paused(false);
     }
 
-    fn poll_may_read(&self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
+    #[inline]
+    fn holding(&mut self) -> &mut Holding {
+        if self.reading.holdings.is_empty() {
+            self.reading.holdings = vec![Holding { account: self.network.account(NO_TENANT), charged: 0 }];
+        }
+        &mut self.reading.holdings[self.reading.current.0 as usize]
+    }
+
+    fn poll_may_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
+        let Reading { input, holdings, current, frame, .. } = &mut self.reading;
         match intake {
             Intake::Paused => Poll::Pending,
-            // A large frame acquires its memory separately, in `poll_memory`.
-            Intake::Publishes if self.reading.input.large_frame_bytes().is_none() => {
-                match self.network.budget().poll_open(cx) {
-                    Poll::Pending if self.network.overdraft().is_some_and(Overdraft::is_open) => Poll::Ready(()),
-                    polled => polled,
+            Intake::Publishes if frame.is_none() => {
+                // A large frame acquires the memory of the current tenant separately, in `poll_memory`.
+                let is_small = input.large_frame_bytes().is_none();
+                for (at, holding) in holdings.iter().enumerate() {
+                    let is_asked = if at == current.0 as usize { is_small } else { holding.charged > 0 };
+                    if is_asked && ready!(holding.account.poll_open(cx)) == Room::Scarce {
+                        input.shrink();
+                    }
                 }
+                Poll::Ready(())
             }
             Intake::Publishes | Intake::Requests => Poll::Ready(()),
         }
@@ -244,32 +328,21 @@ impl<F: Framing> Transport<F> {
 
     /// Ready when the budget has granted the memory for the next read of a large frame.
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let reserved = self.reading.reserved;
-        let Some(wanted) = self.reading.input.large_frame_bytes().filter(|wanted| *wanted > reserved) else {
-            return Poll::Ready(());
-        };
-        let frame = self.front_frame_len().unwrap_or(wanted);
-        let (budget, id) = (self.network.budget(), self.outbox.id());
-        let has_begun = reserved > 0 || budget.poll_begin(id, frame, cx).is_ready();
-        if !has_begun || budget.poll_acquire(id, wanted - reserved, frame, cx).is_pending() {
-            if !self.network.overdraft().is_some_and(|overdraft| overdraft.admit_frame(id)) {
-                return Poll::Pending;
-            }
-            budget.charge(wanted - reserved);
-        }
-        self.reading.reserved = wanted;
-        Poll::Ready(())
+        let Some(wanted) = self.reading.input.large_frame_bytes() else { return Poll::Ready(()) };
+        let (frame, id) = (self.front_frame_len().unwrap_or(wanted), self.outbox.id());
+        let room = self.reading.frame.take().unwrap_or_else(|| Box::new(self.account().begin_frame(id)));
+        self.reading.frame.insert(room).poll_grow(wanted, frame, cx)
     }
 
     /// Polled while the socket has no data. Ready when the connection must close, because it holds memory for a stalled
     /// frame while other connections wait for memory.
     fn poll_stalled_frame(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
-        if self.reading.reserved == 0 {
+        if self.reading.reserved() == 0 {
             return Poll::Pending;
         }
         loop {
             let has_progressed = ready!(self.reading.frame_progress.poll_check(self.reading.input.bytes.len(), cx));
-            if !has_progressed && self.network.budget().is_contended() {
+            if !has_progressed && self.network.is_budget_contended() {
                 return Poll::Ready(Closed::NotSending);
             }
         }

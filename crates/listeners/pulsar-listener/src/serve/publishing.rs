@@ -40,6 +40,7 @@ impl Connection {
             }
             Some(ProducerSlot::Opening { .. }) | None => return Err(CloseReason::NoProducer(producer_id)),
         };
+        self.transport.select_tenant(open.in_flight.tenant);
         if is_full && open.created.is_non_persistent && !self.publish_pause.holds(producer_id) {
             let messages = u32::try_from(send.num_messages()).unwrap_or(0);
             let highest_sequence_id = send.highest_sequence_id;
@@ -161,6 +162,7 @@ impl Connection {
         }
         let (session, shared) = (self.broker_session.clone(), Arc::clone(&self.shared));
         self.start(async move {
+            let topic = new.topic.clone();
             let created = async {
                 if has_transactions {
                     // This creates a system topic, so the permission is checked first.
@@ -173,7 +175,7 @@ impl Connection {
             runtime::select! {
                 biased;
                 result = created => {
-                    RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result }
+                    RequestOutcome::ProducerOpened { producer_id, request_id, attempt, topic, result }
                 }
                 _ = cancelled => RequestOutcome::Nothing,
             }

@@ -1,0 +1,65 @@
+//! Shares the HTTP server between tenants, for the requests whose duration a tenant decides: WebSockets, and publishes,
+//! which wait for rate limits and storage. They leave room for the admin API, the metrics and health checks.
+
+use axum::http::{HeaderMap, StatusCode, header};
+use broker::api::{Charge, Purpose, ShareExceeded, TenantBudget};
+use http_server::{Limits, UNBUDGETED_BYTES};
+
+use crate::reply::Refusal;
+
+/// This fraction of the connections is kept for other requests.
+const RESERVE_DIVISOR: usize = 16;
+
+#[derive(Clone)]
+pub(crate) struct LongRequests {
+    pub(crate) connections: TenantBudget,
+    bodies: TenantBudget,
+    max_body_bytes: usize,
+}
+
+impl LongRequests {
+    /// `limits` is `None` if the server has none.
+    pub(crate) fn new(limits: Option<&Limits>) -> Self {
+        let connections = limits.and_then(|limits| limits.connections).unwrap_or(usize::MAX);
+        let bodies_bytes = limits.map_or(usize::MAX, Limits::bodies_bytes);
+        Self {
+            connections: TenantBudget::new(
+                "maxHttpServerConnections",
+                (connections - connections.div_ceil(RESERVE_DIVISOR)).max(1),
+            ),
+            bodies: TenantBudget::new("the memory for request bodies", bodies_bytes),
+            max_body_bytes: limits.map_or(0, |limits| limits.body_bytes),
+        }
+    }
+
+    /// Charges the connection and the body of a publish request to its tenant. Fails with 503 if they do not fit.
+    pub(crate) fn admit_publish(&self, tenant: &str, headers: &HeaderMap) -> Result<[Charge; 2], Refusal> {
+        let refusal = |error: ShareExceeded| {
+            Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later"))
+        };
+        let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let bytes = length.unwrap_or(self.max_body_bytes).saturating_sub(UNBUDGETED_BYTES);
+        let connection = self.connections.account(tenant, Purpose::Count).try_charge(1).map_err(refusal)?;
+        let account = self.bodies.account(tenant, Purpose::Count);
+        // The first body is in memory already, and may be larger than a share.
+        let body = if account.used() == 0 { Ok(account.force_charge(bytes)) } else { account.try_charge(bytes) };
+        Ok([connection, body.map_err(refusal)?])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_waiting_publishes_of_a_tenant_leave_connections_and_memory_to_others() {
+        for (connections, body_bytes, admitted) in [(32, 100, 27), (2048, 1_000_000, 30)] {
+            let limits = Limits { connections: Some(connections), ..Limits::default() };
+            let requests = LongRequests::new(Some(&limits));
+            let headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, body_bytes.into())]);
+            let waiting = Vec::from_iter(std::iter::from_fn(|| requests.admit_publish("a", &headers).ok()));
+            assert_eq!(waiting.len(), admitted);
+            assert!(requests.admit_publish("b", &headers).is_ok());
+        }
+    }
+}
