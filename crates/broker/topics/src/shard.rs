@@ -15,6 +15,7 @@ mod rounds;
 mod runtime;
 mod sessions;
 mod topic_config;
+mod turns;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -245,9 +246,9 @@ impl<G: ShardRuntime> Shard<G> {
             out: Outboxes::new(index, env.outbound.clone()),
             traces: Recorder::new(Tracer::installed()),
             session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
+            adds: Adds::new(sink, env.config.max_publish_buffer_bytes),
             env,
             context,
-            adds: Adds::new(sink),
             rounds: Rounds::default(),
             evictions: Evictions::default(),
             last_config: None,
@@ -329,12 +330,12 @@ impl<G: ShardRuntime> Shard<G> {
                 self.command(command, now);
             }
             was_idle = has_waited && self.has_nothing_else_to_do();
-            if was_idle && !self.adds.is_empty() {
+            if was_idle && !self.adds.ready.is_empty() {
                 let began_us = self.runtime.monotonic_us();
-                self.adds.send_while_idle().await;
+                self.adds.ready.send_while_idle().await;
                 mailbox.use_spare_time(self.runtime.monotonic_us() - began_us);
             } else {
-                self.adds.send();
+                self.adds.ready.send();
             }
             // Release the capacity left by a burst.
             if batch.capacity() > 4096 {
@@ -347,6 +348,7 @@ impl<G: ShardRuntime> Shard<G> {
             if now.monotonic_ms.saturating_sub(last_tick) >= TICK.as_millis() as u64 {
                 last_tick = now.monotonic_ms;
                 self.runtime.reset_sleep(alarm.as_mut(), TICK);
+                self.adds.tick(now.monotonic_ms);
                 self.tick(now);
             }
             self.advance_rounds(work, now);
@@ -382,6 +384,7 @@ impl<G: ShardRuntime> Shard<G> {
     /// Passes the results of one commit to their topics, in write order.
     fn added(&mut self, done: Vec<AddDone>, now: Now) {
         self.context.cache.block_written();
+        self.adds.on_answers(&done, now.monotonic_ms);
         let mut done = done.into_iter();
         while let Some(run) = done.as_slice().chunk_by(|one, next| one.owner == next.owner).next() {
             let (owner, count) = (run[0].owner, run.len());
@@ -430,7 +433,7 @@ impl<G: ShardRuntime> Shard<G> {
             std::mem::swap(&mut self.performing, &mut self.effects);
             for effect in self.performing.drain(..) {
                 match effect {
-                    Effect::Append { bookie, op } => self.adds.push(bookie, op),
+                    Effect::Append { bookie, op } => self.adds.push(&topic.name, bookie, op, now.monotonic_ms),
                     Effect::Run(task) => {
                         let (context, completions) = (self.context.clone(), self.completions.clone());
                         let read_since_us = task.is_read().then_some(now.monotonic_us);
@@ -518,6 +521,7 @@ impl<G: ShardRuntime> Shard<G> {
 
     /// Deletes the data of a closed topic, unless another broker has opened it since: this broker may have lost
     /// ownership without noticing. The topic cannot be opened on this shard until the deletion has ended.
+    #[expect(clippy::disallowed_methods, reason = "the topic was closed for its deletion with a permit")]
     fn delete(
         &mut self,
         name: TopicName,
@@ -585,7 +589,7 @@ impl<G: ShardRuntime> Shard<G> {
                 self.resumed_reading.insert(key);
             }
         }
-        self.adds.send();
+        self.adds.ready.send();
         for topic in self.out.flush() {
             self.mark_dirty(topic);
         }

@@ -1,14 +1,30 @@
-//! Collects the adds of a loop iteration, so that those for one bookie share a commit.
+//! Collects the adds of a loop iteration, so that those for one bookie share a commit. While the bookies have a queue,
+//! the adds first wait for their tenant's [turn](super::turns).
 
 use std::future::poll_fn;
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bookkeeper_proto::{AddOp, AddSink};
+use bookkeeper_proto::{AddDone, AddOp, AddSink};
 use ledger::BookieAccess;
+use pulsar_proto::TopicName;
+use rustc_hash::FxBuildHasher;
 
-/// The adds that have not been sent yet, by bookie.
+use super::turns::{Add, Turns};
+
+/// The smallest window of a tenant is this fraction of the publish buffer, but at least [`MIN_WINDOW_BYTES`].
+const WINDOW_DIVISOR: usize = 32;
+const MIN_WINDOW_BYTES: usize = 256 << 10;
+
+/// The adds that have not been sent yet.
 pub(super) struct Adds {
+    turns: Turns<(Arc<dyn BookieAccess>, AddOp)>,
+    pub(super) ready: Batches,
+}
+
+/// The adds that are sent in this loop iteration, by bookie.
+pub(super) struct Batches {
     sink: Arc<dyn AddSink>,
     /// The batches in use come first. The others keep their buffers.
     batches: Vec<Batch>,
@@ -21,20 +37,52 @@ struct Batch {
 }
 
 impl Adds {
+    pub(super) fn new(sink: Arc<dyn AddSink>, publish_buffer_bytes: usize) -> Self {
+        let turns = Turns::new((publish_buffer_bytes / WINDOW_DIVISOR).max(MIN_WINDOW_BYTES));
+        Adds { turns, ready: Batches::new(sink) }
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, topic: &TopicName, bookie: Arc<dyn BookieAccess>, op: AddOp, now_ms: u64) {
+        if !self.turns.wants(now_ms) {
+            return self.ready.push(bookie, op);
+        }
+        let add =
+            Add { id: (op.ledger, op.entry), bytes: op.bytes.len(), is_slow: bookie.is_slow(), item: (bookie, op) };
+        self.turns
+            .push(FxBuildHasher.hash_one(topic.tenant()), add, now_ms, |(bookie, op)| self.ready.push(bookie, op));
+    }
+
+    #[inline]
+    pub(super) fn on_answers(&mut self, answers: &[AddDone], now_ms: u64) {
+        for done in answers {
+            if !self.turns.awaits_answers() {
+                break;
+            }
+            self.turns.on_answer((done.ledger, done.entry), now_ms, |(bookie, op)| self.ready.push(bookie, op));
+        }
+    }
+
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        self.turns.check(now_ms, |(bookie, op)| self.ready.push(bookie, op));
+    }
+}
+
+impl Batches {
     /// In a long loop iteration, a batch of this size is sent early so that the disk can start.
     const MAX: usize = 256;
     /// Bounds the search for a bookie's batch.
     const MAX_BATCHES: usize = 8;
 
-    pub(super) fn new(sink: Arc<dyn AddSink>) -> Self {
-        Adds { sink, batches: Vec::from_iter(std::iter::repeat_with(Batch::default).take(Self::MAX_BATCHES)) }
+    fn new(sink: Arc<dyn AddSink>) -> Self {
+        Batches { sink, batches: Vec::from_iter(std::iter::repeat_with(Batch::default).take(Self::MAX_BATCHES)) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.batches[0].bookie.is_none()
     }
 
-    pub(super) fn push(&mut self, bookie: Arc<dyn BookieAccess>, op: AddOp) {
+    fn push(&mut self, bookie: Arc<dyn BookieAccess>, op: AddOp) {
         let fits = |batch: &Batch| batch.bookie.as_ref().is_none_or(|own| Arc::ptr_eq(own, &bookie));
         let found = self.batches.iter().position(fits).filter(|at| self.batches[*at].ops.len() < Self::MAX);
         if found.is_none() {
