@@ -46,8 +46,9 @@ pub(super) struct Remote {
     /// Whether the broker's own client settings were known when `options` was made.
     has_own_options: bool,
     options: ClientOptions,
-    /// The clients by service URL and shard. The tasks of a connection run on the thread that opened it.
-    clients: Mutex<HashMap<(String, usize), Client>>,
+    /// The clients by service URL, tenant and shard. The remote broker stops reading a connection whose tenant it holds
+    /// back, and the tasks of a connection run on the thread that opened it.
+    clients: Mutex<HashMap<(String, String, usize), Client>>,
 }
 
 impl Replication {
@@ -111,7 +112,7 @@ impl Replication {
             return Ok(remote.clone());
         }
         if let Some((outdated, _)) = all.remove(cluster) {
-            for ((_, shard), client) in outdated.clients.lock().drain() {
+            for ((.., shard), client) in outdated.clients.lock().drain() {
                 self.shards.spawn_on(
                     shard,
                     TaskKind::Connection("closing a remote cluster's client"),
@@ -201,7 +202,8 @@ impl Remote {
         if parsed.is_tls() != is_tls {
             return Err(format!("{url} does not fit the cluster's TLS settings"));
         }
-        Ok(self.clients.lock().entry((url, shard)).or_insert_with(|| Client::new(parsed, self.options.clone())).clone())
+        let key = (url, topic.tenant().to_owned(), shard);
+        Ok(self.clients.lock().entry(key).or_insert_with(|| Client::new(parsed, self.options.clone())).clone())
     }
 
     pub(super) fn has_admin_url(&self) -> bool {
