@@ -176,11 +176,9 @@ def test_a_search_by_time_finds_a_future_record_that_no_header_announces(clients
         builder._max_timestamp = 1
         assert wire.produce(topic, bytes(builder.build())) == (0, 0)
     assert {wire.produce(topic, thousand)[0] for _ in range(101)} == {0}
-    until(lambda: wire.list_offset(topic, FUTURE_MS) == (0, 1, FUTURE_MS), what="the record")
-    # Only a log with other producers than Kafka's is read for its timestamps.
+    assert wire.list_offset(topic, FUTURE_MS) == (0, 1, FUTURE_MS)
     path = f"{TOPICS}{topic}-partition-0/internal-info"
-    notes = until(lambda: clients.server.get(path)["properties"].get("hulse.dated-ahead-1"), what="the notes")
-    assert ("checked" in notes) == (source == "Pulsar")
+    until(lambda: clients.server.get(path)["properties"].get("hulse.time-index-1"), what="the index")
 
 
 def test_a_request_beyond_the_memory_limit_is_answered(clients):

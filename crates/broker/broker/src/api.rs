@@ -59,7 +59,6 @@ pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_p
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
-pub use topics::formats::dated_ahead::DatedAhead;
 pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};
@@ -70,7 +69,7 @@ pub use topics::{
     PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck, unpinned,
 };
-pub use topics::{AckReceipt, Traffic, TrafficWatch, claims, work_queue};
+pub use topics::{AckReceipt, Traffic, TrafficWatch, claims, time_index, work_queue};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Sequencing,

@@ -17,6 +17,7 @@ use pulsar_proto::{PayloadBlock, TopicName};
 use rate_limit::{Limit, SenderThrottle};
 use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow, source_property};
 use runtime::clock::since_start;
+use topics::time_index::TimeRange;
 use topics::{
     AccessMode, DroppedPublish, Mailbox, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle, Publish, unpinned,
 };
@@ -235,6 +236,7 @@ impl Producer {
             is_chunk,
             transaction,
             sequencing: Default::default(),
+            times: None,
         }))
     }
 
@@ -309,6 +311,14 @@ impl Producer {
 }
 
 impl ValidPublish {
+    /// Announces the timestamps of the records, for the topic's time index. They must include all that readers see.
+    #[must_use]
+    #[inline]
+    pub fn with_times(mut self, times: TimeRange) -> Self {
+        self.0.times = Some(times);
+        self
+    }
+
     /// Copies the payload out of the buffer that it shares with others, for a publish that may wait for long.
     #[must_use]
     pub fn unpinned(self) -> Self {

@@ -134,6 +134,7 @@ impl EventPublisher {
             payload,
             is_chunk: false,
             sequencing: Default::default(),
+            times: None,
             transaction: None,
         });
         let mut items = Vec::new();

@@ -20,9 +20,9 @@ use pulsar_proto::transaction::{Role, role_of};
 use tokio::sync::oneshot;
 
 use crate::background_tasks::compacted::CompactedLedger;
-use crate::formats::dated_ahead::DatedAhead;
 use crate::idempotence::ProducerState;
 use crate::mailbox::Reply;
+use crate::time_index::TimeIndex;
 
 pub use self::handle::{LogHandle, OpenedLog};
 pub(crate) use self::shared::{LogStatus, SharedLog};
@@ -126,8 +126,9 @@ pub(crate) enum LogRequest {
         ledger: LedgerId,
         reply: Reply<()>,
     },
-    DatedAhead(oneshot::Sender<DatedAhead>),
-    NoteDatedAhead(DatedAhead, Reply<()>),
+    TimeIndex(oneshot::Sender<TimeIndex>),
+    /// Reports what a search has found in this many bytes.
+    AddToTimeIndex(TimeIndex, u64),
     /// Reports a read of the compacted ledger.
     Count(Traffic),
     Producers(Reply<Vec<ProducerState>>),

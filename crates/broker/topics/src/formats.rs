@@ -7,7 +7,7 @@
 
 pub(crate) mod cleaning;
 pub(crate) mod cursors;
-pub mod dated_ahead;
 pub(crate) mod deduplication;
 pub(crate) mod properties;
+pub(crate) mod time_index;
 pub mod wire;

@@ -70,6 +70,7 @@ pub mod fuzz;
 pub mod mailbox;
 pub mod options;
 pub mod stats;
+pub mod time_index;
 pub mod work_queue;
 
 mod ack_log;

@@ -55,8 +55,6 @@ pub struct PublishOptions {
     pub sends_source_positions: bool,
     /// Once the topic refuses a message, it refuses all later ones, so that the first can be sent again with its sequence id.
     pub is_gapless: bool,
-    /// The producer notes its records that are [dated ahead](crate::formats::dated_ahead). No client can set this.
-    pub notes_timestamps: bool,
 }
 
 /// An option that is stored with a subscription.

@@ -12,6 +12,7 @@ use crate::idempotence::Sequencing;
 use crate::mailbox::{Command, Mailbox};
 use crate::options::PublishOptions;
 use crate::outbound::Outbox;
+use crate::time_index::TimeRange;
 
 pub use managed_ledger::SHADOW_SOURCE;
 
@@ -149,6 +150,8 @@ pub struct Publish {
     /// The transaction named in the message's metadata.
     pub transaction: Option<TxnId>,
     pub sequencing: Sequencing,
+    /// The timestamps that Kafka's readers will see, if the listener knows them. They go into the topic's time index.
+    pub times: Option<TimeRange>,
 }
 
 /// A message to a non-persistent topic that the listener dropped for lack of capacity. The producer still gets a

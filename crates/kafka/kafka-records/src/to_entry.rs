@@ -72,7 +72,13 @@ pub struct EntryOptions<'a> {
 
 /// Checks the records of `batch`, which [`Batch::parse_produced`] returned, and builds the entry to store.
 pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<PayloadBlock, BatchError> {
-    let header = &batch.header;
+    to_timed_entry(batch, options).map(|(block, _)| block)
+}
+
+/// Like [`to_entry`]. Also returns the smallest and the largest timestamp that readers will see, because not every
+/// producer fills in the header correctly.
+pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
+    let (header, mut times_ms) = (&batch.header, [i64::MAX, i64::MIN]);
     let records = batch.decompress(options.limit_bytes)?;
     let mut size = Size(0);
     let (mut first_key, mut all_have_keys) = (None, true);
@@ -87,6 +93,7 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
         {
             return Err(BatchError::Timestamp { index, timestamp_ms: record.timestamp_ms, first_ms, last_ms });
         }
+        times_ms = [times_ms[0].min(record.timestamp_ms), times_ms[1].max(record.timestamp_ms)];
         (first_key, all_have_keys) = (first_key.or(record.key), all_have_keys && record.key.is_some());
         put_single_metadata(&record, &mut size);
         size.0 += SIZE_BYTES + record.value.map_or(0, <[u8]>::len);
@@ -94,9 +101,12 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
     if size.0 > options.limit_bytes {
         return Err(BatchError::TooLarge { limit_bytes: options.limit_bytes });
     }
+    if options.has_append_time {
+        times_ms = [options.publish_time_ms as i64; 2];
+    }
     let codec = options.codec.unwrap_or(header.codec);
     if options.format == EntryFormat::Kafka && !options.is_compacted {
-        return Ok(kafka_entry(batch, &records, codec, options));
+        return Ok((kafka_entry(batch, &records, codec, options), times_ms));
     }
     // Key_Shared subscriptions go by the key of the entry. Pulsar's own producers give it the key of its first message.
     let key = first_key.filter(|key| all_have_keys && key.len() <= MAX_ENTRY_KEY_BYTES);
@@ -128,7 +138,7 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
         block = start(codec, compressed.len());
         block.extend_from_slice(&compressed);
     }
-    Ok(finish_block(block))
+    Ok((finish_block(block), times_ms))
 }
 
 /// Converts a payload in [`EntryFormat::Kafka`] with `count` records to an uncompressed Pulsar batch.

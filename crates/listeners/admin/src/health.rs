@@ -49,6 +49,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         payload_crc,
         is_chunk: false,
         sequencing: Default::default(),
+        times: None,
         transaction: None,
     });
     let mut answers = Vec::new();

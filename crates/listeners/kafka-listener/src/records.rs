@@ -35,7 +35,6 @@ mod readers;
 mod reading;
 mod requests;
 mod sizes;
-mod time_notes;
 mod time_search;
 mod transactional;
 

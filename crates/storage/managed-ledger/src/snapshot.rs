@@ -104,13 +104,23 @@ impl LogSnapshot {
         self.locations.read(context, first.ledger, first.entry, last.entry, limit.max_bytes).await
     }
 
+    pub fn entry_count(&self) -> u64 {
+        self.span.len()
+    }
+
+    /// Reads one entry without the cache. They are numbered from 0 to before [`Self::entry_count`].
+    pub async fn entry(&self, context: &Context, number: u64) -> Result<Entry, ReadError> {
+        let at = self.span.at(number);
+        let entries = self.locations.read(context, at.ledger, at.entry, at.entry, 0).await?;
+        entries.into_iter().next().ok_or(ReadError::Nothing { ledger: at.ledger })
+    }
+
     async fn probe(&self, context: &Context, mut number: u64) -> Result<Probe, ReadError> {
         let mut unindexed = None;
         while number < self.span.len() {
             let at = self.span.at(number);
-            number = match self.locations.read(context, at.ledger, at.entry, at.entry, 0).await {
-                Ok(entries) => {
-                    let entry = entries.first().ok_or(ReadError::Nothing { ledger: at.ledger })?;
+            number = match self.entry(context, number).await {
+                Ok(entry) => {
                     if let Some(indexes) = entry.indexes() {
                         let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
                         return Ok(Probe { number, indexes, stored_ms: stored_ms.unwrap_or(0), unindexed });

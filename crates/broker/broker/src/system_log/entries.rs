@@ -83,6 +83,7 @@ impl NextEntry {
             is_chunk: false,
             transaction: None,
             sequencing: Default::default(),
+            times: None,
         }
     }
 }

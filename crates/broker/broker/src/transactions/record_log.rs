@@ -123,6 +123,7 @@ impl RecordLog {
             payload,
             is_chunk: false,
             sequencing: Default::default(),
+            times: None,
             transaction: None,
         });
     }

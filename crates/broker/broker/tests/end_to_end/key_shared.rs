@@ -32,6 +32,7 @@ fn with_metadata(sequence_id: u64, payload: &str, set: impl FnOnce(&mut MessageM
         payload,
         is_chunk: false,
         sequencing: Default::default(),
+        times: None,
         transaction: None,
     }
 }

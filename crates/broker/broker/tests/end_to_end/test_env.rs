@@ -267,6 +267,7 @@ pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish
         payload,
         is_chunk: false,
         sequencing: Default::default(),
+        times: None,
         transaction: metadata
             .txnid_most_bits
             .zip(metadata.txnid_least_bits)

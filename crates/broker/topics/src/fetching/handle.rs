@@ -1,6 +1,7 @@
 //! The handle with which one reader fetches from one topic.
 
 use std::future::poll_fn;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{self, Poll};
 
@@ -16,15 +17,18 @@ use super::{
     Place, ReadOutcome, SharedLog, Traffic,
 };
 use crate::background_tasks::compacted::{self, CompactedLedger};
-use crate::formats::dated_ahead::DatedAhead;
 use crate::idempotence::ProducerState;
 use crate::mailbox::{Command, Mailbox};
+use crate::time_index::TimeIndex;
 
 /// An offset at most this far after a known place is reached by reading on, which is cheaper than a search.
 const NEAR_MESSAGES: u64 = 256;
 
 /// The most bytes of one read from a compacted ledger.
 const MAX_COMPACTED_BYTES: usize = 1 << 20;
+
+/// A bisection passes at most this many entries that tell it nothing.
+const MAX_UNDECIDED: u64 = 16;
 
 /// A topic's answer to [`crate::TopicRequest::OpenLog`]. The topic stays loaded until this is dropped.
 pub struct OpenedLog {
@@ -243,6 +247,44 @@ impl LogHandle {
         Some(Fetched { entries, next_offset: next.offset, offsets })
     }
 
+    /// Bisects the log, and returns the offset after some entry within `offsets` that `is_early`, or else their start. If
+    /// the early entries come first, that is the last one. A [`Self::scan`] from there needs no search of its own.
+    ///
+    /// `is_early` gives `None` for an entry that tells nothing, such as a marker.
+    pub async fn bisect<F: Future<Output = Option<bool>>>(
+        &mut self,
+        offsets: Range<u64>,
+        is_early: impl Fn(FetchedEntry) -> F,
+    ) -> Result<u64, FetchError> {
+        let LogView { log, compacted } = self.view().await?;
+        let (mut first, mut end, mut passed) = (0, log.entry_count(), None);
+        while first < end {
+            let (middle, before) = (first + (end - first) / 2, first);
+            for number in middle..end.min(middle + MAX_UNDECIDED) {
+                // Whoever reads on from an earlier entry learns what is wrong with this one.
+                let Ok(entry) = log.entry(&self.storage, number).await else { break };
+                let Some(indexes) = entry.indexes().filter(|indexes| indexes.start < offsets.end) else { break };
+                let next = Place { offset: indexes.end, position: entry.position.next_entry() };
+                let is_passed = match indexes.end <= offsets.start {
+                    true => Some(true),
+                    false => is_early(FetchedEntry::new(entry, indexes.start)).await,
+                };
+                match is_passed {
+                    Some(true) => (first, passed) = (number + 1, Some(next)),
+                    Some(false) => {}
+                    None => continue,
+                }
+                break;
+            }
+            if first == before {
+                end = middle;
+            }
+        }
+        let Some(place) = passed.filter(|place| place.offset >= offsets.start) else { return Ok(offsets.start) };
+        self.scanning = compacted.is_none().then(|| Box::new((log, place)));
+        Ok(place.offset)
+    }
+
     /// Returns the exact log start.
     ///
     /// # Errors
@@ -294,13 +336,13 @@ impl LogHandle {
         Ok(self.offsets()?.start)
     }
 
-    pub async fn dated_ahead(&self) -> Result<DatedAhead, FetchError> {
-        self.log.ask(LogRequest::DatedAhead).await
+    pub async fn time_index(&self) -> Result<TimeIndex, FetchError> {
+        self.log.ask(LogRequest::TimeIndex).await
     }
 
-    /// Adds to the stored notes, and returns when that is durable. `notes` must include those of unfinished calls.
-    pub async fn note_dated_ahead(&self, notes: DatedAhead) -> Result<(), FetchError> {
-        self.log.ask(|reply| LogRequest::NoteDatedAhead(notes, reply)).await?.map_err(refusal)
+    /// Adds the index of entries that this handle has read, and that have this many bytes.
+    pub fn add_to_time_index(&self, found: TimeIndex, bytes: u64) {
+        self.log.post(LogRequest::AddToTimeIndex(found, bytes));
     }
 
     pub async fn replication(&self) -> Result<super::LogReplication, FetchError> {

@@ -116,8 +116,7 @@ impl LogFact {
 
 /// Returns the properties of a new managed ledger, which save a write of its node.
 pub(crate) fn initial_properties(policies: &Effective) -> Vec<(String, String)> {
-    let keys = policies.log.iter().flat_map(|_| [HAS_LOG_CONFIGS, super::dated_ahead::ALL_NOTED]);
-    keys.map(|key| (key.to_owned(), VERSION.to_string())).collect()
+    policies.log.iter().map(|_| (HAS_LOG_CONFIGS.to_owned(), VERSION.to_string())).collect()
 }
 
 /// Reads [`LogFact::HasRules`].

@@ -158,7 +158,6 @@ impl PublishOptions {
             follows_layout: follows_layout(metadata),
             sends_source_positions: metadata.contains_key(SOURCE_POSITIONS),
             is_gapless: metadata.contains_key(GAPLESS),
-            notes_timestamps: false,
         }
     }
 

@@ -27,7 +27,6 @@ use crate::fetching::{
     ReadOutcome, SharedLog, Traffic,
 };
 use crate::formats::cleaning::deleted_before;
-use crate::formats::dated_ahead::DatedAhead;
 use crate::mailbox::{PropertyChanges, Reply};
 
 /// The most entries of one fetch.
@@ -137,10 +136,11 @@ impl Topic {
                 let changes = fetching.delete_before(offset, ledger, topic.ledger);
                 self.change_properties(changes, reply, ctx);
             }
-            LogRequest::DatedAhead(reply) => drop(reply.send(DatedAhead::default().with_stored(self.ledger.managed()))),
-            LogRequest::NoteDatedAhead(notes, reply) => {
-                let change = notes.with_stored(self.ledger.managed()).to_property();
-                self.change_properties(vec![change], reply, ctx);
+            LogRequest::TimeIndex(reply) => {
+                drop(reply.send(self.followers.times.index(&self.ledger)));
+            }
+            LogRequest::AddToTimeIndex(found, bytes) => {
+                self.followers.times.searched(&found, bytes, &self.ledger);
             }
             LogRequest::Count(traffic) => topic.count_fetch(traffic, ctx),
             LogRequest::Producers(reply) => self.followers.idempotence.list(reply),
@@ -381,7 +381,7 @@ impl Fetching {
             if matches!(visibility, Visibility::Open | Visibility::Unknown) {
                 if fetched.is_empty() {
                     // The dispatch starts the scan that decides it. If one is running, its next result does.
-                    *topic.dirty |= topic.transactions.has_idle_earlier_scan();
+                    *topic.dirty |= topic.transactions.has_idle_scan(entry.position);
                     self.undecided.insert(reader, read);
                     return None;
                 }

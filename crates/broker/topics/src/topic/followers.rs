@@ -15,6 +15,7 @@ pub(super) mod idempotence;
 mod log_reader;
 pub(super) mod replication;
 mod system_cursor;
+mod time_indexing;
 pub(super) mod transactions;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use self::idempotence::Idempotence;
 use self::log_reader::{LogReader, ReadProgress};
 use self::replication::Replication;
 use self::system_cursor::SystemCursor;
+use self::time_indexing::TimeIndexing;
 use self::transactions::{TransactionBuffer, Visibility};
 use super::log::TopicLog;
 use super::publishing::Publishing;
@@ -159,6 +161,7 @@ pub(super) struct Followers {
     pub idempotence: Idempotence,
     pub compaction: OnDemand<Compaction>,
     pub replication: Replication,
+    pub times: TimeIndexing,
     pub transactions: TransactionBuffer,
 }
 
@@ -171,6 +174,7 @@ const FOLLOWERS: &[TokenOwner] = &[
     TokenOwner::Idempotence,
     TokenOwner::Compaction,
     TokenOwner::Replication,
+    TokenOwner::TimeIndex,
     TokenOwner::Transactions,
 ];
 
@@ -220,6 +224,10 @@ impl Followers {
         (&mut self.replication, Some(&mut self.transactions))
     }
 
+    pub(super) fn times(&mut self) -> Selected<'_, TimeIndexing> {
+        (&mut self.times, Some(&mut self.transactions))
+    }
+
     pub(super) fn transactions(&mut self) -> Selected<'_, TransactionBuffer> {
         (&mut self.transactions, None)
     }
@@ -230,6 +238,7 @@ impl Followers {
             TokenOwner::Idempotence => (&mut self.idempotence, Some(&mut self.transactions)),
             TokenOwner::Compaction => (&mut self.compaction, Some(&mut self.transactions)),
             TokenOwner::Replication => (&mut self.replication, Some(&mut self.transactions)),
+            TokenOwner::TimeIndex => (&mut self.times, Some(&mut self.transactions)),
             TokenOwner::Transactions => (&mut self.transactions, None),
             TokenOwner::Publishing
             | TokenOwner::Requests
@@ -242,8 +251,14 @@ impl Followers {
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &dyn Follower> {
-        let all: [&dyn Follower; FOLLOWERS.len()] =
-            [&self.deduplication, &self.idempotence, &self.compaction, &self.replication, &self.transactions];
+        let all: [&dyn Follower; FOLLOWERS.len()] = [
+            &self.deduplication,
+            &self.idempotence,
+            &self.compaction,
+            &self.replication,
+            &self.times,
+            &self.transactions,
+        ];
         all.into_iter()
     }
 

@@ -8,6 +8,7 @@ mod by_key;
 mod by_size;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,7 +27,7 @@ use super::stats::DropRate;
 use super::tokens::TokenOwner;
 use super::traced::AnsweredPublish;
 use super::{Rates, ShardContext, State, Topic, answer};
-use crate::formats::dated_ahead::ALL_NOTED;
+use crate::formats::time_index::ALL_NOTED;
 use crate::idempotence::Sequencing;
 use crate::moves::{MoveEnd, Moved};
 use crate::options::PublishOptions;
@@ -34,6 +35,7 @@ use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
 };
+use crate::time_index::{Stretch, TimeRange};
 
 pub(super) use self::access::EPOCH_PROPERTY;
 
@@ -105,6 +107,8 @@ pub(super) struct PendingPublish {
     is_chunk: bool,
     /// When the shard took the publish, in monotonic microseconds.
     since_us: u64,
+    /// The number of offsets that the entry takes, and [`Publish::times`].
+    times: Option<(NonZeroU32, TimeRange)>,
 }
 
 /// The response to a publish that was not stored. It waits so that responses stay in order.
@@ -251,7 +255,7 @@ impl Topic {
             let message = format!("Topic '{}' reached max producers limit", self.name);
             return refuse(message);
         }
-        if !request.options.notes_timestamps && self.ledger.property(ALL_NOTED).is_some() {
+        if self.ledger.property(ALL_NOTED).is_some() {
             let removal = vec![(ALL_NOTED.to_owned(), None)];
             if self.property_changes.iter().all(|(queued, _)| *queued != removal) {
                 self.change_properties(removal, oneshot::channel().0, ctx);
@@ -362,6 +366,7 @@ impl Topic {
             bytes: publish.payload.len(),
             is_chunk: publish.is_chunk,
             since_us: ctx.now.monotonic_us,
+            times: NonZeroU32::new(publish.messages).zip(publish.times),
         });
         self.traces.publishing(token, &publish.payload, &self.ledger, ctx);
         let entry = NewEntry {
@@ -421,6 +426,10 @@ impl Topic {
         let publish = self.publishing.answered(token);
         if self.traces.wants_result(token, publish.since_us, ctx) {
             self.traces.published(self.publishing.for_trace(&publish), Ok(position), ctx);
+        }
+        if let Some((count, times)) = publish.times {
+            let entry = Stretch::unordered(last_index + 1 - u64::from(count.get())..last_index + 1, times);
+            self.follow(Followers::times, ctx, |one, topic, _| one.published(entry, publish.bytes, topic));
         }
         self.meters.counters.entries_in += 1;
         self.meters.counters.last_publish_ms = ctx.now.unix_ms;

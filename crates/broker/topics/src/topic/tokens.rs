@@ -19,10 +19,11 @@ pub(super) enum TokenOwner {
     Idempotence,
     Compaction,
     Replication,
+    TimeIndex,
     Transactions,
 }
 
-const OWNERS: [TokenOwner; 10] = [
+const OWNERS: [TokenOwner; 11] = [
     TokenOwner::Publishing,
     TokenOwner::Requests,
     TokenOwner::Dispatch,
@@ -32,6 +33,7 @@ const OWNERS: [TokenOwner; 10] = [
     TokenOwner::Idempotence,
     TokenOwner::Compaction,
     TokenOwner::Replication,
+    TokenOwner::TimeIndex,
     TokenOwner::Transactions,
 ];
 

@@ -35,6 +35,7 @@ async fn publish(fixture: &Fixture, topic: &str, ages_minutes: &[u64]) {
             payload_crc: block.verify().unwrap(),
             is_chunk: false,
             sequencing: Default::default(),
+            times: None,
             transaction: None,
         });
         outbox.ready().await;

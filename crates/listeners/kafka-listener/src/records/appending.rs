@@ -7,14 +7,17 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
+use broker::api::time_index::TimeRange;
 use broker::api::{
-    BrokerError, BrokerErrorKind, DatedAhead, NewProducer, Outbox, Peer, Producer, ProducerSequence, PublishHeader,
-    PublishOptions, PublishRefusal, Sequencing, TxnId, ValidPublish, shared_producer,
+    BrokerError, BrokerErrorKind, NewProducer, Outbox, Peer, Producer, ProducerSequence, PublishHeader, PublishRefusal,
+    Sequencing, TxnId, ValidPublish, shared_producer,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
-use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_entry};
+use kafka_records::{
+    Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_timed_entry,
+};
 use pulsar_proto::PayloadBlock;
 use runtime::clock::since_start;
 use runtime::{HashSet, clock};
@@ -74,10 +77,6 @@ pub(super) struct Part {
     /// The timestamp that the topic gives the records in place of their own.
     pub(super) append_time_ms: Option<u64>,
     pub(super) stage: Stage,
-    /// [`Part::connect`] has done all that the batch must wait for.
-    is_connected: bool,
-    /// The largest timestamp in `header` was taken from the records. Not every producer fills it in correctly.
-    has_exact_header: bool,
 }
 
 /// How far a part has come.
@@ -115,17 +114,7 @@ impl Part {
             Ok(_) => Stage::Received { records, transaction: None },
             Err(error) => Stage::failed(batch_refusal(&error)),
         };
-        Part {
-            key,
-            ticket,
-            target: None,
-            header,
-            bytes,
-            append_time_ms: None,
-            stage,
-            is_connected: false,
-            has_exact_header: false,
-        }
+        Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage }
     }
 
     pub(super) fn is_received(&self) -> bool {
@@ -152,13 +141,6 @@ impl Part {
         });
         let idempotent_name = sequence.map(|sequence| sequence.producer_name());
         let now_ms = clock::unix_ms();
-        if target.partition.needs_note(&header, now_ms) && !self.is_connected {
-            return Ok(());
-        }
-        let (first_ms, last_ms) = config.timestamp_limits_ms.map_or((i64::MIN, i64::MAX), |[before, after]| {
-            ((now_ms as i64).saturating_sub(before), (now_ms as i64).saturating_add(after))
-        });
-        let noted_ms = header.max_timestamp_ms.max((now_ms + DatedAhead::TOLERATED_MS) as i64);
         let options = EntryOptions {
             producer_name: idempotent_name.as_deref().unwrap_or(&target.name),
             sequence_id: sequence.map_or(target.next_sequence.load(Relaxed), |sequence| sequence.first.into()),
@@ -168,24 +150,18 @@ impl Part {
             format: target.format,
             codec: target.codec,
             has_append_time: config.uses_log_append_time,
-            timestamps_ms: Some((first_ms, if self.has_exact_header { last_ms } else { last_ms.min(noted_ms) })),
+            timestamps_ms: config
+                .timestamp_limits_ms
+                .map(|[before, after]| ((now_ms as i64).saturating_sub(before), (now_ms as i64).saturating_add(after))),
             is_compacted: config.is_compacted,
             limit_bytes,
         };
         let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
         let batch = Batch { header, body: &records[HEADER_BYTES..] };
         let converted = target.entry_of(&batch, &options);
-        let block = match converted {
-            Ok(block) => block,
+        let (block, [min_ms, max_ms]) = match converted {
+            Ok(converted) => converted,
             Err(error @ BatchError::TooLarge { .. }) => return Err(error),
-            Err(BatchError::Timestamp { .. }) if !self.has_exact_header => {
-                let records = batch.decompress(limit_bytes)?;
-                let max_timestamp_ms =
-                    header.records(&records).flatten().map(|one| one.timestamp_ms).fold(-1, i64::max);
-                self.header = Some(Header { max_timestamp_ms, ..header });
-                (self.has_exact_header, self.is_connected) = (true, false);
-                return self.convert(limit_bytes);
-            }
             Err(error) => {
                 self.stage = Stage::failed(batch_refusal(&error));
                 return Ok(());
@@ -207,14 +183,15 @@ impl Part {
         let announced = PublishHeader { sequence_id, messages, transaction, ..PublishHeader::default() };
         self.stage = match target.producer.validate_built(announced, block) {
             Ok(publish) => {
-                Stage::Ready(publish.with_sequencing(sequence.map_or(Sequencing::Unchecked, Sequencing::Idempotent)))
+                let sequencing = sequence.map_or(Sequencing::Unchecked, Sequencing::Idempotent);
+                Stage::Ready(publish.with_sequencing(sequencing).with_times(TimeRange { min_ms, max_ms }))
             }
             Err(refusal) => Stage::failed(publish_refusal(refusal)),
         };
         Ok(())
     }
 
-    /// Opens the producer, finds the transaction and notes the timestamps, as far as the part needs that.
+    /// Opens the producer and finds the transaction, as far as the part needs that.
     async fn connect(&mut self, request: &Preparation) -> Result<(), Failure> {
         let target = match &self.target {
             Some(target) => target,
@@ -228,10 +205,6 @@ impl Part {
             *transaction =
                 Some(transactional::transaction_of(&request.cx, id, producer, &target.partition.name).await?);
         }
-        if let Some(header) = self.header.filter(|header| target.partition.needs_note(header, clock::unix_ms())) {
-            Box::pin(target.partition.note_timestamps(&request.cx, &header)).await?;
-        }
-        self.is_connected = true;
         Ok(())
     }
 }
@@ -245,18 +218,18 @@ impl Stage {
 impl Target {
     /// A batch that is too large for one entry, as it is or decompressed, becomes an uncompressed Pulsar batch. The
     /// topic splits no other, because it must not spend its thread on decompressing.
-    fn entry_of(&self, batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<PayloadBlock, BatchError> {
+    fn entry_of(&self, batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
         let is_plain = self.format == EntryFormat::Pulsar && self.codec.unwrap_or(batch.header.codec) == Codec::None;
         let Some(max_bytes) = self.topic.config.split_above_bytes.filter(|_| !is_plain) else {
-            return to_entry(batch, options);
+            return to_timed_entry(batch, options);
         };
         let limit_bytes = options.limit_bytes.min(MAX_EXPANSION * max_bytes);
-        match to_entry(batch, &EntryOptions { limit_bytes, ..*options }) {
-            Ok(block) if block.bytes().len() > max_bytes => {}
+        match to_timed_entry(batch, &EntryOptions { limit_bytes, ..*options }) {
+            Ok((block, _)) if block.bytes().len() > max_bytes => {}
             Err(BatchError::TooLarge { .. }) if limit_bytes < options.limit_bytes => {}
             whole => return whole,
         }
-        to_entry(batch, &EntryOptions { format: EntryFormat::Pulsar, codec: Some(Codec::None), ..*options })
+        to_timed_entry(batch, &EntryOptions { format: EntryFormat::Pulsar, codec: Some(Codec::None), ..*options })
     }
 
     /// Whether consumers are connected that can take a batch of this size as it was sent.
@@ -279,7 +252,6 @@ impl Target {
             // A topic that requires encryption then refuses each batch for good. It would refuse the producer with an
             // error that clients retry.
             encrypted: true,
-            options: PublishOptions { notes_timestamps: true, ..PublishOptions::default() },
             peer: Peer {
                 address: format!("/{}", cx.client.address).into(),
                 client_version: Some(format!("Kafka {:.100}", cx.client_id.as_str().escape_debug().to_string()).into()),
@@ -350,18 +322,7 @@ pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Optio
         }
     }
     let deadline = tokio::time::Instant::now() + request.timeout;
-    // A batch whose header is corrected may need a second round, for its note.
-    while parts.iter().any(Part::is_received) {
-        parts = connect_and_convert(&request, parts, deadline).await?;
-    }
-    Some(parts)
-}
-
-async fn connect_and_convert(
-    request: &Preparation,
-    mut parts: Vec<Part>,
-    deadline: tokio::time::Instant,
-) -> Option<Vec<Part>> {
+    let request = &request;
     let received: Vec<_> = parts.iter_mut().filter(|part| part.is_received()).collect();
     let failures = AtomicUsize::new(0);
     let connect_all = futures_util::stream::iter(received).for_each_concurrent(MAX_OPENING, |part| async {

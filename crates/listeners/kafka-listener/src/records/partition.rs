@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{Broker, DatedAhead, Outbox, TopicName, Translator};
+use broker::api::{Broker, Outbox, TopicName, Translator};
 use bytes::{BufMut as _, Bytes};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
@@ -16,7 +16,6 @@ use runtime::clock::since_start;
 use uuid::Uuid;
 
 use super::cache::{Cache, CacheBudget};
-use super::time_search::Spans;
 use crate::names::MAX_FULL_NAME_BYTES;
 use crate::wire::{Decoder, Encoder, text_in};
 use crate::{Code, Cx, Node, Refusal, Sample, Topic};
@@ -85,11 +84,8 @@ pub(super) struct Partition {
     pub(super) clients: super::readers::Readers,
     /// The size of the last read, which is the estimate for the next.
     pub(super) read_bytes: AtomicUsize,
-    pub(super) spans: Mutex<Spans>,
-    /// What this broker has noted in the log. It is locked while a note is stored.
-    pub(super) dated_ahead: tokio::sync::Mutex<DatedAhead>,
-    /// Held while the log is read for such notes.
-    pub(super) checking_timestamps: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a search by time, so that no two read the same records for the index.
+    pub(super) searching_times: Arc<tokio::sync::Mutex<()>>,
     pub(super) has_warned: AtomicBool,
 }
 
@@ -207,9 +203,7 @@ impl Partitions {
             readers: AtomicUsize::new(0),
             clients: Default::default(),
             read_bytes: AtomicUsize::new(FIRST_READ_BYTES),
-            spans: Mutex::default(),
-            dated_ahead: Default::default(),
-            checking_timestamps: Arc::default(),
+            searching_times: Arc::default(),
             has_warned: AtomicBool::new(false),
         });
         by_name.insert(name, (Arc::clone(&partition), now));

@@ -21,9 +21,8 @@ use runtime::{HashMap, HashSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::fetch::isolation;
-use super::read_options;
 use super::reading::{OpenLog, open_refusal};
-use super::time_search::{Found, TimeSearch};
+use super::time_search::{Found, Wanted, search};
 use crate::context::{CONSUME, DESCRIBE};
 use crate::{Code, Cx, Refusal};
 
@@ -37,7 +36,7 @@ const LATEST_TIERED: i64 = -5;
 /// The partitions of a request that are worked on at the same time. A search by time holds one read for each.
 const MAX_CONCURRENT: usize = 8;
 
-/// How long a request for offsets waits for trimming, which needs the metadata store, and for a check of timestamps.
+/// How long a request for offsets waits for trimming, which needs the metadata store.
 const PREPARATION_WAIT: Duration = Duration::from_secs(5);
 
 const TRIM: Permission = Permission::Topic(TopicOperation::TrimTopic);
@@ -98,11 +97,10 @@ async fn find(
         }
         start => start?,
     };
-    let mut search = TimeSearch { open, start, end, options: read_options(&cx.shared, true) };
     match timestamp {
         EARLIEST | EARLIEST_LOCAL => untimed(start),
-        MAX_TIMESTAMP => search.latest().await,
-        time_ms => search.first_from(cx, time_ms, prepared_by).await,
+        MAX_TIMESTAMP => search(cx, &open.partition, start..end, Wanted::Latest).await,
+        time_ms => search(cx, &open.partition, start..end, Wanted::FirstFrom(time_ms)).await,
     }
 }
 
@@ -231,7 +229,7 @@ fn deadline(cx: &Cx) -> Instant {
     Instant::now() + (cx.shared.settings.request_timeout / 2).max(Duration::from_secs(1))
 }
 
-/// Asks the client to try again if the work is late. A search by time then continues where it was.
+/// Asks the client to try again if the work is late. A search by time goes on meanwhile.
 fn within<T>(
     deadline: Instant,
     work: impl Future<Output = Result<T, Refusal>>,

@@ -73,7 +73,6 @@ impl OpenLog {
     pub(super) fn new(cx: &Cx, log: LogHandle, partition: Arc<Partition>) -> OpenLog {
         let log = log.without_expired();
         cx.shared.leader_epoch.observe(log.history().last_epoch());
-        partition.spans.lock().forget_if_truncated(log.history().last_epoch());
         partition.readers.fetch_add(1, Relaxed);
         let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
         let monitor = is_offsets.then(|| Arc::clone(&cx.client));

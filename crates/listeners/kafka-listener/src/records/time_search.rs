@@ -1,27 +1,29 @@
-//! Finds messages by their Kafka timestamps.
+//! Finds messages by their Kafka timestamps, with the topic's [`TimeIndex`].
 //!
-//! Producers choose the timestamps, so they are in no order, and the log has no index of them. A search reads messages,
-//! and remembers the highest timestamp of each stretch, so that the next one can skip it. It begins near the messages that
-//! arrived at the time in question, and also reads where the [notes](super::time_notes) show records that were dated ahead.
+//! The index covers what Kafka's producers have sent. The rest is read by the first search that passes it, which adds it
+//! to the index: what other protocols, other regions and earlier releases have written, and what a crash has left out.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 
-use broker::api::{DatedAhead, FetchError, search_from};
+use broker::api::time_index::{Stretch, TimeIndex, TimeRange};
+use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, search_from};
 use kafka_records::{ReadOptions, visit_timestamps};
-use tokio::time::Instant;
+use tokio::sync::Semaphore;
 
-use super::in_background;
-use super::reading::{OpenLog, limit_work, offsets_of};
+use super::partition::Partition;
+use super::reading::{limit_work, offsets_of};
+use super::{in_background, read_options};
 use crate::Cx;
 
-/// A search for a time begins this many offsets before the first message that arrived at that time. An earlier match
-/// would be dated in the future.
-const LOOK_BACK: u64 = 100_000;
+/// The sizes of reads double from the first to the last of these.
+const FIRST_READ_BYTES: usize = 64 << 10;
+const MAX_READ_BYTES: usize = 2 << 20;
+const MAX_READ_ENTRIES: usize = 4096;
 
-/// The most stretches that a partition remembers. Each is one read long.
-const MAX_SPANS: usize = 1 << 14;
+/// The reads for all indexes that may be in memory at once.
+static INDEXING: Semaphore = Semaphore::const_new(2);
 
 /// A message that a search has found.
 #[derive(Clone, Copy)]
@@ -30,150 +32,173 @@ pub(super) struct Found {
     pub(super) timestamp_ms: i64,
 }
 
-/// The stretches of a log that have been searched, by their first offset.
-#[derive(Default)]
-pub(super) struct Spans {
-    by_offset: BTreeMap<u64, Span>,
-    /// The epoch of the log's last truncation.
-    epoch: i32,
+/// What a search looks for.
+#[derive(Clone, Copy)]
+pub(super) enum Wanted {
+    /// The first message whose timestamp is at least this.
+    FirstFrom(i64),
+    /// The first of the messages with the highest timestamp.
+    Latest,
 }
 
-#[derive(Clone, Copy)]
-struct Span {
-    end: u64,
-    /// The first of the messages with the highest timestamp.
+struct TimeSearch {
+    log: LogHandle,
+    options: ReadOptions,
+}
+
+/// What has been read of some offsets.
+#[derive(Default)]
+struct Scanned {
+    /// The first message with at least the wanted timestamp. Nothing is read after the read that has it.
+    first: Option<Found>,
     latest: Option<Found>,
 }
 
-/// A search among the offsets `start..end`.
-pub(super) struct TimeSearch<'a> {
-    pub(super) open: &'a mut OpenLog,
-    pub(super) start: u64,
-    pub(super) end: u64,
-    pub(super) options: ReadOptions,
-}
-
-impl Spans {
-    pub(super) fn forget_if_truncated(&mut self, epoch: i32) {
-        if epoch > self.epoch {
-            *self = Spans { by_offset: BTreeMap::new(), epoch };
+/// Searches among `offsets`. If the caller stops waiting, the search goes on, so that its next attempt finds an index.
+pub(super) async fn search(
+    cx: &Cx,
+    partition: &Partition,
+    offsets: Range<u64>,
+    wanted: Wanted,
+) -> Result<Option<Found>, FetchError> {
+    let turn = Arc::clone(&partition.searching_times).lock_owned().await;
+    let log = cx.broker().internal_session().inspect_log(&partition.name).await.map_err(|_| FetchError::Moved)?;
+    let mut search = TimeSearch { log, options: read_options(&cx.shared, true) };
+    let searching = runtime::spawn_with_result("Kafka search by time", async move {
+        let (_turn, index) = (turn, search.log.time_index().await?);
+        match wanted {
+            Wanted::FirstFrom(time_ms) => search.first_from(&index, offsets, time_ms).await,
+            Wanted::Latest => search.latest(&index, offsets).await,
         }
-    }
+    });
+    searching.await.map_err(|_| FetchError::Moved)?
 }
 
-impl TimeSearch<'_> {
-    /// Returns the first message whose timestamp is at least `time_ms`. It waits for missing notes only until
-    /// `noted_by`, because reading a large log takes longer than any client waits.
-    pub(super) async fn first_from(
+impl TimeSearch {
+    async fn first_from(
         &mut self,
-        cx: &Cx,
+        index: &TimeIndex,
+        offsets: Range<u64>,
         time_ms: i64,
-        noted_by: Instant,
     ) -> Result<Option<Found>, FetchError> {
-        if self.end <= self.start + LOOK_BACK {
-            return self.scan(self.start..self.end, time_ms).await;
-        }
-        let arrived = self.arrived_at((time_ms.max(0) as u64).saturating_sub(DatedAhead::TOLERATED_MS)).await?;
-        if arrived > self.start + LOOK_BACK {
-            Arc::clone(&self.open.partition).check_timestamps(cx, arrived, LOOK_BACK, noted_by).await;
-        }
-        let mut first = self.first_near_arrival(arrived, time_ms).await?;
-        for arrivals in self.open.partition.notes(&self.open.log).await?.arrivals_for(time_ms.max(0) as u64) {
-            let end = self.arrived_at(arrivals.end).await?.min(first.map_or(self.end, |first| first.offset));
-            let start = self.arrived_at(arrivals.start).await?;
-            first = self.scan(start..end, time_ms).await?.or(first);
-        }
-        Ok(first)
-    }
-
-    async fn arrived_at(&mut self, unix_ms: u64) -> Result<u64, FetchError> {
-        Ok(self.open.log.offset_at_time(unix_ms).await?.unwrap_or(self.end).min(self.end))
-    }
-
-    async fn first_near_arrival(&mut self, arrived: u64, time_ms: i64) -> Result<Option<Found>, FetchError> {
-        let mut look_back = LOOK_BACK;
-        loop {
-            let from = arrived.saturating_sub(look_back).max(self.start);
-            let found = self.scan(from..self.end, time_ms).await?;
-            // A match this early shows that the producers' clocks are ahead, so there may be one before it.
-            if from == self.start || found.is_none_or(|found| found.offset >= from + look_back / 2) {
-                return Ok(found);
+        for (offsets, known) in index.divide(offsets) {
+            if let Some(found) = self.scan(offsets, known, Some(time_ms)).await?.first {
+                return Ok(Some(found));
             }
-            look_back = look_back.saturating_mul(4);
-        }
-    }
-
-    /// Returns the first of the messages with the highest timestamp.
-    pub(super) async fn latest(&mut self) -> Result<Option<Found>, FetchError> {
-        let (mut offset, mut latest) = (self.start, None);
-        while offset < self.end {
-            let is_usable = |span: &Span| span.end <= self.end && span.latest.is_none_or(|one| one.offset >= offset);
-            let span = match self.known_span(offset).filter(is_usable) {
-                Some(span) => span,
-                None => self.read_span(offset, i64::MAX).await?.0,
-            };
-            (offset, latest) = (span.end, span.latest.map_or(latest, |found| later(latest, found)));
-        }
-        Ok(latest)
-    }
-
-    async fn scan(&mut self, offsets: Range<u64>, time_ms: i64) -> Result<Option<Found>, FetchError> {
-        let mut offset = offsets.start;
-        while offset < offsets.end {
-            let is_earlier = |span: &Span| span.latest.is_none_or(|latest| latest.timestamp_ms < time_ms);
-            offset = match self.known_span(offset).filter(is_earlier) {
-                Some(span) => span.end,
-                None => match self.read_span(offset, time_ms).await? {
-                    (_, Some(found)) => return Ok(Some(found)),
-                    (span, None) => span.end,
-                },
-            };
         }
         Ok(None)
     }
 
-    fn known_span(&self, offset: u64) -> Option<Span> {
-        let spans = self.open.partition.spans.lock();
-        spans.by_offset.range(..=offset).next_back().map(|(_, span)| *span).filter(|span| span.end > offset)
+    async fn latest(&mut self, index: &TimeIndex, offsets: Range<u64>) -> Result<Option<Found>, FetchError> {
+        let (mut parts, mut latest) = (index.divide(offsets), None::<Found>);
+        let bound_ms = |known: Option<&Stretch>| known.map_or(i64::MAX, |stretch| stretch.times.max_ms);
+        parts.sort_by_key(|(_, known)| Reverse(bound_ms(*known)));
+        for (offsets, known) in parts {
+            if latest.is_some_and(|latest| latest.timestamp_ms > bound_ms(known)) {
+                break;
+            }
+            let mut found = None;
+            if known.is_some() {
+                found = self.scan(offsets.clone(), known, Some(bound_ms(known))).await?.first;
+            }
+            // The latest record of a stretch may be deleted, or not committed yet.
+            if found.is_none() {
+                found = self.scan(offsets, known, None).await?.latest;
+            }
+            latest = later(latest, found);
+        }
+        Ok(latest)
     }
 
-    /// Reads one stretch, and returns it with its first message whose timestamp is at least `time_ms`.
-    async fn read_span(&mut self, offset: u64, time_ms: i64) -> Result<(Span, Option<Found>), FetchError> {
-        let fetched = match search_from(&mut self.open.log, offset).await {
-            // These messages have been trimmed meanwhile.
-            Err(FetchError::OutOfRange(offsets)) if offsets.start > offset => {
-                return Ok((Span { end: offsets.start, latest: None }, None));
+    /// Reads the offsets of one stretch until it meets `time_ms`. If there is no stretch, it indexes what it reads.
+    async fn scan(
+        &mut self,
+        mut offsets: Range<u64>,
+        known: Option<&Stretch>,
+        time_ms: Option<i64>,
+    ) -> Result<Scanned, FetchError> {
+        let (mut scanned, mut max_bytes, options) = (Scanned::default(), FIRST_READ_BYTES, self.options);
+        if let Some((stretch, time_ms)) = known.zip(time_ms) {
+            if stretch.times.max_ms < time_ms {
+                return Ok(scanned);
             }
-            fetched => fetched?,
-        };
-        let (mut entries, mut end) = (fetched.entries, fetched.next_offset);
-        limit_work(&mut entries, &mut end, &self.options);
-        let (offsets, limit_bytes) = (offset..end.min(self.end).max(offset + 1), self.options.limit_bytes);
-        let searched = in_background(move || {
-            let (mut latest, mut first) = (None, None);
-            for entry in &entries {
-                visit_timestamps(&entry.payload, offsets_of(entry), limit_bytes, |offset, timestamp_ms| {
-                    let found = Found { offset, timestamp_ms };
-                    if offsets.contains(&offset) {
-                        (latest, first) = (later(latest, found), first.or((timestamp_ms >= time_ms).then_some(found)));
-                    }
-                });
-            }
-            (Span { end: offsets.end, latest }, first)
-        });
-        let (span, first) = searched.await.ok_or(FetchError::Moved)?;
-        // The stretch at the end is still growing.
-        if span.end < self.end {
-            let spans = &mut self.open.partition.spans.lock().by_offset;
-            if spans.len() == MAX_SPANS {
-                spans.pop_first();
-            }
-            spans.insert(offset, span);
+            offsets.start = self.skip_earlier(offsets.clone(), stretch, time_ms).await?;
         }
-        Ok((span, first))
+        while !offsets.is_empty() && scanned.first.is_none() {
+            let _permit = if known.is_none() { INDEXING.acquire().await.ok() } else { None };
+            let (mut entries, mut end) = self.read(offsets.start, max_bytes).await?;
+            limit_work(&mut entries, &mut end, &options);
+            let read = offsets.start..end.clamp(offsets.start + 1, offsets.end);
+            (offsets.start, max_bytes) = (read.end, MAX_READ_BYTES.min(2 * max_bytes));
+            let bytes = entries.iter().map(|entry| entry.payload.len() as u64).sum();
+            let examined = in_background(move || examine(&entries, read, time_ms, options.limit_bytes));
+            let (Scanned { first, latest }, index) = examined.await.ok_or(FetchError::Moved)?;
+            scanned = Scanned { first, latest: later(scanned.latest, latest) };
+            if known.is_none() {
+                self.log.add_to_time_index(index, bytes);
+            }
+        }
+        Ok(scanned)
+    }
+
+    /// Returns an offset before which the stretch has only earlier timestamps than `time_ms`.
+    async fn skip_earlier(&mut self, offsets: Range<u64>, stretch: &Stretch, time_ms: i64) -> Result<u64, FetchError> {
+        let (before_ms, limit_bytes) = (stretch.safely_before(time_ms), self.options.limit_bytes);
+        if before_ms <= stretch.times.min_ms {
+            return Ok(offsets.start);
+        }
+        let is_early = move |entry: FetchedEntry| async move {
+            let largest_ms = in_background(move || {
+                let mut largest_ms = None::<i64>;
+                let visit = |_, timestamp_ms: i64| largest_ms = largest_ms.max(Some(timestamp_ms));
+                visit_timestamps(&entry.payload, offsets_of(&entry), limit_bytes, visit);
+                largest_ms
+            });
+            Some(largest_ms.await.flatten()? < before_ms)
+        };
+        self.log.bisect(offsets, is_early).await
+    }
+
+    /// Returns the entries from `offset` on, and the offset after them.
+    async fn read(&mut self, offset: u64, max_bytes: usize) -> Result<(Vec<FetchedEntry>, u64), FetchError> {
+        let fetched = match self.log.scan(offset, MAX_READ_ENTRIES, max_bytes).await {
+            // A dispatch rate is exceeded.
+            Ok(fetched) if fetched.next_offset <= offset => search_from(&mut self.log, offset).await,
+            fetched => fetched,
+        };
+        match fetched {
+            // These messages have been trimmed meanwhile.
+            Err(FetchError::OutOfRange(offsets)) if offsets.start > offset => Ok((Vec::new(), offsets.start)),
+            fetched => fetched.map(|Fetched { entries, next_offset, .. }| (entries, next_offset)),
+        }
     }
 }
 
-fn later(latest: Option<Found>, next: Found) -> Option<Found> {
-    latest.filter(|latest| latest.timestamp_ms >= next.timestamp_ms).or(Some(next))
+/// Goes through the records at `offsets`, all of which are in `entries`. Also returns their index.
+fn examine(
+    entries: &[FetchedEntry],
+    offsets: Range<u64>,
+    time_ms: Option<i64>,
+    limit_bytes: usize,
+) -> (Scanned, TimeIndex) {
+    let (mut scanned, mut index, mut start) = (Scanned::default(), TimeIndex::default(), offsets.start);
+    for entry in entries {
+        let (mut times, end) = (TimeRange::EMPTY, entry.next_offset().clamp(start, offsets.end));
+        visit_timestamps(&entry.payload, offsets_of(entry), limit_bytes, |offset, timestamp_ms| {
+            if offsets.contains(&offset) {
+                let found = Some(Found { offset, timestamp_ms });
+                scanned.first = scanned.first.or(found.filter(|_| time_ms.is_some_and(|ms| timestamp_ms >= ms)));
+                (scanned.latest, times) = (later(scanned.latest, found), times.with(TimeRange::at(timestamp_ms)));
+            }
+        });
+        let stretch = Stretch::unordered(std::mem::replace(&mut start, end)..end, times);
+        // A bisection reads the log, which may have records that compaction has removed from this entry.
+        index.insert(if entry.is_compacted { Stretch { disorder_ms: u64::MAX, ..stretch } } else { stretch });
+    }
+    index.insert(Stretch::unordered(start..offsets.end, TimeRange::EMPTY));
+    (scanned, index)
+}
+
+fn later(one: Option<Found>, other: Option<Found>) -> Option<Found> {
+    one.into_iter().chain(other).max_by_key(|found| (found.timestamp_ms, Reverse(found.offset)))
 }

@@ -2,9 +2,10 @@
 //!
 //! A [`Buffer`] makes the decision. To know a message's outcome it must have seen everything after that message, so one
 //! buffer follows the log from the first transaction that the topic encounters. When a reader reaches an earlier
-//! message, a second buffer reads from there and replaces the first when it reaches the end of the log. Meanwhile only
-//! the readers that far back wait. A topic without transactions pays nothing. A buffer together with its read progress
-//! is a *scan*, and a *marker* is the log entry that commits or aborts a transaction.
+//! message, another buffer reads from there to the marker of its transaction, and goes on as the reader does. It
+//! replaces the first if it reaches the end of the log. Meanwhile only the readers that far back wait. A topic without
+//! transactions pays nothing. A buffer together with its read progress is a *scan*, and a *marker* is the log entry that
+//! commits or aborts a transaction.
 //!
 //! A reopened topic may have open transactions that no reader has encountered. So while it has transactions, the
 //! [`OPEN_FROM`] property says where reading must begin. Only the last message id and statistics depend on that
@@ -33,6 +34,11 @@ use crate::topic::{ShardContext, TopicLog};
 /// How often [`OPEN_FROM`] is advanced or removed.
 const OPEN_FROM_INTERVAL_MS: u64 = 10_000;
 
+/// A scan on demand is kept for this many ticks after its last use, or for one if the topic has more than
+/// [`KEPT_LOOKUPS`].
+const LOOKUP_TICKS: u32 = 60;
+const KEPT_LOOKUPS: usize = 8;
+
 /// The follower that knows the outcomes of transactions.
 #[derive(Default)]
 pub(in crate::topic) struct TransactionBuffer {
@@ -48,8 +54,10 @@ pub(in crate::topic) struct TransactionBuffer {
 struct Transactions {
     /// The scan that follows the end of the log. It decides what may be written.
     recent: BufferScan,
-    /// A scan that starts before `recent`.
+    /// A scan that starts before `recent`, for the queries that must know everything up to the end of the log.
     earlier: Option<Box<BufferScan>>,
+    /// The scans on demand, for the readers that are further back than those two.
+    lookups: Vec<BufferScan>,
     /// The value of [`OPEN_FROM`], and the monotonic time at which it was last checked.
     open_from: Option<(Position, u64)>,
     /// A transactional message has been published since that check.
@@ -58,6 +66,8 @@ struct Transactions {
     has_waiting_follower: bool,
     /// The number of transactions committed since the topic was opened.
     committed: u64,
+    /// The number of markers that have been confirmed since then.
+    markers_written: u64,
     /// The markers being written, with their tokens.
     markers: Vec<(u64, TxnId, Outcome)>,
     /// The end-transaction requests that wait for a marker.
@@ -87,10 +97,12 @@ impl Transactions {
         Box::new(Self {
             recent: BufferScan::new(position, Buffer::default()),
             earlier: None,
+            lookups: Vec::new(),
             open_from: None,
             is_in_use: false,
             has_waiting_follower: false,
             committed: 0,
+            markers_written: 0,
             markers: Vec::new(),
             ending: Vec::new(),
         })
@@ -109,13 +121,36 @@ impl Transactions {
         earlier
     }
 
+    /// Returns the scan that decides a message at `position` for a reader.
+    fn scan_for_reader(&mut self, position: Position, log: &TopicLog) -> &mut BufferScan {
+        if self.reaches(position) {
+            return self.scan_covering(position);
+        }
+        let index = self.lookups.iter().position(|scan| scan.is_near(position, log)).unwrap_or_else(|| {
+            self.lookups.push(BufferScan::on_demand(position, self.recent.buffer.empty_for_replay()));
+            self.lookups.len() - 1
+        });
+        &mut self.lookups[index]
+    }
+
+    /// Lets a scan that is at the end of the log replace the recent one, if it has seen more.
+    fn merge(&mut self, mut other: BufferScan, log: &mut TopicLog) {
+        if other.from <= self.recent.from {
+            other.end_demand();
+            std::mem::swap(&mut self.recent, &mut other);
+            self.recent.buffer.take_over(other.buffer);
+        }
+        self.recent.waiting_queries.extend(other.waiting_queries);
+        other.reader.into_iter().for_each(|reader| log.forget_reader(reader));
+    }
+
     fn scans(&mut self) -> impl Iterator<Item = &mut BufferScan> {
-        std::iter::once(&mut self.recent).chain(self.earlier.as_deref_mut())
+        std::iter::once(&mut self.recent).chain(self.earlier.as_deref_mut()).chain(&mut self.lookups)
     }
 
     /// Whether a scan starts at or before `position`.
     fn reaches(&self, position: Position) -> bool {
-        self.earlier.as_deref().unwrap_or(&self.recent).from <= position
+        self.recent.from <= position || self.earlier.as_ref().is_some_and(|earlier| earlier.from <= position)
     }
 
     fn store_open_from(&mut self, from: Option<Position>, topic: &mut FollowedTopic<'_>, now_ms: u64) {
@@ -172,6 +207,9 @@ impl Follower for TransactionBuffer {
         let now_ms = ctx.now.monotonic_ms;
         let Some(state) = &mut self.state else { return };
         state.scans().for_each(|scan| scan.tick(now_ms));
+        let ticks = if state.lookups.len() > KEPT_LOOKUPS { 1 } else { LOOKUP_TICKS };
+        let unused = state.lookups.extract_if(.., |scan| scan.is_unused_for(ticks));
+        unused.filter_map(|scan| scan.reader).for_each(|reader| topic.log.forget_reader(reader));
         self.advance(topic, ctx);
         if let Some(state) = &mut self.state
             && state.recent.is_at_end()
@@ -205,6 +243,11 @@ impl TransactionBuffer {
         self.state.as_ref().is_none_or(|known| known.recent.is_at_end())
     }
 
+    /// The number of markers that have been confirmed since the topic was opened.
+    pub(in crate::topic) fn markers_written(&self) -> u64 {
+        self.state.as_ref().map_or(0, |known| known.markers_written)
+    }
+
     /// Returns the state, and starts tracking at the end of the log if there is none.
     fn tracked(&mut self, log: &TopicLog) -> &mut Transactions {
         self.state.get_or_insert_with(|| Transactions::from(log.last_confirmed().next_entry()))
@@ -213,7 +256,7 @@ impl TransactionBuffer {
     /// Returns the visibility of an entry whose metadata names a transaction.
     pub(in crate::topic) fn visibility(&mut self, log: &TopicLog, entry: &Entry) -> Visibility {
         let Some(Role::Message(id)) = role_of(&entry.data) else { return Visibility::Committed };
-        self.tracked(log).scan_covering(entry.position).visibility(id, entry.position)
+        self.tracked(log).scan_for_reader(entry.position, log).visibility(id, entry.position)
     }
 
     /// Like [`Self::visibility`], and has the followers advanced when an undecided answer may have changed.
@@ -257,10 +300,11 @@ impl TransactionBuffer {
             return;
         }
         if let Some(earlier) = state.earlier.take_if(|earlier| earlier.is_at_end()) {
-            let former = std::mem::replace(&mut state.recent, *earlier);
-            state.recent.buffer.take_over(former.buffer);
-            state.recent.waiting_queries.extend(former.waiting_queries);
-            former.reader.into_iter().for_each(|reader| topic.log.forget_reader(reader));
+            state.merge(*earlier, topic.log);
+        }
+        while let Some(index) = state.lookups.iter().position(BufferScan::is_complete) {
+            let lookup = state.lookups.remove(index);
+            state.merge(lookup, topic.log);
         }
         state.recent.buffer.caught_up();
         if self.recovered_ms.1 == 0 {
@@ -309,10 +353,14 @@ impl TransactionBuffer {
         self.state.as_ref()?.recent.open_indexes.values().min().copied()
     }
 
-    /// Whether a scan before the recent one has been requested and has not begun to read.
-    pub(in crate::topic) fn has_idle_earlier_scan(&self) -> bool {
-        let is_idle = |earlier: &BufferScan| earlier.is_at_end() && earlier.next == earlier.from;
-        self.state.as_ref().is_some_and(|known| is_idle(known.earlier.as_deref().unwrap_or(&known.recent)))
+    /// Whether the scan that decides a message at `position` has been asked for it, and has not begun to read.
+    pub(in crate::topic) fn has_idle_scan(&self, position: Position) -> bool {
+        let Some(known) = &self.state else { return false };
+        let is_due = |lookup: &BufferScan| lookup.is_awaited() && lookup.is_at_end() && !lookup.is_complete();
+        match std::iter::once(&known.recent).chain(known.earlier.as_deref()).find(|scan| scan.from <= position) {
+            Some(scan) => scan.is_at_end() && scan.next == scan.from,
+            None => known.lookups.iter().any(is_due),
+        }
     }
 
     /// The last position before the first known open transaction, where reading of committed messages must stop.
@@ -343,7 +391,10 @@ impl TransactionBuffer {
         ctx: &mut ShardContext<'_>,
     ) -> bool {
         let is_in_use = self.state.as_ref().is_some_and(|known| known.open_from.is_some());
-        !self.catch_up(topic, ctx) || self.first_open().is_some() || is_in_use && !topic.publishing.pending.is_empty()
+        !self.catch_up(topic, ctx)
+            || self.state.as_ref().is_some_and(|known| known.lookups.iter().any(BufferScan::is_awaited))
+            || self.first_open().is_some()
+            || is_in_use && !topic.publishing.pending.is_empty()
     }
 
     pub(in crate::topic) fn counts(&self) -> Option<TransactionCounts> {
@@ -469,6 +520,7 @@ impl TransactionBuffer {
         let Some(state) = &mut self.state else { return };
         let Some(at) = state.markers.iter().position(|(other, ..)| *other == token) else { return };
         let (_, id, outcome) = state.markers.swap_remove(at);
+        state.markers_written += u64::from(result.is_ok());
         state.committed += u64::from(result.is_ok() && outcome == Outcome::Committed);
         let result = result.or_else(|error| {
             state.recent.buffer.marker_failed(id);

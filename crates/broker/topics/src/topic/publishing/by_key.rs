@@ -4,6 +4,8 @@
 //! Each run of messages with one key becomes a *piece*, an entry of its own, so order and offsets do not change. All
 //! pieces have the `sequence_id` of their batch, and `highest_sequence_id` is that of the piece's last message.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
 use managed_ledger::NewEntry;
 use prost::Message as _;
@@ -130,6 +132,7 @@ impl Topic {
                 bytes: block.len(),
                 is_chunk: false,
                 since_us: ctx.now.monotonic_us,
+                times: NonZeroU32::new((end - start).max(1)).zip(publish.times),
             });
             self.traces.publishing(token, &block, &self.ledger, ctx);
             let entry = NewEntry { payload: block, payload_crc: crc, messages: (end - start).max(1), token };

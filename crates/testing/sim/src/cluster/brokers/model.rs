@@ -271,6 +271,7 @@ impl Message {
             payload,
             is_chunk: false,
             sequencing: Default::default(),
+            times: None,
             transaction: None,
         }
     }

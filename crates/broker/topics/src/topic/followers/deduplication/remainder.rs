@@ -67,6 +67,7 @@ pub(super) fn new_messages(stored: &StoredIds, publish: &Publish, max_bytes: usi
         is_chunk: publish.is_chunk,
         transaction: publish.transaction,
         sequencing: publish.sequencing,
+        times: None,
     })
 }
 
@@ -118,6 +119,7 @@ mod tests {
             is_chunk: false,
             transaction: None,
             sequencing: Default::default(),
+            times: None,
         }
     }
 

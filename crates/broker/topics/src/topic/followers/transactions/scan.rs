@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ledger::ErrorChain;
-use managed_ledger::{Entry, Lost, Position, Read, ReadError, ReadLimit};
+use managed_ledger::{Entry, Lost, ManagedLedger, Position, Read, ReadError, ReadLimit};
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::{Outcome, Role, TxnId, role_of};
 use transactions::Buffer;
@@ -15,6 +15,12 @@ use crate::topic::{ShardContext, TopicLog};
 
 /// The number of entries per read.
 const READ_ENTRIES: usize = 1000;
+
+/// What a [`Demand`] reads at least. It is also the size of its first read.
+const FIRST_DEMAND_BYTES: usize = 256 << 10;
+
+/// A scan on demand reads on to a message that is at most this many entries ahead, or as many as it has read.
+const NEAR_ENTRIES: u64 = 64;
 
 /// A transaction buffer, the range of the log it has seen, and the read that extends that range.
 pub(super) struct BufferScan {
@@ -43,6 +49,29 @@ pub(super) struct BufferScan {
     pub waiting_queries: Vec<DeferredQuery>,
     /// The last non-transactional message or commit marker read. Nothing after it is visible.
     pub last_visible: Option<Position>,
+    /// `None` if the scan reads to the end of the log.
+    demand: Option<Demand>,
+}
+
+/// How far a scan must read for the readers that have asked it.
+#[derive(Default)]
+struct Demand {
+    /// The transactions for which readers wait, each with the last of their messages that was asked for.
+    awaited: BTreeMap<TxnId, Position>,
+    read_entries: u64,
+    read_bytes: usize,
+    /// The scan goes on until it has read this much. It doubles, so that a reader of a long backlog seldom waits.
+    wanted_bytes: usize,
+    /// The last read has met the end of the log.
+    is_complete: bool,
+    /// The ticks since a reader has asked.
+    idle_ticks: u32,
+}
+
+impl Demand {
+    fn is_met(&self) -> bool {
+        self.awaited.is_empty() && self.read_bytes >= self.wanted_bytes
+    }
 }
 
 impl BufferScan {
@@ -61,7 +90,43 @@ impl BufferScan {
             backoff: Backoff::default(),
             waiting_queries: Vec::new(),
             last_visible: None,
+            demand: None,
         }
+    }
+
+    /// Like [`Self::new`], for a scan that reads only as far as [`Self::visibility`] needs.
+    pub(super) fn on_demand(from: Position, buffer: Buffer) -> BufferScan {
+        BufferScan { demand: Some(Demand::default()), ..BufferScan::new(from, buffer) }
+    }
+
+    /// Whether this scan on demand has passed a position, or will soon.
+    pub(super) fn is_near(&self, position: Position, log: &TopicLog) -> bool {
+        let is_ahead = |(demand, log): (&Demand, &ManagedLedger)| {
+            let distance = log.entries_after(self.next).saturating_sub(log.entries_after(position));
+            distance <= demand.read_entries.max(NEAR_ENTRIES)
+        };
+        self.from <= position
+            && (position <= self.next || self.demand.as_ref().zip(log.managed()).is_some_and(is_ahead))
+    }
+
+    /// Whether a reader waits for this scan on demand.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.demand.as_ref().is_some_and(|demand| !demand.awaited.is_empty())
+    }
+
+    /// Whether this scan on demand has met the end of the log in the last [`Self::advance`].
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_at_end() && self.demand.as_ref().is_some_and(|demand| demand.is_complete)
+    }
+
+    /// Whether no reader has asked this scan on demand for more than this many ticks.
+    pub(super) fn is_unused_for(&self, ticks: u32) -> bool {
+        !self.is_awaited() && self.demand.as_ref().is_some_and(|demand| demand.idle_ticks > ticks)
+    }
+
+    /// Makes the scan follow the end of the log.
+    pub(super) fn end_demand(&mut self) {
+        self.demand = None;
     }
 
     /// Discards what was read and restarts at `from`. Waiting queries keep waiting.
@@ -73,6 +138,16 @@ impl BufferScan {
 
     /// The visibility of a message at or after the start of the scan.
     pub(super) fn visibility(&mut self, id: TxnId, position: Position) -> Visibility {
+        if let Some(demand) = &mut self.demand {
+            demand.idle_ticks = 0;
+            if position >= self.next || self.buffer.is_open(id) {
+                if demand.is_met() {
+                    demand.wanted_bytes = (2 * demand.read_bytes).max(FIRST_DEMAND_BYTES);
+                }
+                let last = demand.awaited.entry(id).or_insert(position);
+                *last = position.max(*last);
+            }
+        }
         if position >= self.next {
             self.is_wanted = true;
             Visibility::Unknown
@@ -85,7 +160,7 @@ impl BufferScan {
         }
     }
 
-    /// Whether the scan was at the end of the log after the last [`Self::advance`].
+    /// Whether the scan was at the end of the log after the last [`Self::advance`], or had met its demand.
     pub(super) fn is_at_end(&self) -> bool {
         self.reading.is_none() && !self.is_backing_off
     }
@@ -101,14 +176,17 @@ impl BufferScan {
             return false;
         }
         let reader = *self.reader.get_or_insert_with(new_reader);
-        let limit = ReadLimit { max_entries: READ_ENTRIES, max_bytes: ctx.env.config.dispatcher_max_read_bytes };
-        while self.reading.is_none() {
-            match log.read(reader, self.next, limit, ctx.effects) {
+        let mut is_complete = false;
+        while self.reading.is_none() && !is_complete && !self.demand.as_ref().is_some_and(Demand::is_met) {
+            let needed = self.demand.as_ref().map_or(usize::MAX, |demand| demand.read_bytes.max(FIRST_DEMAND_BYTES));
+            let max_bytes = ctx.env.config.dispatcher_max_read_bytes.min(needed);
+            match log.read(reader, self.next, ReadLimit { max_entries: READ_ENTRIES, max_bytes }, ctx.effects) {
                 Read::Ready(entries) => self.apply_entries(&entries),
                 Read::Pending => self.reading = Some(log.at_or_after(self.next)),
-                Read::AtEnd => break,
+                Read::AtEnd => is_complete = true,
             }
         }
+        self.demand.iter_mut().for_each(|demand| demand.is_complete = is_complete);
         // Report progress in mid-scan too: a consumer working through a backlog needs only the next marker.
         std::mem::take(&mut self.has_new_marker) | (self.is_at_end() && std::mem::take(&mut self.is_wanted))
     }
@@ -151,6 +229,7 @@ impl BufferScan {
     /// Allows a failed read to be retried once its backoff has elapsed.
     pub(super) fn tick(&mut self, now_ms: u64) {
         self.is_backing_off &= !self.backoff.is_due(now_ms);
+        self.demand.iter_mut().for_each(|demand| demand.idle_ticks += 1);
     }
 
     fn apply_entries(&mut self, entries: &[Entry]) {
@@ -172,6 +251,11 @@ impl BufferScan {
                 self.last_visible = Some(entry.position);
             }
             self.next = entry.position.next_entry();
+        }
+        if let Some(demand) = &mut self.demand {
+            demand.read_entries += entries.len() as u64;
+            demand.read_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+            demand.awaited.retain(|id, last| *last >= self.next || self.buffer.is_open(*id));
         }
     }
 }
