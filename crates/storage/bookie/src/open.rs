@@ -379,6 +379,7 @@ fn load(
                 entries,
                 state_bytes,
                 prefilled_to: end,
+                filled_to: end,
                 is_prefilling: true,
                 unchecked_bytes: u64::MAX / 2,
                 is_end_marked: true,

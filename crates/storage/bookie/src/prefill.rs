@@ -34,7 +34,15 @@ enum Phase {
 
 impl PrefillTrial {
     pub(crate) fn wants_zeros(&self) -> bool {
-        matches!(self.phase, Phase::Filling | Phase::Decided { pays: true, .. })
+        self.pays().unwrap_or(self.phase == Phase::Filling)
+    }
+
+    /// Returns `None` during a trial.
+    pub(crate) fn pays(&self) -> Option<bool> {
+        match self.phase {
+            Phase::Decided { pays, .. } => Some(pays),
+            Phase::Filling | Phase::Pausing => None,
+        }
     }
 
     pub(crate) fn on_zeros(&mut self, bytes: u64, took: Duration) {

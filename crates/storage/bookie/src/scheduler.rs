@@ -103,6 +103,8 @@ pub(crate) struct Grant {
     pub(crate) ticket: u64,
     /// All bytes of the request, or a multiple of [`BLOCK`].
     pub(crate) bytes: usize,
+    /// When the operation began. Whoever performs it sets this, because waking a thread takes time.
+    pub(crate) began: Duration,
     at: Duration,
     kind: GrantKind,
 }
@@ -148,11 +150,12 @@ impl Scheduler {
         match event {
             Event::Requested(IoRequest { ticket, bytes, .. }) if bytes <= OPERATION_BYTES && !self.has_express => {
                 self.has_express = true;
-                return out.push(Grant { ticket, bytes, at: now, kind: GrantKind::Express });
+                return out.push(Grant { ticket, bytes, began: now, at: now, kind: GrantKind::Express });
             }
             Event::Requested(request) => self.waiting.push(request),
             Event::Done(Grant { kind: GrantKind::Express, .. }) => self.has_express = false,
-            Event::Done(Grant { bytes, at, kind, .. }) => {
+            Event::Done(Grant { bytes, began, at, kind, .. }) => {
+                self.window.on_wake_up(began.saturating_sub(at));
                 self.in_flight_bytes -= cost(bytes);
                 match kind {
                     GrantKind::Probe => {
@@ -237,7 +240,7 @@ impl Scheduler {
         self.in_flight_bytes += cost(bytes);
         self.waiting.remove(index);
         self.shares.charge(account, cost(bytes) as u64, weight);
-        Some(Grant { ticket, bytes, at: now, kind })
+        Some(Grant { ticket, bytes, began: now, at: now, kind })
     }
 }
 

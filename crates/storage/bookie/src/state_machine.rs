@@ -179,6 +179,8 @@ pub(crate) struct Writer {
     pub(crate) state_bytes: u64,
     /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
     pub(crate) prefilled_to: u64,
+    /// Like `prefilled_to`, but only as far as the blocks were really filled. The end marker does not count.
+    pub(crate) filled_to: u64,
     /// Whether prefilling is under way. Once it is far enough ahead, it pauses until half of that distance is used.
     pub(crate) is_prefilling: bool,
     /// Bytes written since the last check of the free disk space.
@@ -237,7 +239,7 @@ pub struct BookieStateMachine {
     buffer_pool: Arc<BlockPool>,
     /// The buffer for prefilling segments, released when the log is idle.
     zeros: Option<AlignedBuf>,
-    prefill_trial: PrefillTrial,
+    pub(crate) prefill_trial: PrefillTrial,
     pub(crate) commit_limit: CommitLimit,
     /// Without a clock, no latencies are recorded, commits do not grow, and the scheduler does not know of them.
     pub(crate) clock: Option<Clock>,
@@ -523,7 +525,7 @@ impl BookieStateMachine {
             let (write, sync) = (wrote - began, ended - wrote);
             is_limit_new = synced.is_ok() && self.commit_limit.on_commit(commit_bytes as usize, write + sync);
             if self.shared.config.prefill {
-                self.prefill_trial.on_commit(commit_bytes, write + sync, offset + commit_bytes <= writer.prefilled_to);
+                self.prefill_trial.on_commit(commit_bytes, write + sync, offset + commit_bytes <= writer.filled_to);
             }
             times.write_us.record(micros(write), 1);
             times.sync_us.record(micros(sync), 1);

@@ -626,7 +626,7 @@ fn write_golden() -> SimDisk {
 }
 
 /// Copies the files of a golden directory onto a simulated disk.
-fn golden(version: &str) -> SimDisk {
+pub(crate) fn golden(version: &str) -> SimDisk {
     let disk = SimDisk::new(2);
     let root = Path::new(GOLDEN).join(version);
     for folder in std::fs::read_dir(&root).unwrap().map(|entry| entry.unwrap()) {

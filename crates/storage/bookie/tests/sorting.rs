@@ -3,14 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bookie::{BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, Compactor};
-use bookkeeper_proto::{EntryId, LedgerId};
+use bookkeeper_proto::{AddOp, EntryId, LedgerId};
 use disk::simulated::SimDisk;
+use disk::{BLOCK, Disk, OpenMode};
 
 use crate::common::{self, add_all, delete, plain_op};
+use crate::corruption::golden;
 
 const KB: usize = 1000;
 const MB: u64 = 1 << 20;
@@ -229,6 +232,74 @@ fn a_crash_at_any_write_of_sorting_loses_nothing() {
         assert!(recovered.read(1, entries, len).0 <= 30.0, "operation {op}");
         if !log.disk.has_crashed() {
             assert!(op > 20 && log.sorted_bytes() > MB, "{op} operations prove little");
+            break;
+        }
+    }
+}
+
+/// Returns a log whose few entries are sorted in several slices. Ledger 0 is written backwards, and the first entries of
+/// ledger 1 are written again at the end, with 700 bytes instead of 600.
+fn disordered() -> Log {
+    let mut config = BookieConfig { prefill: false, revives_ledgers: true, ..common::config() };
+    (config.compaction.memory_bytes, config.compaction.stretch_bytes) = (24 << 10, 1);
+    let mut log = Log::new(config);
+    let rounds = (0..24).map(|entry| {
+        [(0, 23 - entry), (1, entry), (2, entry)]
+            .map(|(ledger, entry)| plain_op(ledger, entry, if ledger == 1 && entry < 4 { 600 } else { 700 }))
+    });
+    for ops in Vec::from_iter(rounds.flatten()).chunks(12) {
+        add_all(&mut log.bookie, ops.to_vec());
+    }
+    add_all(&mut log.bookie, (0..4).map(|entry| plain_op(1, entry, 700)).collect());
+    log
+}
+
+#[test]
+fn the_golden_segment_with_slices_is_read_with_its_index_and_without() {
+    if std::env::var_os("WRITE_GOLDEN").is_some() {
+        let mut log = disordered();
+        log.pass(60);
+        for (path, len) in log.disk.files().into_iter().filter(|(path, _)| path.extension().unwrap() != "free") {
+            let (mut bytes, to) = (vec![0; len as usize], Path::new("tests/golden/v3-slices").join(&path));
+            log.disk.open(&path, OpenMode::Read).unwrap().read_at(&mut bytes, 0).unwrap();
+            std::fs::create_dir_all(to.parent().unwrap()).unwrap();
+            std::fs::write(to, bytes).unwrap();
+        }
+    }
+    for has_index in [true, false] {
+        let disk = golden("v3-slices");
+        let sorted =
+            bookie::inspect::segments(&(Arc::new(disk.clone()) as Arc<dyn Disk>), Path::new("sorted")).unwrap();
+        let entries = sorted[0].read().unwrap().entries;
+        assert!(entries.windows(2).filter(|pair| pair[0].ledger > pair[1].ledger).count() >= 2, "three slices");
+        if !has_index {
+            disk.flip_bit(&sorted[0].path, sorted[0].file_bytes - BLOCK as u64 + 20, 0).unwrap();
+        }
+        let log = Log::open(disk, common::config());
+        (0..3).for_each(|ledger| _ = log.read(ledger, 24, 700));
+    }
+}
+
+#[test]
+fn a_ledger_that_is_deleted_and_revived_between_any_steps_of_sorting_affects_no_other() {
+    for steps in 0.. {
+        let mut log = disordered();
+        for step in 0..steps {
+            log.compactor.step(common::at(step.min(1) * 30));
+            log.bookie.tick();
+        }
+        let is_done = log.sorted_bytes() > 0;
+        delete(&mut log.bookie, 2).unwrap();
+        assert!(add_all(&mut log.bookie, vec![AddOp { recovery: true, ..plain_op(2, 0, 50) }])[0].is_ok());
+        log.now = Duration::from_secs(30);
+        log.pass(100);
+        assert!(log.sorted_bytes() > 0);
+        for log in [&log, &log.after_crash(steps)] {
+            [(0, 24, 700), (1, 24, 700)].into_iter().for_each(|(ledger, count, len)| _ = log.read(ledger, count, len));
+            assert_eq!(common::read(&log.bookie, 2, 0).unwrap(), plain_op(2, 0, 50).bytes.to_bytes(), "{steps}");
+        }
+        if is_done {
+            assert!(steps > 20, "{steps}");
             break;
         }
     }

@@ -137,6 +137,7 @@ fn bookie_config(sort_at_once: bool) -> BookieConfig {
         sort_immediately: sort_at_once,
         sort_after: Some(Duration::from_millis(500)),
         memory_bytes: 32 << 10,
+        stretch_bytes: 1,
         ..CompactionConfig::default()
     };
     BookieConfig {

@@ -33,6 +33,9 @@ pub struct CompactionConfig {
     /// Memory for one merge, in bytes. A merge may read its sources once for each time that their live bytes fill this
     /// memory.
     pub memory_bytes: usize,
+    /// Sorting may leave a ledger in stretches of this many bytes if it then reads its sources less often. With the
+    /// default, a stretch is read at the bandwidth of a disk, and with few bytes of its neighbours.
+    pub stretch_bytes: u64,
 }
 
 /// The settings of minor or major compaction.
@@ -96,6 +99,7 @@ impl Default for CompactionConfig {
             when_full: true,
             batch_bytes: 1 << 30,
             memory_bytes: 128 << 20,
+            stretch_bytes: 96 << 10,
         }
     }
 }

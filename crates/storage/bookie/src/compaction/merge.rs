@@ -319,7 +319,8 @@ impl Merge {
             file_bytes += source.bytes;
         }
         let windows = memory_bytes.div_ceil(self.window_bytes().max(1) as u64);
-        self.slices = 0..slices::count(ledger_bytes.into_values().collect(), windows);
+        let stretch_bytes = self.shared.config.compaction.stretch_bytes;
+        self.slices = 0..slices::count(ledger_bytes.into_values().collect(), windows, stretch_bytes);
         self.slice_bytes = file_bytes.div_ceil(self.slices.end).max(1);
         Ok(())
     }

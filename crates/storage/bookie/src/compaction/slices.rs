@@ -4,20 +4,18 @@
 //! once. Each ledger then has one stretch of adjacent entries for each slice, and a reader loses nothing as long as these
 //! stretches are long.
 
-/// The length from which a stretch is read at the bandwidth of a disk, and with few bytes of its neighbours.
-const MIN_STRETCH_BYTES: u64 = 96 << 10;
 /// The smallest ledgers may get shorter stretches, if together they have at most the bytes divided by this.
 const NEGLIGIBLE_DIVISOR: u64 = 50;
 
 /// Returns the number of slices for sources that fill `windows` windows, given the bytes of each ledger in them.
-pub(super) fn count(mut ledger_bytes: Vec<u64>, windows: u64) -> u64 {
+pub(super) fn count(mut ledger_bytes: Vec<u64>, windows: u64, stretch_bytes: u64) -> u64 {
     ledger_bytes.sort_unstable();
     let (negligible, mut smaller) = (ledger_bytes.iter().sum::<u64>() / NEGLIGIBLE_DIVISOR, 0);
     let smallest = ledger_bytes.into_iter().find(|bytes| {
         smaller += bytes;
         smaller > negligible
     });
-    (smallest.unwrap_or(0) / MIN_STRETCH_BYTES).min(windows).max(1)
+    (smallest.unwrap_or(0) / stretch_bytes.max(1)).min(windows).max(1)
 }
 
 #[cfg(test)]
@@ -37,7 +35,7 @@ mod tests {
             (&[(1, 60_000), (100, 40)], 1),
         ] {
             let ledgers = groups.iter().flat_map(|(ledgers, kb): &(usize, u64)| vec![kb << 10; *ledgers]);
-            assert_eq!(count(ledgers.collect(), 6), expected, "{groups:?}");
+            assert_eq!(count(ledgers.collect(), 6, 96 << 10), expected, "{groups:?}");
         }
     }
 }

@@ -78,7 +78,7 @@ impl Gate {
             drop(state);
             woken.iter().for_each(Thread::unpark);
             if let Some(grant) = grant {
-                return Piece(self, grant);
+                return Piece(self, Grant { began: now, ..grant });
             }
             thread::park_timeout(wait);
             (state, event) = (self.0.lock(), Event::Tick);

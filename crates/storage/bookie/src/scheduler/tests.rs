@@ -1,7 +1,7 @@
 //! Plays the scheduler with a log and some threads on a model of a disk, in virtual time.
 //!
 //! The disk serves one operation at a time at its [`Speed`], and answers after a further latency. A commit is a write and
-//! an fsync. Threads need up to 60 µs to wake up.
+//! an fsync. Threads need up to 60 µs to wake up, and up to 6 ms if they find no free core.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +42,8 @@ struct Load {
     /// The account of each thread, and the size of its requests.
     threads: Vec<(Account, usize)>,
     pressure: f64,
+    /// The chance that a thread finds no free core.
+    cpu_shortage: f64,
     /// Whether the threads go straight to the disk.
     is_unscheduled: bool,
 }
@@ -92,6 +94,8 @@ struct World {
     free_at: Duration,
     steps: BTreeMap<(Duration, u64), Step>,
     planned: u64,
+    cpu_shortage: f64,
+    random: SmallRng,
 }
 
 impl World {
@@ -100,16 +104,30 @@ impl World {
         self.steps.insert((at, self.planned), step);
     }
 
+    fn wait_for_core(&mut self) -> Duration {
+        let is_short = self.random.random_bool(self.cpu_shortage);
+        Duration::from_micros(if is_short { self.random.random_range(0..6000) } else { 0 })
+    }
+
     fn operate(&mut self, bytes: usize, then: Step) {
         self.free_at = self.free_at.max(self.now) + self.model.speed.time_for(bytes);
-        self.plan(self.free_at + self.model.latency, then);
+        let at = self.free_at + self.model.latency + self.wait_for_core();
+        self.plan(at, then);
     }
 }
 
 fn play(model: Model, load: &Load, seed: u64) -> Outcome {
     const MAX_COMMIT_BYTES: usize = 3 << 20;
     let (learning, measured) = (Duration::from_secs(2), Duration::from_secs(3));
-    let mut world = World { model, now: Duration::ZERO, free_at: Duration::ZERO, steps: BTreeMap::new(), planned: 0 };
+    let mut world = World {
+        model,
+        now: Duration::ZERO,
+        free_at: Duration::ZERO,
+        steps: BTreeMap::new(),
+        planned: 0,
+        cpu_shortage: load.cpu_shortage,
+        random: SmallRng::seed_from_u64(!seed),
+    };
     let (mut scheduler, mut random) = (Scheduler::default(), SmallRng::seed_from_u64(seed));
     scheduler.set_pressure(load.pressure);
     let mut left = Vec::from_iter(load.threads.iter().map(|(_, bytes)| *bytes));
@@ -134,14 +152,20 @@ fn play(model: Model, load: &Load, seed: u64) -> Outcome {
                 report(Event::CommitEnded);
             }
             Step::Ask(thread) if load.is_unscheduled => {
-                let grant = Grant { ticket: thread as u64, bytes: left[thread], at: now, kind: GrantKind::Unmeasured };
+                let grant = Grant {
+                    ticket: thread as u64,
+                    bytes: left[thread],
+                    began: now,
+                    at: now,
+                    kind: GrantKind::Unmeasured,
+                };
                 world.plan(now, Step::Submit(grant));
             }
             Step::Ask(thread) => {
                 let account = load.threads[thread].0;
                 report(Event::Requested(IoRequest { ticket: thread as u64, account, bytes: left[thread] }));
             }
-            Step::Submit(grant) => world.operate(grant.bytes, Step::Complete(grant)),
+            Step::Submit(grant) => world.operate(grant.bytes, Step::Complete(Grant { began: now, ..grant })),
             Step::Complete(grant) => {
                 let thread = grant.ticket as usize;
                 let (account, bytes) = load.threads[thread];
@@ -164,7 +188,8 @@ fn play(model: Model, load: &Load, seed: u64) -> Outcome {
             scheduler.deadline().inspect(|deadline| world.plan(*deadline, Step::Tick));
         }
         for grant in grants.drain(..) {
-            world.plan(now + Duration::from_micros(random.random_range(0..60)), Step::Submit(grant));
+            let at = now + Duration::from_micros(random.random_range(0..60)) + world.wait_for_core();
+            world.plan(at, Step::Submit(grant));
         }
     }
     latencies.sort_unstable();
@@ -205,6 +230,14 @@ fn the_speed_of_other_disks_is_learned() {
         println!("{busy:.2?}");
         assert!(busy.p50 <= p50 && busy.of(IoClass::Read) >= read, "{model:?} {busy:?}");
     }
+}
+
+#[test]
+fn threads_that_wait_for_a_core_do_not_leave_the_disk_idle() {
+    let load = Load { cpu_shortage: 0.5, ..publishing() };
+    let (calm, busy) = (play(LOCAL, &load, 0), play(LOCAL, &load.with(8, IoClass::Read, MIB), 0));
+    println!("{calm:.2?} {busy:.2?}");
+    assert!(busy.p50 <= 3.0 * calm.p50 && busy.of(IoClass::Read) >= 300.0, "{calm:?} {busy:?}");
 }
 
 #[test]

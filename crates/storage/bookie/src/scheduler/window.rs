@@ -3,6 +3,9 @@
 //! A *probe* is a small operation that has the disk to itself, apart from commits. Its time is the disk's latency. The
 //! window grows while pieces take little longer than that, and shrinks otherwise. So it settles at the bytes that the
 //! disk transfers in its latency, which keep it busy, plus a short queue.
+//!
+//! On busy cores, a piece spends much of its time with a thread that waits to run, and a short queue would leave the disk
+//! idle. The log's thread then waits as long, so the queue may grow in proportion.
 
 use std::time::Duration;
 
@@ -12,6 +15,10 @@ use super::OPERATION_BYTES;
 const QUEUE_TIME: Duration = Duration::from_micros(500);
 /// A small operation that is quicker than this has not reached the disk.
 const CACHE_HIT: Duration = Duration::from_micros(50);
+/// The queue may take this many times the mean delay of a thread.
+const WAKE_UPS_IN_QUEUE: u32 = 4;
+/// A longer delay counts as this.
+const MAX_WAKE_UP: Duration = Duration::from_millis(10);
 const MIN_BYTES: usize = 2 * OPERATION_BYTES;
 const MAX_BYTES: usize = 16 << 20;
 
@@ -22,12 +29,14 @@ pub(super) struct Window {
     probes: [Duration; 5],
     /// The median of `probes`.
     latency: Duration,
+    /// The mean time from a grant to the start of its operation.
+    wake_up: Duration,
 }
 
 impl Default for Window {
     fn default() -> Window {
         let latency = Duration::from_millis(1);
-        Window { bytes: 256 << 10, probes: [latency; 5], latency }
+        Window { bytes: 256 << 10, probes: [latency; 5], latency, wake_up: Duration::ZERO }
     }
 }
 
@@ -38,7 +47,11 @@ impl Window {
 
     /// The time that a piece should take.
     pub(super) fn target(&self) -> Duration {
-        self.latency + QUEUE_TIME.max(self.latency / 2)
+        self.latency + QUEUE_TIME.max(self.latency / 2).max(WAKE_UPS_IN_QUEUE * self.wake_up)
+    }
+
+    pub(super) fn on_wake_up(&mut self, delay: Duration) {
+        self.wake_up = (31 * self.wake_up + delay.min(MAX_WAKE_UP)) / 32;
     }
 
     pub(super) fn on_probe(&mut self, bytes: usize, took: Duration) {

@@ -340,6 +340,7 @@ impl BookieStateMachine {
         // A segment that is not opened for entries may be needed only for the idle cleanup itself, and does not turn
         // pooling back on.
         self.is_pooling |= for_entries;
+        let filled_to = if is_allocated { segment_bytes } else { end };
         self.writer = Some(Writer {
             stamp,
             file,
@@ -347,7 +348,8 @@ impl BookieStateMachine {
             end,
             entries: 0,
             state_bytes: 0,
-            prefilled_to: if is_allocated { segment_bytes } else { end },
+            prefilled_to: filled_to,
+            filled_to,
             is_prefilling: true,
             unchecked_bytes: u64::MAX / 2,
             is_end_marked: true,
@@ -492,7 +494,8 @@ impl BookieStateMachine {
         // segment back.
         let mentioned = gone.ledgers_with_records();
         if to_pool {
-            let is_allocated = matches!(gone.index, Index::Sealed(_));
+            // A segment that was sealed early is mostly a hole.
+            let is_allocated = matches!(gone.index, Index::Sealed(_)) && gone.end > gone.file_bytes / 2;
             self.free.push_back(FreeFile { name, is_allocated, former_ledgers: Some(mentioned) });
         } else {
             self.shared.garbage.push(gone.tier, gone.file_name(), mentioned);
@@ -620,7 +623,7 @@ impl BookieStateMachine {
         match written {
             Some(Ok(())) => {
                 self.prefill_trial.on_zeros(step, now() - began);
-                writer.prefilled_to = from + step;
+                (writer.prefilled_to, writer.filled_to) = (from + step, from + step);
                 writer.is_prefilling = writer.prefilled_to - writer.end < PREFILL_BYTES;
                 Counters::add(&self.shared.counters.written_bytes, step);
             }

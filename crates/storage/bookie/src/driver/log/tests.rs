@@ -208,6 +208,22 @@ fn a_disk_with_latency_is_driven_near_its_bandwidth() {
 }
 
 #[test]
+fn lone_commits_behind_end_markers_complete_the_trial_of_prefilling() {
+    let config = BookieConfig { folder: DISCARDED.into(), ..BookieConfig::default() };
+    let mut fixture = Fixture::new(config, Arc::new(SimDisk::new(1)), [1, 1]);
+    for number in 0..1300_i64 {
+        fixture.log.state_machine.mark_end();
+        fixture.log.state_machine.tick();
+        let blob = Bytes::from([number.to_be_bytes(); 2].concat());
+        let request = Request::WriteLac { ledger: LedgerId(2), key: MasterKey([0; 20]), blob, done: Box::new(drop) };
+        fixture.log.state_machine.commit([request]);
+    }
+    // Filled blocks are no faster in this model.
+    assert_eq!(fixture.log.state_machine.prefill_trial.pays(), Some(false));
+    assert!(!fixture.log.state_machine.wants_prefill());
+}
+
+#[test]
 fn long_commits_are_durable_across_segments() {
     let (folder, simulated) = (tempfile::tempdir().unwrap(), SimDisk::new(1));
     let real: Arc<dyn Disk> = Arc::new(RealDisk::open(folder.path()).unwrap());
