@@ -18,15 +18,16 @@ from hulse import free_port, until
 
 # The path of `rabbitmq-server`. Tests run against RabbitMQ too only if it is set.
 PROGRAM = os.environ.get("HULSE_RABBITMQ", "")
+EXCHANGE_TYPES = "rabbitmq_consistent_hash_exchange,rabbitmq_delayed_message_exchange"
 NO_BUSY_WAIT = "+sbwt none +sbwtdcpu none +sbwtdio none"
 
 
 @contextlib.contextmanager
-def running(directory: Path) -> Iterator[Any]:
+def running(directory: Path, plugins: str = EXCHANGE_TYPES, settings: str = "") -> Iterator[Any]:
     """Starts a server on the loopback interface, and returns what `amqp_support.connect` takes."""
     port = free_port()
-    (directory / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{port}\n")
-    (directory / "plugins").write_text("[rabbitmq_consistent_hash_exchange,rabbitmq_delayed_message_exchange].")
+    (directory / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{port}\n{settings}")
+    (directory / "plugins").write_text(f"[{plugins}].")
     environment = os.environ | {
         "PATH": f"{Path(PROGRAM).parent}:{os.environ['PATH']}",
         "HOME": str(directory),

@@ -55,7 +55,7 @@ impl Declarer<'_> {
             None => {
                 check_not_reserved("queue", declare.queue.as_str())?;
                 wanted.check_type()?;
-                self.may_create(topic, &wanted).await?;
+                self.may_create(name, topic, &wanted).await?;
                 Box::pin(self.vhost.declare_queue(name, &wanted)).await?
             }
         };
@@ -79,10 +79,14 @@ impl Declarer<'_> {
         QueueArguments::parse(&arguments)
     }
 
-    async fn may_create(&self, topic: TopicName, spec: &QueueSpec) -> Result<(), Exception> {
+    async fn may_create(&self, name: &str, topic: TopicName, spec: &QueueSpec) -> Result<(), Exception> {
         let (vhost, arguments) = (self.vhost, &spec.arguments);
-        // A role that can only produce may declare a queue that loses nothing, or a temporary one on a new topic.
-        if arguments.needs_sweeping() || spec.is_temporary() && vhost.broker().topic_exists(&topic).await? {
+        // A role that can only produce may declare a queue that loses nothing, or on a new topic one that is temporary
+        // or has limits by a policy.
+        let is_limited = vhost.policies().of_queue(name, spec).is_some_and(|(_, spec)| spec.arguments.needs_sweeping());
+        if arguments.needs_sweeping()
+            || (spec.is_temporary() || is_limited) && vhost.broker().topic_exists(&topic).await?
+        {
             self.may_read(topic).await?;
         }
         // Bindings change, so each dead letter is checked again. This tells the client early what is known now.

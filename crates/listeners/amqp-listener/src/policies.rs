@@ -195,7 +195,12 @@ impl Policies {
             (None, false) => Target::ClassicQueues,
         };
         let rule = self.rule(name, &[Target::Queues, kind])?;
-        let (arguments, before_policy) = (rule.effects.apply(declared), Some(Box::new(declared.clone())));
+        let (mut arguments, before_policy) = (rule.effects.apply(declared), Some(Box::new(declared.clone())));
+        // An earlier release has stored the effect of a policy that the operator cannot see among the others.
+        if arguments.dead_letter_exchange.is_none() {
+            arguments.dead_letter_exchange.clone_from(&stored.arguments.dead_letter_exchange);
+            arguments.dead_letter_routing_key.clone_from(&stored.arguments.dead_letter_routing_key);
+        }
         let mut spec = QueueSpec { arguments, before_policy, ..stored.clone() };
         // A client that names its own dead letter exchange must not get the permissions of an administrator for it.
         if spec.arguments != *declared && declared.dead_letter_exchange.is_none() {
@@ -321,6 +326,16 @@ mod tests {
         assert_eq!(role("q", json!({"x-queue-type": "quorum"})), Some(Some("admin".to_owned())));
         assert_eq!(role("q", json!({"x-queue-type": "quorum", "x-dead-letter-exchange": "x"})), Some(None));
         assert_eq!([role("q", json!({})), role("r", json!({"x-queue-type": "quorum"}))], [None, None]);
+    }
+
+    #[test]
+    fn a_policy_leaves_the_dead_letter_exchange_that_an_earlier_import_has_stored() {
+        let policies = Policies::compile(HostSettings::decode(GOLDEN.as_bytes()).unwrap()).unwrap();
+        let before_policy = Some(Box::new(queue(json!({"x-queue-type": "quorum"})).arguments));
+        let stored =
+            QueueSpec { before_policy, ..queue(json!({"x-queue-type": "quorum", "x-dead-letter-exchange": "x"})) };
+        let (_, QueueSpec { arguments, .. }) = policies.of_queue("q", &stored).unwrap();
+        assert_eq!((arguments.message_ttl_ms, arguments.dead_letter_exchange.as_deref()), (Some(5), Some("x")));
     }
 
     #[test]

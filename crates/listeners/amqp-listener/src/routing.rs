@@ -36,8 +36,8 @@ pub(crate) struct Routed<'a> {
 #[derive(Default)]
 pub(crate) struct Routes {
     pub(crate) exchanges: HashMap<String, ExchangeSpec>,
-    /// The exchanges that a policy matches, each with the alternate exchange that it gives.
-    by_policy: HashMap<String, Option<String>>,
+    /// The alternate exchanges that policies give.
+    by_policy: HashMap<String, String>,
     /// By source, binding key and destination.
     from: HashMap<String, BTreeMap<String, BTreeMap<Name, Bindings>>>,
     /// By destination, with the sum of [`bytes_of`].
@@ -68,10 +68,10 @@ impl Routes {
         self.exchanges.get(name).or_else(|| ExchangeSpec::built_in(name))
     }
 
-    /// Notes whether a policy matches an exchange, and the alternate exchange that it gives.
-    pub(crate) fn set_policy(&mut self, exchange: &str, alternate: Option<Option<&str>>) {
+    /// Notes the alternate exchange that a policy gives to an exchange.
+    pub(crate) fn set_policy(&mut self, exchange: &str, alternate: Option<&str>) {
         self.by_policy.remove(exchange);
-        self.by_policy.extend(alternate.map(|alternate| (exchange.to_owned(), alternate.map(str::to_owned))));
+        self.by_policy.extend(alternate.map(|alternate| (exchange.to_owned(), alternate.to_owned())));
     }
 
     /// Replaces the bindings that lead to `destination`.
@@ -236,8 +236,8 @@ impl Routes {
             }
         }
         if queues.len() + exchanges.len() == before {
-            let given = self.by_policy.get(exchange).unwrap_or(&spec.alternate_exchange);
-            exchanges.extend(spec.declared_alternate().or(given.as_deref()));
+            let given = self.by_policy.get(exchange).or(spec.alternate_exchange.as_ref());
+            exchanges.extend(spec.declared_alternate().or(given.map(String::as_str)));
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::feed::{Feed, Item, WINDOW};
 use crate::forwarding::{Forwarder, route_dead_letter};
 use crate::listener::max_unpacked_bytes;
 use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
-use crate::records::Overflow;
+use crate::records::{Overflow, QueueArguments, QueueSpec};
 use crate::routing::Routed;
 use crate::streams::retention::{self, Removed};
 use crate::vhost::VirtualHost;
@@ -195,7 +195,9 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
         if depth.ready() <= depth.permits {
             return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
         }
-        let allowed = allowed_length(vhost, queue, depth, &mut sizes).await?.saturating_add(depth.permits);
+        let spec = queue.current();
+        let allowed =
+            allowed_length(vhost, queue, &spec.arguments, depth, &mut sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
         while bytes < MAX_TAKEN_BYTES && due < depth.ready().min(WINDOW.into()) {
             let Some(next) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + due + 1).await? else {
@@ -212,7 +214,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
         }
         let first_kept = sizes.entries.front().filter(|_| depth.has_chunks);
         let allowed = Allowed { entries: allowed, from: first_kept.map_or(Position::LATEST, |first| first.position) };
-        if !remove(vhost, queue, permit, due.min(WINDOW.into()) as u32, depth, allowed).await? {
+        if !remove(vhost, queue, &spec, permit, due.min(WINDOW.into()) as u32, depth, allowed).await? {
             return Ok(None);
         }
     }
@@ -226,8 +228,13 @@ fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> O
 }
 
 /// Returns how many of the newest entries the length limits let stay.
-async fn allowed_length(vhost: &VirtualHost, queue: &Queue, depth: Depth, sizes: &mut Sizes) -> Result<u64, Exception> {
-    let arguments = &queue.current().arguments;
+async fn allowed_length(
+    vhost: &VirtualHost,
+    queue: &Queue,
+    arguments: &QueueArguments,
+    depth: Depth,
+    sizes: &mut Sizes,
+) -> Result<u64, Exception> {
     if sizes.limits != (arguments.max_length, arguments.max_length_bytes) {
         *sizes = Sizes { limits: (arguments.max_length, arguments.max_length_bytes), ..Sizes::default() };
     }
@@ -287,13 +294,13 @@ impl Sizes {
 async fn remove(
     vhost: &Arc<VirtualHost>,
     queue: &Queue,
+    spec: &QueueSpec,
     permit: Permit,
     count: u32,
     before: Depth,
     allowed: Allowed,
 ) -> Result<bool, Exception> {
     let broker = vhost.broker();
-    let spec = queue.current();
     let session = broker.session(stored_caller(spec.role.as_deref(), spec.host));
     let mut links = Links::<()>::new(&vhost.gateway, session.clone(), Peer::default(), broker.new_outbox());
     let consumer = links.subscribe(NewConsumer {
@@ -323,7 +330,7 @@ async fn remove(
             1.. if id.position < allowed.from => Reason::MaxLength,
             _ => break,
         };
-        // A new policy may have brought a TTL together with its dead letter exchange.
+        // The limits and the dead letter exchange must be those of one policy.
         if queue.current().arguments != spec.arguments {
             break;
         }

@@ -359,7 +359,7 @@ impl VirtualHost {
                     self.delays.expect_messages();
                 }
                 topology.routes.exchanges.insert(name.clone(), spec);
-                topology.routes.set_policy(name, policies.of_exchange(name).map(|(_, alternate)| alternate));
+                topology.routes.set_policy(name, policies.of_exchange(name).and_then(|(_, alternate)| alternate));
             }
             (Name::Exchange(name), _) => {
                 if topology.routes.exchanges.remove(name).is_some() && ExchangeSpec::built_in(name).is_none() {

@@ -1,5 +1,7 @@
 //! The timers of AMQP: TTLs, delays, temporary queues and the retention of streams.
 
+mod policies;
+
 use crate::simulation::protocols::amqp::*;
 use crate::simulation::script::*;
 

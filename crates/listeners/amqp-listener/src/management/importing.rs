@@ -116,13 +116,6 @@ impl Call {
     ) -> Result<(), Exception> {
         report.vhosts += usize::from(self.create_namespace(namespace).await?);
         let vhost = self.shared.vhost(namespace.clone()).await?;
-        let change = |settings: &mut HostSettings| {
-            file.settings.apply(settings);
-            settings
-                .policies
-                .extend(file.policies.iter().map(|(name, policy)| (name.clone(), self.signed(policy.clone()))));
-        };
-        vhost.change_settings(change).await?;
         let kept =
             |name: Name, what: &str| format!("{} exists with another {what}, and is unchanged", vhost.describe(&name));
         for (name, wanted) in &file.exchanges {
@@ -130,6 +123,7 @@ impl Call {
             let difference = vhost.declare_exchange(name, wanted).await?.and_then(|present| present.difference(wanted));
             report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
         }
+        let mut queues = Vec::new();
         let (role, host) = (roles_of(&self.caller).map(str::to_owned), host_of(&self.caller));
         for (done, (name, wanted)) in file.queues.iter().enumerate() {
             if done.is_multiple_of(PROGRESS_INTERVAL) {
@@ -137,26 +131,44 @@ impl Call {
             }
             let wanted = QueueSpec { id: random::value(), role: role.clone(), host, ..wanted.clone() };
             let queue = vhost.declare_queue(name, &wanted).await?;
-            if must_change(&queue, &wanted) {
-                vhost.change_arguments(&queue, &wanted).await?;
-            }
             vhost.announce(&Name::Queue(name.clone())).await?;
             report.queues += usize::from(queue.spec.id == wanted.id);
-            let difference = queue.current().difference(&wanted);
-            report.warnings.extend(difference.map(|what| kept(Name::Queue(name.clone()), what)));
+            queues.push((queue, wanted));
         }
         for (destination, binding) in &file.bindings {
             report.bindings += usize::from(vhost.bind(destination, binding).await?);
+        }
+        // A new limit acts at once, so it comes after the route of its dead letters, and after their exchange is named.
+        let change_arguments = async |have_own_exchange: bool| {
+            for (queue, wanted) in &queues {
+                if wanted.arguments.dead_letter_exchange.is_some() == have_own_exchange && must_change(queue, wanted) {
+                    vhost.change_arguments(queue, wanted).await?;
+                    vhost.announce(&Name::Queue(queue.name.clone())).await?;
+                }
+            }
+            Ok::<_, Exception>(())
+        };
+        change_arguments(true).await?;
+        let signed = file.policies.iter().map(|(name, policy)| (name.clone(), self.signed(policy.clone())));
+        let change = |settings: &mut HostSettings| {
+            file.settings.apply(settings);
+            settings.policies.extend(signed.clone());
+        };
+        vhost.change_settings(change).await?;
+        change_arguments(false).await?;
+        for (queue, wanted) in &queues {
+            let difference = queue.current().difference(wanted);
+            report.warnings.extend(difference.map(|what| kept(Name::Queue(queue.name.clone()), what)));
         }
         Ok(())
     }
 }
 
-/// What an earlier release has made of a policy stays, until a stored policy replaces it.
+/// A queue keeps the arguments that an earlier release has made of a policy.
 fn must_change(queue: &Queue, wanted: &QueueSpec) -> bool {
-    let present = queue.current();
+    let present = queue.stored();
     let differs = present.difference(wanted).is_some()
         || present.declared_arguments().consumer_timeout_ms != wanted.arguments.consumer_timeout_ms
         || present.unparsed != wanted.unparsed;
-    differs && present.is_of_kind(wanted) && (present.before_policy.is_none() || present.policy().is_some())
+    differs && present.is_of_kind(wanted) && present.before_policy.is_none()
 }

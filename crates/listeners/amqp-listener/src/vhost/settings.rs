@@ -89,7 +89,7 @@ impl VirtualHost {
         let policies = Arc::new(compiled.map_err(|why| unreadable(&self.path_of_settings(), &why.text))?);
         for name in self.exchange_names() {
             let by_policy = policies.of_exchange(&name);
-            self.topology.write().routes.set_policy(&name, by_policy.map(|(_, alternate)| alternate));
+            self.topology.write().routes.set_policy(&name, by_policy.and_then(|(_, alternate)| alternate));
             tokio::task::coop::consume_budget().await;
         }
         for queue in self.queues() {

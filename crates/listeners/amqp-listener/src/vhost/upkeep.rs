@@ -12,6 +12,7 @@ use tracing::{debug, info, warn};
 
 use super::{VirtualHost, store_failed};
 use crate::exception::Exception;
+use crate::policies::HostSettings;
 use crate::queue::Queue;
 use crate::routing::Name;
 use crate::{delaying, sweeping};
@@ -103,8 +104,10 @@ impl VirtualHost {
             self.finish_deletion(name).await?;
         }
         suspects.deleting = &self.topology.read().deleting & &deleting;
-        if self.counts() != (0, 0) && self.broker().namespace(&self.namespace).await?.is_none() {
+        let has_settings = self.policies().settings != HostSettings::default();
+        if (self.counts() != (0, 0) || has_settings) && self.broker().namespace(&self.namespace).await?.is_none() {
             info!(namespace = %self.namespace, "deleting the AMQP declarations of a namespace that was deleted");
+            self.store.delete_recursive(&self.path_of_settings()).await.map_err(store_failed)?;
             let queues = self.queues().into_iter().map(|queue| Name::Queue(queue.name.clone()));
             let exchanges = self.topology.read().routes.exchanges.clone().into_keys().map(Name::Exchange);
             for name in queues.chain(exchanges) {

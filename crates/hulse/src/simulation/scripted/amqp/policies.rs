@@ -1,0 +1,218 @@
+//! RabbitMQ's policies and the other settings of a virtual host, and what its federation and monitors ask for.
+
+use super::NONE;
+use crate::simulation::protocols::amqp::*;
+use crate::simulation::script::*;
+
+async fn import(server: &Server, file: &Value) {
+    let (status, report) = server.call("POST", "/api/definitions", file).await;
+    assert!(status == 200 && report.contains(r#""warnings":[]"#), "{status} {report}");
+}
+
+async fn set_policy(server: &Server, pattern: &str, definition: Value) -> u16 {
+    server.call("PUT", "/api/policies/%2F/p", json!({"pattern": pattern, "definition": definition})).await.0
+}
+
+fn dead_letters() -> Value {
+    json!({"dead-letter-exchange": "", "dead-letter-routing-key": "dead"})
+}
+
+async fn reject_next(channel: &mut Channel, queue: &str) {
+    let tag = channel.get(queue).await.unwrap().tag;
+    channel.reject(tag).await;
+}
+
+#[test]
+fn a_policy_applies_to_present_and_future_queues_until_it_is_deleted() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        for queue in ["dead", "jobs.present"] {
+            channel.declare(queue, NONE).await;
+        }
+        channel.publish("jobs.present", ["present"]).await;
+        let earlier = channel.get("jobs.present").await.unwrap().tag;
+        let policy = json!({"vhost": "/", "name": "p", "pattern": "^jobs", "definition": dead_letters()});
+        import(&server, &json!({"policies": [policy]})).await;
+        // It was delivered without a copy for its dead letter, so it comes once more.
+        channel.reject(earlier).await;
+        reject_next(&mut channel, "jobs.present").await;
+        until_equal(async || channel.ready("dead").await, 1).await;
+        wait(3 * SECOND).await;
+        server.crash().await;
+        let mut channel = server.amqp().await;
+        channel.declare("jobs.future", NONE).await;
+        channel.publish("jobs.future", ["future", "dropped"]).await;
+        reject_next(&mut channel, "jobs.future").await;
+        until_equal(async || channel.ready("dead").await, 2).await;
+        assert_eq!(server.get("/api/queues/%2F/jobs.future").await["policy"], "p");
+        server.delete("/api/policies/%2F/p").await;
+        reject_next(&mut channel, "jobs.future").await;
+        wait(3 * SECOND).await;
+        assert_eq!([channel.ready("dead").await, channel.ready("jobs.future").await], [2, 0]);
+    });
+}
+
+#[test]
+fn a_policy_is_in_effect_on_all_brokers_when_it_is_answered() {
+    script(async || {
+        let [a, b, _] = nodes("amqpListeners=amqp://HOST:5672").await;
+        let mut channel = b.amqp().await;
+        channel.declare("unrouted", NONE).await;
+        channel.bind("unrouted", "amq.fanout", "").await;
+        assert_eq!(set_policy(&a, "^amq.topic$", json!({"alternate-exchange": "amq.fanout"})).await, 201);
+        channel.try_publish("amq.topic", "k", &Content::new("m")).await.unwrap();
+        assert_eq!(channel.ready("unrouted").await, 1);
+        let nodes = a.get("/api/nodes").await;
+        assert_eq!(Vec::from_iter(nodes.as_array().unwrap().iter().map(|node| &node["running"])), [true; 3]);
+        let own = a.get("/api/overview").await["node"].as_str().unwrap().to_owned();
+        assert_eq!(a.get(&format!("/api/nodes/{own}")).await["disk_free_alarm"], false);
+    });
+}
+
+#[test]
+fn a_ttl_is_changed_by_a_policy_or_by_an_import() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let file = |ttl: u64| json!({"queues": [{"vhost": "/", "name": "own", "arguments": {"x-message-ttl": ttl}}]});
+        import(&server, &file(20_000)).await;
+        assert_eq!(set_policy(&server, "^q$", json!({"message-ttl": 20_000})).await, 201);
+        let mut channel = server.amqp().await;
+        channel.declare("q", NONE).await;
+        for queue in ["own", "q"] {
+            channel.publish(queue, ["m"]).await;
+        }
+        import(&server, &file(60_000)).await;
+        assert_eq!(set_policy(&server, "^q$", json!({"message-ttl": 60_000})).await, 204);
+        for expected in [1, 0] {
+            wait(40 * SECOND).await;
+            assert_eq!([channel.ready("own").await, channel.ready("q").await], [expected; 2]);
+        }
+        channel.declare("own", json!({"x-message-ttl": 60_000})).await;
+        for wrong in [json!({"message-ttl": -1}), json!({"federation-upstream-set": "all"})] {
+            assert_eq!(set_policy(&server, "", wrong).await, 400);
+        }
+    });
+}
+
+#[test]
+fn an_import_expires_no_message_before_the_route_of_its_dead_letters_exists() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        channel.declare("jobs", NONE).await;
+        channel.publish("jobs", numbers(0..3)).await;
+        wait(5 * SECOND).await;
+        let definition = json!({"message-ttl": 1000, "dead-letter-exchange": "dlx"});
+        let file = json!({
+            "policies": [{"vhost": "/", "name": "p", "pattern": "^jobs$", "definition": definition}],
+            "exchanges": [{"vhost": "/", "name": "dlx", "type": "fanout"}],
+            "queues": (["a", "b", "c", "dead"].map(|name| json!({"vhost": "/", "name": name}))),
+            "bindings": [{"vhost": "/", "source": "dlx", "destination": "dead", "destination_type": "queue"}],
+        });
+        import(&server, &file).await;
+        until_equal(async || channel.ready("dead").await, 3).await;
+    });
+}
+
+#[test]
+fn a_namespace_is_deleted_with_its_policies() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let policy = json!({"vhost": "n", "name": "p", "pattern": "", "definition": {"message-ttl": 1}});
+        import(&server, &json!({"policies": [policy]})).await;
+        server.delete("namespaces/public/n").await;
+        server.put("namespaces/public/n", ()).await;
+        until_equal(async || server.get("/api/policies/n").await, json!([])).await;
+    });
+}
+
+#[test]
+fn a_raised_limit_in_bytes_drops_nothing_more() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        channel.declare("q", NONE).await;
+        for (bytes, expected) in [(2, 2), (100, 6)] {
+            set_policy(&server, "", json!({"max-length-bytes": bytes})).await;
+            channel.publish("q", numbers(0..4)).await;
+            wait(3 * SECOND).await;
+            assert_eq!(channel.ready("q").await, expected);
+        }
+    });
+}
+
+#[test]
+fn an_export_equals_what_was_imported() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let metadata = json!({"description": "d", "tags": ["t"], "default_queue_type": "quorum"});
+        let arguments =
+            json!({"x-queue-type": "classic", "x-queue-mode": "lazy", "x-overflow": "drop-head", "owner": "me"});
+        let file = json!({
+            "vhosts": [{"name": "/", "metadata": metadata}],
+            "policies": [{
+                "vhost": "/", "name": "p", "pattern": "^q", "apply-to": "classic_queues", "priority": 3,
+                "definition": {"max-length": 5, "queue-version": 2},
+            }],
+            "queues": [{"vhost": "/", "name": "q", "type": "classic", "durable": true, "auto_delete": false, "arguments": arguments}],
+            "exchanges": [{
+                "vhost": "/", "name": "x", "type": "topic", "durable": true, "auto_delete": false, "internal": false,
+                "arguments": {"owner": "me"},
+            }],
+        });
+        import(&server, &file).await;
+        server.crash().await;
+        let export = server.get("/api/definitions").await;
+        for section in ["policies", "queues", "exchanges"] {
+            assert_eq!(export[section], file[section]);
+        }
+        assert_eq!(export["vhosts"][0]["metadata"], metadata);
+    });
+}
+
+#[test]
+fn a_declaration_without_a_type_gets_the_default_of_its_virtual_host() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        channel.declare("earlier", NONE).await;
+        let imported = json!({"vhost": "/", "name": "imported", "arguments": {"x-queue-type": "quorum"}});
+        import(&server, &json!({"vhosts": [{"name": "/", "default_queue_type": "quorum"}], "queues": [imported]}))
+            .await;
+        for (queue, flags, kind) in [
+            ("imported", DURABLE, "quorum"),
+            ("new", DURABLE, "quorum"),
+            ("earlier", DURABLE, "classic"),
+            ("private", DURABLE | EXCLUSIVE, "classic"),
+        ] {
+            channel.try_declare(queue, flags, NONE).await.unwrap();
+            assert_eq!(server.get(&format!("/api/queues/%2F/{queue}")).await["type"], kind);
+        }
+        assert_eq!(server.call("PUT", "/api/vhosts/other", json!({"default_queue_type": "stream"})).await.0, 201);
+        assert_eq!(server.get("/api/vhosts/other").await["default_queue_type"], "stream");
+    });
+}
+
+#[test]
+fn the_exchange_of_a_federation_link_passes_on_what_has_not_gone_round() {
+    script(async || {
+        let (mut channel, queue) = (standalone("--amqp").await.amqp().await, "federation: x -> rabbit@far");
+        let link = json!({"x-max-hops": 2, "x-downstream-name": "rabbit@far", "x-downstream-vhost": "/"});
+        channel.declare(queue, json!({"x-internal-purpose": "federation"})).await;
+        channel.declare_exchange("link", "x-federation-upstream", DURABLE, link).await.unwrap();
+        channel.bind(queue, "link", "").await;
+        let hop = |cluster: &str| json!({"cluster-name": cluster, "vhost": "/"});
+        for (body, hops, answer) in [
+            ("returning", json!([hop("rabbit@far")]), Err(312)),
+            ("too far", json!([hop("a"), hop("b")]), Err(312)),
+            ("one hop", json!([hop("a")]), Ok(())),
+        ] {
+            let content = Content { headers: json!({"x-received-from": hops}), ..Content::new(body) };
+            assert_eq!(channel.try_publish("link", "", &content).await, answer, "{body}");
+        }
+        channel.try_publish("link", "", &Content::new("own")).await.unwrap();
+        channel.consume(queue).await;
+        assert_eq!(channel.bodies(2).await, ["one hop", "own"]);
+    });
+}
