@@ -33,6 +33,18 @@ fn batches_of_real_clients_come_back_unchanged() {
 }
 
 #[test]
+fn snappy_comes_back_in_the_framing_that_was_produced() {
+    for (client, is_framed) in [("java-4.0.0", true), ("librdkafka-2.16", false)] {
+        let sent = golden(&format!("{client}.snappy"));
+        let entry = store(&sent, &options()).unwrap();
+        let has_framing = |batch: &[u8]| batch[61..].starts_with(b"\x82SNAPPY\0");
+        assert_eq!([has_framing(&sent), has_framing(&fetch(&entry, 3))], [is_framed; 2], "{client}");
+        let has_field = entry.metadata().unwrap().windows(3).any(|field| field == b"\xe8\x3e\x01");
+        assert_eq!(has_field, !is_framed, "{client}");
+    }
+}
+
+#[test]
 fn the_writer_writes_what_a_client_writes() {
     // The leader epoch, which ends at byte 16, is the broker's.
     assert_eq!(write(Codec::None, &records())[16..], golden("kafka-python-3.0.13.none")[16..]);
