@@ -243,7 +243,7 @@ impl Broker {
         let (deletions_tx, deletions_rx) = mpsc::channel(MAX_PENDING_DELETIONS);
         let (deleted_namespaces, namespaces_to_sweep) = mpsc::channel(MAX_WAITING_NAMESPACES);
         let (remotes, remote_tasks) = Remotes::new();
-        let unacked = Arc::new(topics::BrokerUnacked::default());
+        let (unacked, rotations) = (Arc::new(topics::BrokerUnacked::default()), Arc::default());
         let topic_memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, storage.cache.clone()));
         let discards = Arc::new(DiscardCounts::default());
         let compaction_pool = Arc::new(topics::CompactionPool::default());
@@ -259,6 +259,7 @@ impl Broker {
                 limits: limits.clone(),
                 tenant_limiters: tenant_limiters.clone(),
                 unacked: unacked.clone(),
+                rotations: Arc::clone(&rotations),
                 memory: topic_memory.clone(),
                 discards: discards.clone(),
                 compaction_pool: compaction_pool.clone(),

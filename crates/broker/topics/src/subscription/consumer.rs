@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use managed_ledger::Position;
 
+use super::rotation::LastTurn;
 use super::selector::Slot;
 use crate::options::Passive;
 use crate::outbound::{OutSlot, Outboxes};
@@ -31,7 +32,8 @@ pub(crate) struct Consumer {
     /// See [`SubscribeOptions::resumes`](crate::options::SubscribeOptions::resumes).
     pub resumes: bool,
     pub reads_uncommitted: bool,
-    pub has_short_turns: bool,
+    /// Set for [short turns](crate::options::SubscribeOptions::has_short_turns).
+    pub last_turn: Option<LastTurn>,
     /// See [`SubscribeOptions::gets_indexes`](crate::options::SubscribeOptions::gets_indexes).
     pub gets_indexes: bool,
     pub passive: Option<Passive>,
@@ -111,7 +113,7 @@ impl Consumer {
             metadata: BTreeMap::new(),
             resumes: false,
             reads_uncommitted: false,
-            has_short_turns: false,
+            last_turn: None,
             gets_indexes: false,
             passive: None,
             is_relayed: false,

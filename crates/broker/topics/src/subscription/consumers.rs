@@ -15,6 +15,7 @@ use rustc_hash::FxHashMap;
 use small_collections::{SmallMap, StaticDefault};
 
 use super::consumer::{Consumer, Pending, Rank};
+use super::rotation;
 use super::selector::Slot;
 use crate::outbound::{OutSlot, Outboxes};
 
@@ -41,6 +42,8 @@ pub(crate) struct Consumers {
     /// received in this turn.
     turn: Rank,
     turn_entries: usize,
+    /// The number of consumers that take their turns [across topics](rotation).
+    rotating: usize,
     /// The consumers that joined after the others were notified of the end of the topic; `None` if none has been
     /// notified.
     not_notified: Option<Vec<u64>>,
@@ -109,6 +112,7 @@ impl Consumers {
         if let Some(not_notified) = &mut self.not_notified {
             not_notified.push(consumer.key);
         }
+        self.rotating += usize::from(consumer.last_turn.is_some());
         self.by_key.insert(consumer.key, Box::new(consumer));
     }
 
@@ -116,6 +120,7 @@ impl Consumers {
     pub(super) fn remove(&mut self, key: u64, order: ConsumerOrder) -> Option<Box<Consumer>> {
         self.order.remove(self.index_of(self.get(key)?, order));
         let consumer = self.by_key.remove(&key)?;
+        self.rotating -= usize::from(consumer.last_turn.is_some());
         self.ready.remove(&consumer.rank());
         if let Some(users @ 2..) = self.connections.remove(&consumer.slot) {
             self.connections.insert(consumer.slot, users - 1);
@@ -170,17 +175,24 @@ impl Consumers {
     pub(super) fn take_turn(&mut self, each: usize, mut is_able: impl FnMut(&Consumer) -> bool) -> Option<u64> {
         let mut is_able = |rank: &Rank| self.by_key.get(&rank.key).is_some_and(|consumer| is_able(consumer));
         let mut first = *self.ready.first()?;
+        let rotates = self.rotating == self.order.len() && self.rotating <= rotation::MAX_MEMBERS;
         loop {
             let last = Rank { key: u64::MAX, ..first };
             let is_in_level = (first..=last).contains(&self.turn);
-            if is_in_level && self.turn_entries < each && is_able(&self.turn) {
+            if is_in_level && !rotates && self.turn_entries < each && is_able(&self.turn) {
                 self.turn_entries += 1;
                 return Some(self.turn.key);
             }
             let after = if is_in_level { self.turn } else { last };
             let level = self.ready.range((Excluded(after), Included(last))).chain(self.ready.range(first..=after));
-            if let Some(chosen) = level.copied().find(&mut is_able) {
-                let is_short = each > 1 && self.by_key.get(&chosen.key).is_some_and(|one| one.has_short_turns);
+            let chosen = if rotates {
+                let with_turn = |rank: &Rank| Some((*rank, self.by_key.get(&rank.key)?.last_turn.as_ref()?));
+                rotation::choose(level.filter_map(with_turn), &mut is_able)
+            } else {
+                level.copied().find(&mut is_able)
+            };
+            if let Some(chosen) = chosen {
+                let is_short = each > 1 && self.by_key.get(&chosen.key).is_some_and(|one| one.last_turn.is_some());
                 (self.turn, self.turn_entries) = (chosen, if is_short { each } else { 1 });
                 return Some(chosen.key);
             }

@@ -22,6 +22,7 @@ mod priorities;
 mod queueing;
 mod replay;
 mod ring;
+pub(crate) mod rotation;
 mod sealed;
 mod selector;
 mod sending;

@@ -165,7 +165,8 @@ impl Topic {
         consumer.resumes = !subscription.durable && request.options.resumes;
         let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| consumer.resumes);
         consumer.passive = request.options.passive;
-        consumer.has_short_turns = request.options.has_short_turns;
+        consumer.last_turn = (request.options.has_short_turns)
+            .then(|| ctx.env.rotations.join(&self.name, &request.subscription, &request.name));
         consumer.is_relayed = request.options.relay.is_some();
         consumer.wants_entry_metadata = request.options.wants_entry_metadata;
         consumer.worker = worker_of(&request);

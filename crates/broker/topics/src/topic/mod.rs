@@ -148,6 +148,7 @@ pub struct Env {
     pub limits: SharedLimits,
     pub tenant_limiters: Arc<broker_types::TenantLimiters>,
     pub unacked: Arc<BrokerUnacked>,
+    pub rotations: Arc<crate::subscription::rotation::Rotations>,
     pub memory: Arc<TopicMemory>,
     pub discards: Arc<DiscardCounts>,
     pub compaction_pool: Arc<crate::CompactionPool>,

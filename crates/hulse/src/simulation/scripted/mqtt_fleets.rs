@@ -5,7 +5,7 @@ use crate::simulation::protocols::mqtt::*;
 use crate::simulation::script::*;
 
 /// The subscription that keeps the messages of all routed sessions.
-const ROUTER: &str = "mqtt.sessions-0";
+pub(super) const ROUTER: &str = "mqtt.sessions-0";
 
 /// Returns the last level of each name that has a topic, sorted.
 async fn stored_names(server: &Server) -> Vec<String> {
@@ -16,14 +16,14 @@ async fn stored_names(server: &Server) -> Vec<String> {
 }
 
 /// Returns the backlog of each durable subscription.
-async fn backlogs(server: &Server, name: &str) -> Value {
+pub(super) async fn backlogs(server: &Server, name: &str) -> Value {
     let stats = server.get(&format!("{}/stats", topic_of(name))).await;
     let durable = stats["subscriptions"].as_object().unwrap().iter().filter(|(_, one)| one["isDurable"] == true);
     durable.map(|(name, one)| (name.clone(), one["msgBacklog"].clone())).collect()
 }
 
 /// Sets a mapping rule, or removes it if the target is empty.
-async fn change_rule(server: &Server, filter: &str, target: &str) {
+pub(super) async fn change_rule(server: &Server, filter: &str, target: &str) {
     let path = format!("mqtt/rules?filter={}&topic={target}&partitionBy=name", filter.replace('#', "%23"));
     assert_eq!(server.call(if target.is_empty() { "DELETE" } else { "PUT" }, &path, ()).await.0, 200);
 }

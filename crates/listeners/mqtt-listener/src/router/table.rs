@@ -52,7 +52,7 @@ pub(super) struct Member {
     pub(super) audience: Audience,
     pub(super) key: SessionKey,
     pub(super) filters: Vec<Arc<Subscription>>,
-    /// Set only if a filter matches more than the session may read.
+    /// Set only if a wildcard matches more than the session may read.
     rights: Rights,
     /// `None` for a stored session.
     inbox: Option<Arc<Mutex<Inbox>>>,
@@ -229,7 +229,7 @@ impl Table {
         let old = filters.iter().position(|one| one.filter.text() == text).map(|at| filters.remove(at));
         if let Some(new) = new {
             self.additions += 1;
-            let own = Rights::of(self.acl.as_deref(), key);
+            let own = Rights::of(self.acl.as_deref().filter(|_| new.filter.has_wildcard()), key);
             if !own.may_read(&new.filter.scope, new.filter.path()) {
                 *rights = own;
             }
@@ -253,7 +253,9 @@ impl Table {
             let may_read = |member: &Member| {
                 let mut scopes = member.filters.iter().map(|one| &one.filter.scope);
                 let scope = scopes.find(|scope| scope.namespace.as_str() == topic.namespace_str());
+                // A filter without a wildcard was allowed when it was added, so it keeps its messages through a wrong ACL.
                 scope.is_some_and(|scope| member.rights.may_read(scope, path))
+                    || member.filters.iter().any(|one| one.filter.path() == path)
             };
             found.extract_if(earlier.., |id| !self.members.get(id).is_some_and(may_read)).for_each(drop);
         }

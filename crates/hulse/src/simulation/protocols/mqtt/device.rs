@@ -147,6 +147,13 @@ impl Device {
         self.expect(0xb0).await;
     }
 
+    /// Subscribes at QoS 1 or unsubscribes, while messages may arrive.
+    pub(crate) async fn change_filter(&mut self, filter: &str, subscribes: bool) {
+        let (request, answer, qos) = if subscribes { (0x82, 0x90, &[1][..]) } else { (0xa2, 0xb0, &[][..]) };
+        self.write(&packet(request, &[&[0, 1], &self.block(&[]), &text(filter), qos])).await;
+        self.answer(answer, 1).await;
+    }
+
     /// Publishes at QoS 1, and requires success.
     pub(crate) async fn publish(&mut self, name: &str, payload: &str) {
         assert_eq!(self.try_publish(&Message::new(name, payload)).await, 0, "{name}");

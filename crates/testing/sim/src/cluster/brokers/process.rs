@@ -157,6 +157,7 @@ impl Process {
         for (index, mailbox) in process.shards.iter().enumerate() {
             let env = Env {
                 unacked: Default::default(),
+                rotations: Default::default(),
                 memory: memory.clone(),
                 discards: Default::default(),
                 compaction_pool: Default::default(),
