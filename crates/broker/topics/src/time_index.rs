@@ -13,7 +13,7 @@ use std::ops::Range;
 const MAX_STRETCHES: usize = 32;
 
 /// A search may as well read this many records.
-const FEW_RECORDS: f64 = 256.0;
+const FEW_RECORDS: f64 = 32.0;
 
 /// The smallest and the largest timestamp of some records, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

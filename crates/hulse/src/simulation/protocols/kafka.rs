@@ -4,6 +4,7 @@ pub(super) mod changelog;
 mod connection;
 pub(super) mod group;
 pub(super) mod membership;
+mod routed;
 
 use std::net::IpAddr;
 
@@ -27,6 +28,7 @@ use runtime::net::TcpStream;
 use tokio::io::AsyncWriteExt as _;
 
 pub(crate) use self::connection::{Connection, NULL};
+pub(crate) use self::routed::Routed;
 use super::{Attempt, Client, POLL_TIME, attempt, connect, expect, long, read_long, require, take_or_connect};
 use crate::simulation::checker::Fate;
 use crate::simulation::cluster::{NAMESPACE, Region};
@@ -252,17 +254,18 @@ impl TransactionalProducer {
 
     /// Returns the coordinator, and the request that ends the transaction.
     async fn begin(&mut self, broker: IpAddr) -> Attempt<(TcpStream, EndTxnRequest)> {
+        let name = self.client.transactional_id.clone().unwrap();
         let (mut coordinator, (id, epoch)) = match self.client.coordinator.take().zip(self.client.producer) {
             Some(known) => known,
             None => {
-                let mut coordinator = find_coordinator(broker, NAME, 1).await?;
+                let mut coordinator = find_coordinator(broker, name.0.clone(), 1).await?;
                 let producer = self.client.init_producer(&mut coordinator).await?;
                 (coordinator, producer)
             }
         };
         let topic = AddPartitionsToTxnTopic::default().with_name(self.client.topic.clone()).with_partitions(vec![0]);
         let request = AddPartitionsToTxnRequest::default()
-            .with_v3_and_below_transactional_id(TransactionalId(NAME))
+            .with_v3_and_below_transactional_id(name.clone())
             .with_v3_and_below_producer_id(id.into())
             .with_v3_and_below_producer_epoch(epoch)
             .with_v3_and_below_topics(vec![topic]);
@@ -270,7 +273,7 @@ impl TransactionalProducer {
             let added = call(&mut coordinator, 1, request).await?;
             expect(added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code == 0, added)?;
         }
-        let end = EndTxnRequest::default().with_transactional_id(TransactionalId(NAME));
+        let end = EndTxnRequest::default().with_transactional_id(name);
         Ok((coordinator, end.with_producer_id(id.into()).with_producer_epoch(epoch)))
     }
 }
@@ -327,7 +330,12 @@ async fn find_coordinator(broker: IpAddr, key: StrBytes, key_type: i8) -> Attemp
     let request = FindCoordinatorRequest::default().with_key(key).with_key_type(key_type);
     let response = call(&mut connect(broker, PORT).await?, 2, request).await?;
     expect(response.error_code == 0, &response)?;
-    connect(response.host.parse()?, PORT).await
+    connect(address_of(&response.host, broker)?, PORT).await
+}
+
+/// Returns the address of a host that `broker` has named. A standalone names itself by the loopback address.
+fn address_of(host: &str, broker: IpAddr) -> Attempt<IpAddr> {
+    Ok(if host == "127.0.0.1" { broker } else { host.parse()? })
 }
 
 async fn call<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<R::Response> {

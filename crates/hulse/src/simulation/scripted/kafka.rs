@@ -1,5 +1,7 @@
 //! What a topic of Kafka clients keeps: retention and compaction, also through crashes and without clients.
 
+mod old_records;
+
 use client::{ProducerAccessMode, ProducerOptions, ReaderOptions};
 use kafka_protocol::ResponseError::{InvalidConfig, InvalidTimestamp, OffsetOutOfRange, PolicyViolation};
 
