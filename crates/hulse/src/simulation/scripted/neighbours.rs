@@ -1,1 +1,321 @@
 //! A tenant that is busy or held back does not delay another.
+
+mod tenants;
+
+use std::net::SocketAddr;
+
+use runtime::net::TcpStream;
+use runtime::random;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use self::tenants::Hold::{Producers, Quota, Rate};
+use self::tenants::Protocol::{Amqp, Kafka, Mqtt, Pulsar, Rest, RocketMq, Scalable};
+use self::tenants::{Hold, Protocol, SETTINGS, Tenant, small_nodes};
+use crate::simulation::protocols::amqp::{Content, DURABLE};
+use crate::simulation::script::*;
+
+/// What a held tenant sends. It is more than the tenants' part of the publish buffer.
+const FLOOD_BYTES: usize = 5 << 20;
+const NODE_FLOOD_BYTES: usize = 8 << 20;
+
+/// A protocol, what holds it back, and the number of messages into which the flood is divided.
+type Held = (Protocol, Hold, usize);
+
+/// Holds tenants back while they flood a server that does not own their topic, if there is one. A quiet tenant publishes
+/// to the same server.
+async fn check(servers: &[Server], quiet: Protocol, held: &[Held]) {
+    let quiet = Tenant::create(&servers[0], "quiet", quiet).await;
+    let (at, mut floods) = (quiet.owner(servers).await, Vec::new());
+    let server = &servers[at];
+    for (number, &(protocol, hold, count)) in held.iter().enumerate() {
+        let tenant = Tenant::create(server, &format!("held{number}"), protocol).await;
+        if servers.len() > 1 {
+            // Kafka's clients and REST go to the owner.
+            let owner = servers[if matches!(protocol, Kafka | Rest) { at } else { (at + 1) % servers.len() }].host();
+            let moving = format!("0x00000000_0xffffffff/unload?destinationBroker={owner}:8080");
+            if servers[tenant.owner(servers).await].host() != owner {
+                server.put(&tenant.policy(&moving), ()).await;
+            }
+        }
+        let publishers = tenant.publishers(server, count).await;
+        let rival = tenant.hold(server, hold).await;
+        floods.push((tenant, publishers, hold, rival));
+    }
+    let (tenants, publishers): (Vec<_>, Vec<_>) =
+        floods.iter_mut().map(|(tenant, publishers, hold, _)| ((&*tenant, *hold), publishers)).unzip();
+    let flooding = tenants.iter().zip(publishers).map(async |((tenant, _), publishers)| {
+        let bytes = if servers.len() > 1 { NODE_FLOOD_BYTES } else { FLOOD_BYTES } / publishers.len();
+        tenant.flood(publishers, bytes).await;
+    });
+    let watching = async {
+        let longest = quiet.longest_wait(server, 5 * SECOND).await;
+        assert!(longest < SECOND, "beside {held:?}, the quiet tenant has waited {longest:?}");
+        for ((tenant, hold), case) in tenants.iter().zip(held) {
+            assert!(tenant.confirmed() < case.2, "{case:?} is not held back");
+            tenant.lift(server, *hold).await;
+        }
+    };
+    tokio::join!(join_all(flooding), watching);
+    for (tenant, _) in tenants {
+        tenant.check_nothing_lost(server).await;
+    }
+    quiet.check_nothing_lost(server).await;
+}
+
+fn check_standalone(held: &'static [Held]) {
+    script(async move || {
+        check(&[standalone(SETTINGS).await], Pulsar, held).await;
+        assert!(is_logged("publishers wait for room in the publish buffer"));
+    });
+}
+
+#[test]
+fn a_rate_limit_on_a_scalable_topic_delays_no_other_tenant() {
+    check_standalone(&[(Scalable, Rate, 50)]);
+}
+
+#[test]
+fn a_backlog_quota_on_a_scalable_topic_delays_no_other_tenant() {
+    check_standalone(&[(Scalable, Quota, 50)]);
+}
+
+#[test]
+fn a_backlog_quota_that_holds_amqp_delays_no_other_tenant() {
+    check_standalone(&[(Amqp, Quota, 16)]);
+}
+
+#[test]
+fn a_backlog_quota_that_holds_rocketmq_delays_no_other_tenant() {
+    check_standalone(&[(RocketMq, Quota, 4)]);
+}
+
+#[test]
+fn a_backlog_quota_that_holds_mqtt_delays_no_other_tenant() {
+    check_standalone(&[(Mqtt, Quota, 120)]);
+}
+
+#[test]
+fn a_rate_limit_that_holds_rocketmq_delays_no_other_tenant() {
+    check_standalone(&[(RocketMq, Rate, 40)]);
+}
+
+#[test]
+fn a_limit_of_producers_that_holds_amqp_delays_no_other_tenant() {
+    check_standalone(&[(Amqp, Producers, 16)]);
+}
+
+#[test]
+fn several_held_tenants_together_delay_no_other_tenant() {
+    check_standalone(&[(Mqtt, Quota, 20), (Amqp, Quota, 16), (Scalable, Rate, 100), (RocketMq, Quota, 20)]);
+}
+
+#[test]
+fn a_rate_limit_on_another_node_that_holds_amqp_delays_no_other_tenant() {
+    script(async || check(&small_nodes::<2>().await, Pulsar, &[(Amqp, Rate, 24)]).await);
+}
+
+#[test]
+fn a_held_topic_does_not_stop_the_other_connections_of_its_tenant_and_its_wait_is_a_metric() {
+    script(async || {
+        let server = standalone(SETTINGS).await;
+        let held = Tenant::create(&server, "held", Scalable).await;
+        let mut publishers = held.publishers(&server, 100).await;
+        held.hold(&server, Quota).await;
+        server.put("namespaces/held/free", ()).await;
+        let watching = async {
+            wait(5 * SECOND).await;
+            let began = Instant::now();
+            server.publish("held/free/t", ["small", &"large".repeat(20_000)]).await;
+            assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+            let tenant = [r#"tenant="held""#];
+            assert!(server.metric("hulse_publish_buffer_wait_seconds_total", &tenant).await > 2.0);
+            let bytes = server.metric("hulse_publish_buffer_bytes", &tenant).await;
+            assert!((3e6..3.5e6).contains(&bytes), "{bytes}");
+            held.lift(&server, Quota).await;
+        };
+        tokio::join!(held.flood(&mut publishers, FLOOD_BYTES / 100), watching);
+    });
+}
+
+#[test]
+fn a_tenant_that_publishes_at_full_speed_gets_the_whole_disk_and_takes_turns_with_another() {
+    script(async || {
+        let server = standalone(&format!("{SETTINGS} journalCommitOnIoThreads=false")).await;
+        let (busy, quiet) =
+            (Tenant::create(&server, "busy", Pulsar).await, Tenant::create(&server, "quiet", Pulsar).await);
+        let mut publishers = busy.publishers(&server, 100).await;
+        server.set_disk_speed(Speed { bytes_per_second: 1_000_000, ..Speed::CLOUD_VOLUME });
+        let flooding = publishers.iter_mut().map(async |publisher| while busy.send(publisher, 40_000).await {});
+        let watching = async {
+            // What was sent before the queue was noticed is written by then.
+            wait(5 * SECOND).await;
+            let before = busy.confirmed();
+            wait(5 * SECOND).await;
+            assert!(busy.confirmed() - before > 100, "{} of at most 125", busy.confirmed() - before);
+            quiet.longest_wait(&server, 4 * SECOND).await
+        };
+        runtime::select! {
+            _ = join_all(flooding) => panic!("the busy tenant is refused"),
+            longest = watching => assert!(longest < SECOND, "{longest:?}"),
+        }
+    });
+}
+
+#[test]
+fn idle_web_sockets_leave_room_for_operators_and_other_tenants() {
+    script(async || {
+        let server = standalone("maxHttpServerConnections=32").await;
+        let open = async |tenant: &str| {
+            let mut socket = TcpStream::connect(SocketAddr::new(server.host(), 8080)).await.unwrap();
+            let request = format!(
+                "GET /ws/v2/reader/persistent/{tenant}/ns/t HTTP/1.1\r\nhost: {}\r\nconnection: upgrade\r\n\
+                 upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: MDEyMzQ1Njc4OWFiY2RlZg==\r\n\r\n",
+                server.host()
+            );
+            socket.write_all(request.as_bytes()).await.unwrap();
+            let mut status = [0; 12];
+            socket.read_exact(&mut status).await.unwrap();
+            status.ends_with(b"101").then_some(socket)
+        };
+        for tenant in ["a", "b"] {
+            Tenant::create(&server, tenant, Pulsar).await;
+        }
+        let mut sockets = Vec::new();
+        for (tenant, total) in [("a", 27), ("b", 30)] {
+            while let Some(socket) = open(tenant).await {
+                sockets.push(socket);
+            }
+            assert_eq!(sockets.len(), total);
+        }
+        for path in ["tenants", "brokers/health", "/metrics/"] {
+            server.get(path).await;
+        }
+        drop(sockets);
+        until(async || open("a").await.is_some()).await;
+    });
+}
+
+#[test]
+fn a_tenant_that_is_limited_in_the_remote_cluster_does_not_hold_up_the_replication_of_another() {
+    script(async || {
+        // The servers stop one after the other at the end.
+        announce("connection lost");
+        let keys = "numIOThreads=1 replicationConnectionsPerBroker=1";
+        let (near, far) = (standalone(&format!("{keys} clusterName=near")).await, standalone("clusterName=far").await);
+        for (server, name, other) in [(&near, "far", &far), (&far, "near", &near)] {
+            let host = other.host();
+            let urls = json!({"serviceUrl": format!("http://{host}:8080"), "brokerServiceUrl": format!("pulsar://{host}:6650")});
+            assert_eq!(server.call("PUT", &format!("clusters/{name}"), urls).await.0, 200);
+        }
+        let (held, quiet) = (Tenant::create(&near, "held", Pulsar).await, Tenant::create(&near, "quiet", Pulsar).await);
+        Tenant::create(&far, "quiet", Pulsar).await;
+        Tenant::create(&far, "held", Pulsar).await.hold(&far, Rate).await;
+        for (server, tenant) in [(&far, &held), (&far, &quiet), (&near, &held), (&near, &quiet)] {
+            assert_eq!(server.call("POST", &tenant.policy("replication"), ["near", "far"]).await.0, 200);
+        }
+        let (producer, consumer) = (near.producer(&quiet.topic()).await, far.subscribe(&quiet.topic(), "s").await);
+        producer.publish(["before"]).await;
+        assert_eq!(consumer.take(1).await, ["before"]);
+        held.flood(&mut held.publishers(&near, 100).await, 10_000).await;
+        wait(2 * SECOND).await;
+        let began = Instant::now();
+        producer.publish(["beside"]).await;
+        assert_eq!(consumer.take(1).await, ["beside"]);
+        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        held.lift(&far, Rate).await;
+        held.check_nothing_lost(&far).await;
+    });
+}
+
+#[test]
+fn a_queue_over_its_quota_does_not_delay_the_delayed_messages_of_another() {
+    script(async || {
+        announce("cannot store delayed AMQP messages in their queue");
+        let server = standalone(SETTINGS).await;
+        let mut channel = server.amqp().await;
+        let direct = json!({"x-delayed-type": "direct"});
+        channel.declare_exchange("later", "x-delayed-message", DURABLE, direct).await.unwrap();
+        for queue in ["full", "other"] {
+            channel.declare(queue, Value::Null).await;
+            channel.bind(queue, "later", queue).await;
+        }
+        channel.publish("full", ["first"]).await;
+        server.post(&topic("full/backlogQuota"), Quota.value()).await;
+        wait(2 * SECOND).await;
+        let began = Instant::now();
+        for (queue, delay_ms) in [("full", 1000), ("other", 3000)] {
+            let content = Content { headers: json!({"x-delay": delay_ms}), ..Content::new(queue) };
+            channel.try_publish("later", queue, &content).await.unwrap();
+        }
+        channel.consume("other").await;
+        assert_eq!(channel.bodies(1).await, ["other"]);
+        assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
+        server.delete(&topic("full/backlogQuota")).await;
+        channel.consume("full").await;
+        assert_eq!(channel.bodies(2).await, ["first", "full"]);
+        assert!(began.elapsed() < 15 * SECOND, "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn the_held_queues_of_a_tenant_do_not_delay_the_delayed_rocketmq_messages_of_another() {
+    script(async || {
+        announce("cannot release a delayed or committed message");
+        let server = standalone(SETTINGS).await;
+        let held = Tenant::create(&server, "held", RocketMq).await;
+        Tenant::create(&server, "quiet", RocketMq).await;
+        server.put("persistent/held/ns/many/partitions", 16).await;
+        server.subscribe("held/ns/many", "s").await.close().await;
+        let due = unix_ms() + 15_000;
+        // These fill the window of the releasing task.
+        join_all((0..16).map(async |queue| {
+            let mut client = server.rocketmq().await;
+            for properties in [Value::Null].into_iter().chain(vec![json!({"TIMER_DELIVER_MS": due}); 64]) {
+                assert_eq!(client.try_send("held|ns%many", queue, "held", properties).await, 0);
+            }
+        }))
+        .await;
+        held.hold(&server, Quota).await;
+        let mut client = server.rocketmq().await;
+        client.send("quiet|ns%t", "quiet", json!({"TIMER_DELIVER_MS": due + 3000})).await;
+        assert_eq!(client.bodies("quiet|ns%t", 0, 1).await, ["quiet"]);
+        assert!(unix_ms() < due + 4000, "{} ms late", unix_ms() - due - 3000);
+        held.lift(&server, Quota).await;
+        until_equal(async || client.end_of("held|ns%many").await, 65).await;
+    });
+}
+
+/// A quiet tenant beside one to three that are held in drawn ways, on a standalone or on three nodes.
+async fn history(number: u64) {
+    fn draw<T: Copy>(choices: &[T]) -> T {
+        choices[random::value::<u32>() as usize % choices.len()]
+    }
+    // All scripts have the same seed.
+    (0..number * 16).for_each(|_| draw(&[()]));
+    let is_cluster = draw(&[false, false, true]);
+    let held = Vec::from_iter((0..draw(&[1, 1, 2, 3])).map(|_| {
+        let protocol = draw(&[Pulsar, Scalable, Kafka, Mqtt, Amqp, RocketMq, Rest]);
+        let holds: &[Hold] = match (protocol, is_cluster) {
+            // A producer of Pulsar exists before its topic is held.
+            (Pulsar | Scalable, _) => &[Quota, Rate],
+            // These store a message before they pause for a rate limit.
+            (Kafka | Rest, _) => &[Quota],
+            (Mqtt | Amqp, false) | (RocketMq, _) => &[Quota, Producers],
+            (Mqtt | Amqp, true) => &[Quota, Rate, Producers],
+        };
+        (protocol, draw(holds), draw(&[16, 40, 100]))
+    }));
+    let servers = if is_cluster { small_nodes::<3>().await.to_vec() } else { vec![standalone(SETTINGS).await] };
+    check(&servers, draw(&[Pulsar, Kafka, Mqtt, Amqp, RocketMq, Rest]), &held).await;
+}
+
+#[test]
+fn a_quiet_tenant_never_waits_a_second_for_held_ones() {
+    (0..2).for_each(|number| script(async move || history(number).await));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_quiet_tenant_never_waits_a_second_in_many_histories() {
+    (0..500).for_each(|number| script(async move || history(number).await));
+}
