@@ -57,13 +57,15 @@ pub(super) struct StoredBytes {
 struct StoredTopic {
     node: NodeSize,
     reported: Option<LiveSize>,
+    /// The last report about the ledger before. It counts until the node has been read with that ledger closed.
+    earlier: Option<LiveSize>,
 }
 
 /// What a topic's node says about its size.
 #[derive(Clone, Copy, Default)]
 struct NodeSize {
     closed_bytes: u64,
-    /// The id of the last ledger, unless it is closed.
+    /// The id of the first ledger that is not closed.
     open_ledger: Option<i64>,
 }
 
@@ -71,7 +73,8 @@ impl StoredTopic {
     /// `None` if there is an open ledger whose size is not known.
     fn open_bytes(&self) -> Option<u64> {
         let Some(open) = self.node.open_ledger else { return Some(0) };
-        self.reported.filter(|size| size.ledger >= open).map(|size| size.ledger_bytes)
+        let bytes = |size: Option<LiveSize>| size.filter(|size| size.ledger >= open).map(|size| size.ledger_bytes);
+        Some(bytes(self.reported)? + bytes(self.earlier).unwrap_or(0))
     }
 
     fn bytes(&self) -> u64 {
@@ -90,9 +93,11 @@ impl StoredBytes {
             // It may have been deleted since.
             self.unread.insert(topic.clone());
         }
-        // A former owner may report late.
-        self.change(topic, |stored| {
-            stored.reported = stored.reported.filter(|old| old.ledger > size.ledger).or(Some(size))
+        self.change(topic, |stored| match stored.reported {
+            // A former owner may report late.
+            Some(last) if last.ledger > size.ledger => {}
+            Some(last) if last.ledger < size.ledger => (stored.earlier, stored.reported) = (Some(last), Some(size)),
+            Some(_) | None => stored.reported = Some(size),
         });
     }
 
@@ -218,9 +223,37 @@ async fn read_node(sources: &Sources, topic: &TopicName) -> Result<Option<NodeSi
         let metadata = sources.storage.ledgers.metadata(LedgerId(ledger.ledger_id)).await;
         match metadata.map_err(|error| unavailable(error.to_string()))?.map(|metadata| metadata.state) {
             Some(LedgerState::Closed { length, .. }) => size.closed_bytes += length,
-            Some(LedgerState::Open | LedgerState::InRecovery) => size.open_ledger = Some(ledger.ledger_id),
+            Some(LedgerState::Open | LedgerState::InRecovery) => _ = size.open_ledger.get_or_insert(ledger.ledger_id),
             None => {}
         }
     }
     Ok(Some(size))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ledger_counts_once_in_whichever_order_its_rollover_becomes_known() {
+        let topic = TopicName::parse("t").unwrap();
+        let size = |ledger, ledger_bytes| LiveSize { ledger, ledger_bytes, compacted_bytes: 0 };
+        let node = |closed_bytes, open| Some(NodeSize { closed_bytes, open_ledger: Some(open) });
+        for is_node_first in [false, true] {
+            let mut stored = StoredBytes::default();
+            stored.on_node(topic.clone(), node(0, 1));
+            stored.on_size(topic.clone(), size(1, 100));
+            if is_node_first {
+                stored.on_node(topic.clone(), node(100, 2));
+                assert_eq!(stored.bytes, 100);
+            }
+            stored.on_size(topic.clone(), size(2, 7));
+            assert_eq!(stored.bytes, 107);
+            stored.on_node(topic.clone(), node(100, 2));
+            stored.on_size(topic.clone(), size(1, 90));
+            assert_eq!(stored.bytes, 107);
+            stored.on_node(topic.clone(), None);
+            assert_eq!((stored.bytes, stored.topics.len(), stored.unsized_since.len()), (0, 0, 0));
+        }
+    }
 }

@@ -5,8 +5,15 @@ use std::cell::Cell;
 use super::*;
 
 const RATE: u64 = 12;
+/// A reason code of MQTT.
+const SERVER_BUSY: u8 = 0x89;
 const ACROSS_CLUSTER: &str =
     "resourceUsageTransportClassName=org.apache.pulsar.broker.resourcegroup.ResourceUsageTopicTransportManager";
+
+fn announce_a_death() {
+    announce("connection lost");
+    announce("cannot re-replicate a ledger");
+}
 
 async fn owner(server: &Server, topic: &str) -> String {
     server.get(&format!("/lookup/v2/topic/persistent/public/default/{topic}")).await["brokerUrl"].to_string()
@@ -65,7 +72,7 @@ fn a_resource_group_counts_across_the_cluster_only_with_its_key() {
 #[test]
 fn the_rate_of_a_tenant_holds_while_a_bundle_moves_and_the_coordinator_dies() {
     script(async || {
-        announce("");
+        announce_a_death();
         let nodes: [Server; 3] = nodes("").await;
         let topics = topic_of_each(&nodes).await;
         limit(&nodes[1], json!({"publishRateInMsgs": RATE})).await;
@@ -86,7 +93,7 @@ fn storage_holds_within_ten_seconds_of_traffic_while_a_bundle_moves_and_the_coor
     const BYTES: u64 = 2000;
     const ROOM: u64 = 20 * RATE;
     script(async || {
-        announce("");
+        announce_a_death();
         let nodes: [Server; 3] = nodes("").await;
         let topics = topic_of_each(&nodes).await;
         for topic in &topics {
@@ -113,7 +120,7 @@ fn storage_holds_within_ten_seconds_of_traffic_while_a_bundle_moves_and_the_coor
 #[test]
 fn the_open_ledger_of_an_idle_topic_counts_after_its_owner_and_the_coordinator_have_died() {
     script(async || {
-        announce("");
+        announce_a_death();
         let nodes: [Server; 3] = nodes("").await;
         let topics = topic_of_each(&nodes).await;
         nodes[1].subscribe(&topics[0], "s").await.close().await;
@@ -126,5 +133,34 @@ fn the_open_ledger_of_an_idle_topic_counts_after_its_owner_and_the_coordinator_h
             wait(5 * SECOND).await;
         }
         assert!(used(&nodes[2], "storageBytes").await > Some(50_000));
+    });
+}
+
+#[test]
+fn connections_count_across_the_cluster_and_nothing_is_written_to_the_metadata_store() {
+    script(async || {
+        let nodes: [Server; 3] = nodes("--mqtt").await;
+        let count_writes = async || {
+            let before: u64 = nodes.iter().map(Server::metadata_writes).sum();
+            wait(20 * SECOND).await;
+            nodes.iter().map(Server::metadata_writes).sum::<u64>() - before
+        };
+        let mut devices = Vec::new();
+        limit(&nodes[0], json!({"connections": 2, "storageBytes": 1_000_000, "publishRateInMsgs": 100})).await;
+        // Two of the three nodes do not own the topic.
+        for (index, node) in nodes.iter().enumerate() {
+            devices.push(node.mqtt(mqtt::Login::clean(&index.to_string())).await);
+        }
+        devices[0].publish("t", "x").await;
+        devices[1].publish("t", "x").await;
+        devices[2].send(&mqtt::Message::new("t", "x")).await;
+        assert_eq!(devices[2].expect(mqtt::DISCONNECT).await[0], SERVER_BUSY);
+        assert_eq!(used(&nodes[2], "connections").await, Some(2));
+        devices[0].disconnect().await;
+        nodes[2].mqtt(mqtt::Login::clean("2")).await.publish("t", "x").await;
+
+        let with_limits = count_writes().await;
+        nodes[0].delete(LIMITS).await;
+        assert!(with_limits <= count_writes().await + 10, "{with_limits}");
     });
 }

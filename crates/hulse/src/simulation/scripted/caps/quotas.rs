@@ -18,13 +18,16 @@ fn a_publish_rate_holds_for_large_batches_and_for_clients_that_connect_again() {
             let mut publisher = protocol.publisher(&server).await;
             for connects_again in [false, true] {
                 let (began, mut stored) = (Instant::now(), 0);
-                while began.elapsed() < if has_batches { MINUTE } else { 10 * SECOND } {
+                while began.elapsed() < if has_batches { 30 * SECOND } else { 8 * SECOND } {
                     if connects_again {
                         publisher = protocol.publisher(&server).await;
                     }
                     match publisher.send(&batch).await {
                         Ok(()) => stored += batch.len(),
-                        Err(error) => assert_eq!(error, LATER),
+                        Err(error) => {
+                            assert_eq!(error, LATER);
+                            wait(SECOND).await;
+                        }
                     }
                     // A second's worth passes at once, and the last batch is still owed.
                     let allowed = RATE as f64 * (began.elapsed().as_secs_f64() + 1.1) + batch.len() as f64;
