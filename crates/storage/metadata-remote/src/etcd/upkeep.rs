@@ -217,17 +217,30 @@ impl EtcdUpkeep {
         if is_waiting || !self.may_compact(etcd).await? {
             return Ok(false);
         }
+        let is_retry = self.reliefs.is_some();
         self.reliefs = Some((self.reliefs.map_or(0, |(count, _)| count + 1), Instant::now()));
-        info!(bytes = full.db_size, "etcd is full; compacting and defragmenting it");
+        // A full etcd takes no lock. But its revision stands still, so only one process compacts it. The others step in
+        // later, in case that one has ended.
         let revision = full.header.map_or(0, |header| header.revision);
-        within(RELIEF_TIMEOUT, compact_to(etcd, CompactionRequest { revision, physical: true })).await?;
+        let is_first = within(RELIEF_TIMEOUT, compact_to(etcd, CompactionRequest { revision, physical: true })).await?;
+        if !is_first && !is_retry {
+            return Ok(false);
+        }
+        info!(bytes = full.db_size, "etcd is full; its history is compacted, and its members are defragmented");
         let (room_bytes, mut largest_bytes) = (quota_bytes.max(full.db_size as u64) / 10 * 9, 0);
         for (_, member) in &self.members {
             // A member that is down raises the alarm again when it returns.
-            if status(member).await.is_ok() {
-                let _: Empty = within(RELIEF_TIMEOUT, member.unary(DEFRAGMENT, Empty {})).await?;
-                largest_bytes = largest_bytes.max(status(member).await?.db_size as u64);
+            if status(member).await.is_err() {
+                continue;
             }
+            // The read waits while another process defragments this member.
+            within(RELIEF_TIMEOUT, member.range(RangeRequest { key: key(MARKER), ..RangeRequest::default() })).await?;
+            let found = status(member).await?;
+            // Right after a compaction, the size in use still counts the freed pages.
+            if is_full(&found) && (is_first || found.db_size_in_use < found.db_size / 10 * 9) {
+                let _: Empty = within(RELIEF_TIMEOUT, member.unary(DEFRAGMENT, Empty {})).await?;
+            }
+            largest_bytes = largest_bytes.max(status(member).await?.db_size as u64);
         }
         if largest_bytes >= room_bytes {
             return Ok(false);
@@ -250,7 +263,7 @@ impl EtcdUsage {
         EtcdUsage {
             used_bytes: status.db_size_in_use as u64,
             quota_bytes: told.or(survey.quota_bytes).unwrap_or(assumed),
-            is_full: status.errors.iter().any(|error| error.contains("NOSPACE")),
+            is_full: is_full(status),
             history: survey.history,
         }
     }
@@ -284,11 +297,15 @@ async fn status(etcd: &Etcd) -> Result<StatusResponse, Status> {
     }
 }
 
-async fn compact_to(etcd: &Etcd, request: CompactionRequest) -> Result<(), Status> {
+fn is_full(status: &StatusResponse) -> bool {
+    status.errors.iter().any(|error| error.contains("NOSPACE"))
+}
+
+/// Returns false if somebody else has compacted at least as far.
+async fn compact_to(etcd: &Etcd, request: CompactionRequest) -> Result<bool, Status> {
     match etcd.unary::<_, Empty>("/etcdserverpb.KV/Compact", request).await {
-        // Somebody else has compacted at least as far.
-        Err(status) if status.code() == Code::OutOfRange => Ok(()),
-        answer => answer.map(drop),
+        Err(status) if status.code() == Code::OutOfRange => Ok(false),
+        answer => answer.map(|_| true),
     }
 }
 
