@@ -68,10 +68,10 @@ impl Quorums {
             .all(|first| self.write_set(EntryId(first)).filter(|position| !is_vacant(*position)).count() >= self.ack())
     }
 
-    /// Raises the ack quorum to `ack`, and the others as far as that needs. `None` if it is that high already.
+    /// Raises the ack quorum towards `ack`, at most to the write quorum. `None` if that changes nothing.
     pub fn raised_to(self, ack: usize) -> Option<Quorums> {
-        let ack = ack.min(64) as u32;
-        Quorums::new(self.ensemble.max(ack), self.write.max(ack), ack).filter(|_| ack > self.ack)
+        let ack = ack.min(self.write()) as u32;
+        (ack > self.ack).then_some(Quorums { ack, ..self })
     }
 
     /// The same write and ack quorums with each smaller ensemble, the largest first.

@@ -88,9 +88,8 @@ impl<G: ShardRuntime> Shard<G> {
             .and_then(|names| Groups::parse(names.primary.as_deref()?, names.secondary.as_deref().unwrap_or_default()));
         let raised = policies.log.as_ref().filter(|log| log.min_replicas > 1).and_then(|log| {
             let usual = quorums.unwrap_or(self.context.ledgers.quorums());
-            // A group may have no more bookies than its ledgers have needed so far.
-            let bookies = if groups.is_some() { usual.ensemble() } else { self.context.ledgers.cluster_size() };
-            usual.raised_to(log.min_replicas.min(bookies))
+            // As in Kafka, the config adds no replicas: their number is the operator's choice.
+            usual.raised_to(log.min_replicas.min(self.context.ledgers.cluster_size()))
         });
         let quorums = raised.or(quorums);
         let offload = offload_config(&policies.offload);

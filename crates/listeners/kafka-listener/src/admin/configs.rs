@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use network::AuditedChange;
+use policies::PersistencePolicies;
 use policies::acls::{self, Operation, Verdict};
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
@@ -175,7 +176,7 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
             }
             if let Some(persistence) = &policies.persistence {
-                let quorum = ack_quorum(cx, &topic.log.configs, persistence.bookkeeper_ack_quorum.unsigned_abs());
+                let quorum = ack_quorum(cx, &topic.log.configs, persistence);
                 override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
             }
             Ok(described)
@@ -223,25 +224,37 @@ async fn of_topic(
     if !configs.contains_key(MAX_MESSAGE_BYTES) {
         override_value(&mut described, MAX_MESSAGE_BYTES, cx.broker().config().max_message_bytes.to_string());
     }
-    let quorum = ack_quorum(cx, configs, cx.shared.settings.ack_quorum);
+    let quorum = ack_quorum(cx, configs, &cx.broker().bookie_cluster().default_persistence());
     override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
     Ok(described)
 }
 
-/// Returns the ack quorum of a topic that would have `usual` without its configs.
-fn ack_quorum(cx: &Cx, configs: &Configs, usual: u32) -> usize {
-    min_replicas(configs).min(cx.broker().bookie_cluster().size()).max(usual as usize)
+/// Returns the ack quorum of a topic with these configs and this persistence policy.
+fn ack_quorum(cx: &Cx, configs: &Configs, policy: &PersistencePolicies) -> usize {
+    let replicas = cx.broker().bookie_cluster().size().min(policy.bookkeeper_write_quorum as usize);
+    min_replicas(configs).min(replicas).max(policy.bookkeeper_ack_quorum as usize)
 }
 
 fn min_replicas(configs: &Configs) -> usize {
     configs.get(MIN_INSYNC_REPLICAS).and_then(|count| count.parse().ok()).unwrap_or(1)
 }
 
-/// Kafka would refuse all writes to such a topic.
-pub(super) fn warn_of_missing_replicas(cx: &Cx, topic: &TopicName, configs: &Configs) {
-    let (wanted, bookies) = (min_replicas(configs), cx.broker().bookie_cluster().size().max(1));
-    if wanted > bookies {
-        tracing::warn!(%topic, wanted, bookies, "min.insync.replicas exceeds the number of bookies; records are confirmed with fewer replicas");
+/// Kafka would refuse the writes to such a topic.
+pub(super) async fn warn_of_missing_replicas(cx: &Cx, topic: &TopicName, configs: &Configs) {
+    let wanted = min_replicas(configs);
+    if wanted <= 1 {
+        return;
+    }
+    let policy = cx.broker().effective_policies(topic).await.ok().and_then(|policies| policies.persistence.clone());
+    let policy = policy.unwrap_or_else(|| cx.broker().bookie_cluster().default_persistence());
+    let quorum = ack_quorum(cx, configs, &policy);
+    if wanted > quorum {
+        tracing::warn!(
+            %topic,
+            wanted,
+            quorum,
+            "min.insync.replicas exceeds the number of bookies or the write quorum; records are confirmed with fewer replicas"
+        );
     }
 }
 
@@ -361,7 +374,7 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
                 && changes.apply(&mut changed, TOPIC_CONFIGS).is_ok()
                 && min_replicas(&changed) != min_replicas(&topic.log.configs)
             {
-                warn_of_missing_replicas(cx, &name, &changed);
+                warn_of_missing_replicas(cx, &name, &changed).await;
             }
             let shared = Arc::clone(&cx.shared);
             let change = move |configs: &mut Configs| {

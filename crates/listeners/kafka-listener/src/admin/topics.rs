@@ -96,7 +96,7 @@ async fn create_one(
     topic_config::check_change(&Configs::new(), &configs)?;
     let described = configs::of_new_topic(cx, &name, &configs).await?;
     if !validates_only {
-        configs::warn_of_missing_replicas(cx, &name, &configs);
+        configs::warn_of_missing_replicas(cx, &name, &configs).await;
         let shared = Arc::clone(&cx.shared);
         result.topic_id = to_completion(async move { shared.create_topic(&name, partitions, configs).await }).await?.id;
     }
