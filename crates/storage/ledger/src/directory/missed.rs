@@ -18,6 +18,9 @@ pub const RETURNS: &str = "/hulse/nodes-1/returns";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Each announcement makes the nodes list the ledgers, so a bookie that keeps failing is announced only this often.
+const QUIET_TIME: Duration = Duration::from_secs(4);
+
 /// The bookies that have missed something of this process since their last announced return.
 #[derive(Default)]
 pub(super) struct Missed {
@@ -42,7 +45,7 @@ impl Directory {
                 self.missed.added.notified().await;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let bookies = std::mem::take(&mut *self.missed.bookies.lock());
+            let (bookies, mut has_announced) = (std::mem::take(&mut *self.missed.bookies.lock()), false);
             for (bookie, was_unreachable) in bookies {
                 // The next registration starts the repair.
                 if !self.state.lock().known.registered().writable.contains(&bookie) {
@@ -59,6 +62,10 @@ impl Directory {
                 if self.stores.ledgers.put(&format!("{RETURNS}/{bookie}"), Bytes::new(), Expected::Any).await.is_err() {
                     self.note_missed(&bookie);
                 }
+                has_announced = true;
+            }
+            if has_announced {
+                tokio::time::sleep(QUIET_TIME).await;
             }
         }
     }
