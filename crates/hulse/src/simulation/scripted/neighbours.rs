@@ -12,6 +12,7 @@ use self::tenants::Hold::{Producers, Quota, Rate};
 use self::tenants::Protocol::{Amqp, Kafka, Mqtt, Pulsar, Rest, RocketMq, Scalable};
 use self::tenants::{Hold, Protocol, SETTINGS, Tenant, small_nodes};
 use crate::simulation::protocols::amqp::{Content, DURABLE};
+use crate::simulation::protocols::mqtt;
 use crate::simulation::script::*;
 
 /// What a held tenant sends. It is more than the tenants' part of the publish buffer.
@@ -112,6 +113,28 @@ fn several_held_tenants_together_delay_no_other_tenant() {
 #[test]
 fn a_rate_limit_on_another_node_that_holds_amqp_delays_no_other_tenant() {
     script(async || check(&small_nodes::<2>().await, Pulsar, &[(Amqp, Rate, 24)]).await);
+}
+
+#[test]
+fn a_namespace_that_asks_for_too_many_bookies_delays_no_other_tenant() {
+    script(async || {
+        ["bookie", "cannot open topic", "connection lost"].into_iter().for_each(announce);
+        let servers = small_nodes::<4>().await;
+        // A policy may not ask for more bookies than there are when it is set.
+        let four = json!({"bookkeeperEnsemble": 4, "bookkeeperWriteQuorum": 4, "bookkeeperAckQuorum": 4});
+        servers[0].put("namespaces/public/wide", json!({"persistence": four})).await;
+        servers[3].stop().await;
+        wait(10 * SECOND).await;
+        let quiet = Tenant::create(&servers[0], "quiet", Pulsar).await;
+        let server = &servers[quiet.owner(&servers).await];
+        let message = mqtt::Message::new("persistent://public/wide/t", &"x".repeat(NODE_FLOOD_BYTES / 16));
+        let flooding = (0..16).map(async |_| server.mqtt(mqtt::Login::clean("")).await.try_publish(&message).await);
+        runtime::select! {
+            codes = join_all(flooding) => panic!("the messages are not held: {codes:?}"),
+            longest = quiet.longest_wait(server, 5 * SECOND) => assert!(longest < SECOND, "{longest:?}"),
+        }
+        assert!(is_logged("publishers wait for room in the publish buffer"));
+    });
 }
 
 #[test]
