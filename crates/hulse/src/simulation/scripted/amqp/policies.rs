@@ -56,6 +56,9 @@ fn a_policy_applies_to_present_and_future_queues_until_it_is_deleted() {
 #[test]
 fn a_policy_is_in_effect_on_all_brokers_when_it_is_answered() {
     script(async || {
+        // The nodes stop one after the other.
+        announce("cannot re-replicate a ledger");
+        announce("connection lost");
         let [a, b, _] = nodes("amqpListeners=amqp://HOST:5672").await;
         let mut channel = b.amqp().await;
         channel.declare("unrouted", NONE).await;
