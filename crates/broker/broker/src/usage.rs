@@ -28,7 +28,7 @@ use broker_types::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use metadata::{Event, Watch};
+use metadata::{Event, MetadataError, Watch};
 use parking_lot::Mutex;
 use rate_limit::{Limit, Rates};
 use runtime::TaskKind;
@@ -67,6 +67,9 @@ pub trait UsageTransport: Send + Sync {
     /// Returns the brokers that come before this one as the coordinator, in an order on which all brokers agree.
     fn candidates(&self) -> BoxFuture<'_, Vec<String>>;
 
+    /// Returns the id of a broker that would not enforce limits, if there is one.
+    fn outdated_broker(&self) -> BoxFuture<'_, Result<Option<String>, MetadataError>>;
+
     /// Has a candidate call [`UsageSharing::answer`]. Returns `None` if that fails.
     fn call<'a>(&'a self, candidate: &'a str, request: &'a [u8]) -> BoxFuture<'a, Option<Bytes>>;
 }
@@ -85,6 +88,8 @@ pub struct UsageSharing {
     coordinator: Mutex<Option<Coordinator>>,
     sources: Sources,
 }
+
+type RateVisitor<'a> = dyn FnMut(&RateOwner, [LimitedResource; 2], Rates, &Limit) + 'a;
 
 /// What a broker remembers from one round to the next.
 #[derive(Default)]
@@ -107,7 +112,13 @@ impl UsageSharing {
             transport: OnceLock::new(),
             limits_changed: Notify::new(),
             coordinator: Mutex::default(),
-            sources: Sources { storage, tenancy, catalog: catalog.clone(), router: router.clone() },
+            sources: Sources {
+                storage,
+                tenancy,
+                catalog: catalog.clone(),
+                router: router.clone(),
+                pace: Arc::default(),
+            },
         })
     }
 
@@ -139,7 +150,8 @@ impl UsageSharing {
     /// Sets the given limits of a tenant, removes those that are `None`, and keeps the others.
     ///
     /// # Errors
-    /// `NotFound` if there is no such tenant; `InvalidArgument` for a rate of 0, and for the tenant of the brokers.
+    /// `NotFound` if there is no such tenant; `InvalidArgument` for a rate of 0, and for the tenant of the brokers;
+    /// `PreconditionFailed` while a broker of an earlier release runs.
     pub async fn change_limits(
         &self,
         tenant: &str,
@@ -153,6 +165,13 @@ impl UsageSharing {
         }
         if let Some((rate, _)) = changes.iter().find(|(resource, limit)| resource.is_rate() && **limit == Some(0)) {
             return invalid(format!("{} must be at least 1, or -1 for no limit", rate.name()));
+        }
+        if let Some(transport) = self.transport.get().filter(|_| changes.values().any(Option::is_some)) {
+            let outdated = transport.outdated_broker().await;
+            if let Some(broker) = outdated.map_err(|error| tenancy::metadata_error(TENANT_LIMITS, error))? {
+                let message = format!("broker {broker} would not enforce the limits: upgrade all brokers first");
+                return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+            }
         }
         self.tenancy.change_tenant_limits(tenant, changes).await
     }
@@ -373,7 +392,7 @@ impl UsageSharing {
     }
 
     /// Visits each limiter whose rates hold for the whole cluster, with those rates.
-    fn visit_rates(&self, visit: &mut dyn FnMut(&RateOwner, [LimitedResource; 2], Rates, &Limit)) {
+    fn visit_rates(&self, visit: &mut RateVisitor<'_>) {
         let mut visit_both = |owner: RateOwner, rates: [Rates; 2], limits: &SharedLimits| {
             let limits = [&limits.publish, &limits.dispatch];
             for ((resources, rates), limit) in LimitedResource::RATES.into_iter().zip(rates).zip(limits) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use broker::api::{UsageSharing, UsageTransport};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use metadata::MetadataError;
 use network::{Listener, Network};
 use parking_lot::Mutex;
 use peers::{Offer, Owner, Peers, Service};
@@ -79,6 +80,13 @@ impl UsageTransport for ToCoordinator {
                 *self.candidates.lock() = others;
             }
             self.candidates.lock().iter().map(|candidate| candidate.name().to_owned()).collect()
+        })
+    }
+
+    fn outdated_broker(&self) -> BoxFuture<'_, Result<Option<String>, MetadataError>> {
+        Box::pin(async {
+            let members = self.peers.members().await?;
+            Ok(members.iter().find(|member| member.offer(&SERVICE).is_none()).map(|member| member.id.clone()))
         })
     }
 

@@ -12,7 +12,9 @@ use runtime::HashMap;
 use tokio::sync::OnceCell;
 
 #[derive(Default)]
-pub(super) struct Connections(Mutex<HashMap<Arc<str>, HashMap<SocketAddr, Weak<CountedConnection>>>>);
+pub(super) struct Connections(Mutex<HashMap<Arc<str>, ByAddress>>);
+
+type ByAddress = HashMap<SocketAddr, Weak<CountedConnection>>;
 
 /// A connection that counts for a tenant until this is dropped.
 pub(crate) struct CountedConnection {

@@ -12,6 +12,7 @@ use runtime::{TaskKind, random};
 use tenancy::Tenancy;
 use tokio::task::AbortHandle;
 
+use super::ROUND;
 use super::messages::{Admission, Advice, RateKey, RateOwner, Report, ResourceUsage, TenantUsage};
 use super::rate_shares::ClusterRate;
 use super::stored_bytes::{self, StoredBytes};
@@ -37,6 +38,8 @@ pub(super) struct Sources {
     pub tenancy: Arc<Tenancy>,
     pub catalog: Arc<Catalog>,
     pub router: Arc<TopicRouter>,
+    /// Held during the pause after some reads, so that all tenants together keep to one pace.
+    pub pace: Arc<tokio::sync::Mutex<()>>,
 }
 
 pub(super) struct Coordinator {
@@ -131,6 +134,10 @@ impl Coordinator {
             |tenant: &str, resource| limiters.get(tenant).is_some_and(|limiter| limiter.limit(resource).is_some());
         self.storage.retain(|tenant, _| has(tenant, LimitedResource::StorageBytes));
         self.topics.retain(|tenant, _| has(tenant, LimitedResource::Topics));
+        // Counting reads many nodes. A broker may be asked just once, because another has answered late.
+        if self.reported_at < self.began + ROUND / 2 || sources.router.has_stopped() {
+            return;
+        }
         for (tenant, limiter) in limiters.all() {
             if limiter.limit(LimitedResource::StorageBytes).is_some() {
                 let counting = self.storage.entry(tenant.clone()).or_default();

@@ -23,15 +23,18 @@ use super::coordinator::Sources;
 
 const MANAGED_LEDGERS: &str = "/managed-ledgers";
 
-/// The number of nodes that are read, or of topics that are loaded, at once.
+/// The number of nodes or ledgers that are read at once.
 const BATCH: usize = 32;
 
-/// A loaded topic reports its size within this time, even if it is one of many idle ones. If an open ledger stays without
-/// a size, its owner has died, and the topic is loaded so that the ledger is recovered.
-const REPORTED_WITHIN: Duration = Duration::from_secs(20);
+/// The pause for each of them, which bounds the load on the metadata store when a new coordinator counts everything.
+const READ_PAUSE: Duration = Duration::from_millis(1);
 
-/// How long the loading of topics may delay the reading of nodes. It goes on afterwards.
-const LOADING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The length of an open ledger is read from its bookies if nobody has reported it within this time, as after the
+/// death of its owner. The topic is not loaded for that, because loading it starts its deletion for inactivity.
+const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long a ledger whose bookies do not answer may delay the others.
+const LENGTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After this time, a count is taken as complete even if some open ledgers have no size.
 const COMPLETE_AFTER: Duration = Duration::from_secs(40);
@@ -126,16 +129,27 @@ impl StoredBytes {
         std::iter::from_fn(|| self.unread.pop_first()).take(BATCH).collect()
     }
 
-    /// Notes that all nodes have been read. Returns the topics that should be loaded now.
-    fn on_all_read(&mut self, now: Duration) -> Vec<TopicName> {
+    /// Notes that all nodes have been read. Returns the open ledgers whose length should be read now.
+    fn on_all_read(&mut self, now: Duration) -> Vec<(TopicName, i64)> {
         self.read_at.get_or_insert(now);
         self.is_complete |= self.unsized_since.is_empty();
-        let overdue = self.unsized_since.iter_mut().filter(|(_, since)| now >= **since + REPORTED_WITHIN);
-        let restart = |(topic, since): (&TopicName, &mut Duration)| {
+        let mut overdue = Vec::new();
+        for (topic, since) in
+            self.unsized_since.iter_mut().filter(|(_, since)| now >= **since + REPORTED_WITHIN).take(BATCH)
+        {
             *since = now;
-            topic.clone()
-        };
-        overdue.take(BATCH).map(restart).collect()
+            let open = self.topics.get(topic).and_then(|stored| stored.node.open_ledger);
+            overdue.extend(open.map(|ledger| (topic.clone(), ledger)));
+        }
+        overdue
+    }
+
+    /// Takes the length that the bookies know, unless the owner has reported meanwhile.
+    fn on_length(&mut self, topic: TopicName, ledger: i64, ledger_bytes: u64) {
+        if self.unsized_since.contains_key(&topic) {
+            let last = self.topics.get(&topic).and_then(|stored| stored.reported).unwrap_or_default();
+            self.on_size(topic, LiveSize { ledger, ledger_bytes, ..last });
+        }
     }
 }
 
@@ -164,6 +178,7 @@ pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<S
         let unread = stored.lock().take_unread();
         let (is_all, mut has_failed) = (unread.len() < BATCH, !is_listed);
         let nodes = join_all(unread.iter().map(|topic| read_node(&sources, topic))).await;
+        let count = unread.len();
         for (topic, node) in unread.into_iter().zip(nodes) {
             has_failed |= node.is_err();
             match node {
@@ -171,22 +186,50 @@ pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<S
                 Err(_) => _ = stored.lock().unread.insert(topic),
             }
         }
+        pause_after(&sources, count).await;
         if has_failed {
             tokio::time::sleep(ROUND).await;
         } else if is_all {
             let overdue = stored.lock().on_all_read(since_start());
-            // What fails is tried again later.
-            let _ = timeout(
-                LOADING_TIMEOUT,
-                join_all(overdue.iter().map(|topic| sources.router.topic_internal_stats(topic))),
-            )
-            .await;
+            let lengths = join_all(overdue.iter().map(|(_, ledger)| read_length(&sources, LedgerId(*ledger)))).await;
+            let count = overdue.len();
+            for ((topic, ledger), length) in overdue.into_iter().zip(lengths) {
+                // What has failed is tried again later.
+                if let Some(length) = length {
+                    stored.lock().on_length(topic, ledger, length);
+                }
+            }
+            if count > 0 {
+                pause_after(&sources, count).await;
+                continue;
+            }
             match timeout(ROUND, watch.next()).await {
                 Ok(None) => return,
                 next => event = next.ok().flatten(),
             }
         }
     }
+}
+
+async fn pause_after(sources: &Sources, reads: usize) {
+    if reads > 0 {
+        let _turn = sources.pace.lock().await;
+        tokio::time::sleep(READ_PAUSE * reads as u32).await;
+    }
+}
+
+/// Returns the length of an open ledger up to the last entry that its bookies know to be confirmed.
+async fn read_length(sources: &Sources, ledger: LedgerId) -> Option<u64> {
+    let ledgers = &sources.storage.ledgers;
+    let read = async {
+        let last = ledgers.open_read_only(ledger).await.ok()?.last_confirmed;
+        if last.0 < 0 {
+            return Some(0);
+        }
+        let entries = ledgers.read(ledger, last, last, 1).await.ok()?;
+        Some(entries.first()?.header.length)
+    };
+    timeout(LENGTH_TIMEOUT, read).await.ok()?
 }
 
 async fn list(sources: &Sources, tenant: &str) -> Result<Vec<TopicName>, BrokerError> {

@@ -20,6 +20,9 @@ const LISTING_LIFETIME: Duration = Duration::from_secs(5);
 /// An admitted topic counts for this long, or until it is listed.
 const CREATED_WITHIN: Duration = Duration::from_secs(2);
 
+/// After a listing has refused a topic, others are refused for this long without one, because clients retry at once.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(1);
+
 /// Admits the new topics of tenants with a limit.
 pub(crate) struct TopicLimits {
     limiters: Arc<TenantLimiters>,
@@ -33,6 +36,8 @@ struct Admitted {
     bound: Option<(u64, Duration)>,
     /// The topics that may not be stored yet, with their partitions and the time of their admission.
     recent: BTreeMap<TopicName, (u64, Duration)>,
+    /// The fewest partitions that a listing has refused of late, the limit, and the end of that listing.
+    refused: Option<(u64, u64, Duration)>,
 }
 
 impl TopicLimits {
@@ -60,12 +65,26 @@ impl TopicLimits {
             tenants.entry(topic.tenant().to_owned()).or_default().clone()
         };
         // The topics that are created at once on this broker are admitted one after another.
-        let Admitted { bound, recent } = &mut *admitted.lock().await;
+        let Admitted { bound, recent, refused } = &mut *admitted.lock().await;
         let now = since_start();
         recent.retain(|_, (_, at)| now < *at + CREATED_WITHIN);
+        let refusal = || {
+            BrokerError::new(
+                BrokerErrorKind::TooManyRequests,
+                LimitedResource::Topics.reached_by(topic.tenant(), limit),
+            )
+        };
+        if let Some((fewest, refusing_limit, at)) = *refused
+            && partitions >= fewest
+            && limit == refusing_limit
+            && now < at + REFUSAL_LIFETIME
+            && !recent.contains_key(topic)
+        {
+            return Err(refusal());
+        }
         match bound {
             Some((count, at)) if now < *at + LISTING_LIFETIME && *count + partitions + MARGIN <= limit => {
-                *count += partitions
+                *count += partitions;
             }
             _ => {
                 let mut topics = list.await?;
@@ -74,8 +93,8 @@ impl TopicLimits {
                 let more = partitions.saturating_sub(topics.get(topic).copied().unwrap_or(0));
                 let count = topics.into_values().sum::<u64>() + more;
                 if more > 0 && count > limit {
-                    let message = LimitedResource::Topics.reached_by(topic.tenant(), limit);
-                    return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message));
+                    *refused = Some((partitions, limit, since_start()));
+                    return Err(refusal());
                 }
                 *bound = Some((count, now));
             }

@@ -124,15 +124,20 @@ fn the_open_ledger_of_an_idle_topic_counts_after_its_owner_and_the_coordinator_h
         let nodes: [Server; 3] = nodes("").await;
         let topics = topic_of_each(&nodes).await;
         nodes[1].subscribe(&topics[0], "s").await.close().await;
-        nodes[1].publish(&topics[0], ["x".repeat(50_000)]).await;
+        // The second message tells the bookies that the first is confirmed.
+        nodes[1].publish(&topics[0], ["x".repeat(50_000), "x".to_owned()]).await;
         limit(&nodes[1], json!({"storageBytes": 40_000})).await;
         wait(5 * SECOND).await;
         nodes[0].kill();
-        for _ in 0..10 {
+        for _ in 0..4 {
             assert!(refusal(&nodes[1], &topics[1]).await.is_some());
             wait(5 * SECOND).await;
         }
         assert!(used(&nodes[2], "storageBytes").await > Some(50_000));
+        for node in &nodes[1..] {
+            let loaded = node.call("GET", "/metrics/", ()).await.1;
+            assert!(!loaded.contains(&format!("public/default/{}\"", topics[0])), "counting has loaded the topic");
+        }
     });
 }
 

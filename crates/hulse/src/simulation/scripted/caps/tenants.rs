@@ -219,6 +219,7 @@ fn topics_and_partitions_count_over_all_namespaces() {
         until_equal(async || used(&server, "topics").await, Some(5)).await;
 
         server.delete(&topic("plain")).await;
+        wait(SECOND).await;
         server.publish("automatic", ["x"]).await;
     });
 }
