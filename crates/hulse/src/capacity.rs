@@ -14,11 +14,7 @@ use runtime::TaskKind;
 use runtime::clock::since_start;
 use telemetry::Sample;
 
-/// The present rate is that of this much time.
-const WINDOW: Duration = Duration::from_secs(3600);
-
-/// Measurements over less time than this make a forecast only if they show a quarter of the free space being used up.
-const SHORTEST_WINDOW: Duration = Duration::from_secs(600);
+const HOUR: Duration = Duration::from_secs(3600);
 
 const DISK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -27,8 +23,10 @@ const DISK_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct DiskForecast(Mutex<Option<Duration>>);
 
 /// The recent sizes of something that can become full.
-#[derive(Default)]
 struct Trend {
+    /// The present rate is that of this much time. Measurements over less than a sixth of it make a forecast only if
+    /// they show a quarter of the free space being used up.
+    window: Duration,
     /// The time and the used bytes of each measurement, the oldest first.
     sizes: VecDeque<(Duration, u64)>,
 }
@@ -44,7 +42,7 @@ impl DiskForecast {
                 let Some(forecast) = weak.upgrade() else { return };
                 let spaces = spaces();
                 if trends.len() != spaces.len() {
-                    trends = Vec::from_iter(spaces.iter().map(|_| Trend::default()));
+                    trends = Vec::from_iter(spaces.iter().map(|_| Trend::over(HOUR)));
                 }
                 let left = trends.iter_mut().zip(spaces).filter_map(|(trend, DiskSpace { total, usable })| {
                     trend.time_left(since_start(), total.saturating_sub(usable), (total as f64 * full_share) as u64)
@@ -66,12 +64,16 @@ impl DiskForecast {
 }
 
 impl Trend {
+    fn over(window: Duration) -> Trend {
+        Trend { window, sizes: VecDeque::new() }
+    }
+
     /// Records a measurement, and returns the time until `limit_bytes` are used. `None` means that no growth is known.
     ///
     /// The rate is taken between the lowest sizes of the two halves of the window, so that what is written and soon
     /// freed again does not count.
     fn time_left(&mut self, now: Duration, used_bytes: u64, limit_bytes: u64) -> Option<Duration> {
-        while self.sizes.pop_front_if(|(at, _)| now - *at > WINDOW).is_some() {}
+        while self.sizes.pop_front_if(|(at, _)| now - *at > self.window).is_some() {}
         self.sizes.push_back((now, used_bytes));
         let free_bytes = limit_bytes.saturating_sub(used_bytes);
         if free_bytes == 0 {
@@ -80,7 +82,7 @@ impl Trend {
         let (first, middle) = (self.sizes[0].0, self.sizes.len() / 2);
         let lowest = |half: std::ops::Range<usize>| self.sizes.range(half).map(|(_, bytes)| *bytes).min();
         let grown_bytes = lowest(middle..self.sizes.len())?.saturating_sub(lowest(0..middle)?);
-        let is_known = now - first >= SHORTEST_WINDOW || grown_bytes > free_bytes / 4;
+        let is_known = now - first >= self.window / 6 || grown_bytes > free_bytes / 4;
         let seconds = (self.sizes[middle].0 - first).as_secs_f64() * free_bytes as f64 / grown_bytes as f64;
         // Without growth, the quotient is not finite.
         Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known)
@@ -108,7 +110,7 @@ mod tests {
 
     /// Measures once a minute, and returns the minutes left until 10 000 bytes are used.
     fn forecast(minutes: u64, size_at: impl Fn(u64) -> u64) -> Option<u64> {
-        let (mut trend, mut left) = (Trend::default(), None);
+        let (mut trend, mut left) = (Trend::over(HOUR), None);
         for minute in 0..=minutes {
             left = trend.time_left(Duration::from_secs(60 * minute), size_at(minute), 10_000);
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use telemetry::Sample;
 use tracing::{error, info, warn};
 
-use super::{Trend, roughly, seconds_sample};
+use super::{HOUR, Trend, roughly, seconds_sample};
 
 /// The nodes at the top of the tree that Hulse, Pulsar and BookKeeper write.
 const ROOTS: &str = "/admin /amqp /bookies /counters /function-state /functions /hulse* /kafka /ledgers /loadbalance
@@ -22,7 +22,12 @@ const ROOTS: &str = "/admin /amqp /bookies /counters /function-state /functions 
 const NEARLY_FULL_PERCENT: u64 = 75;
 const SOON: Duration = Duration::from_secs(30 * 86_400);
 
-const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+const WARNING_INTERVAL: Duration = HOUR;
+
+/// A compacted history follows the load, and never fills the store. The growth of the keys themselves shows beside it only
+/// over a long time, and once the history has reached its usual size after a start.
+const COMPACTED_WINDOW: Duration = Duration::from_secs(86_400);
+const SETTLING_TIME: Duration = Duration::from_secs(900);
 
 /// The delay after a check that got no answer.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -109,7 +114,7 @@ impl Outlook {
 }
 
 async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
-    let (mut trend, mut warned) = (Trend::default(), None);
+    let (mut trend, mut warned, began) = (Trend::over(HOUR), None, since_start());
     while forecast.strong_count() > 0 {
         let Some(usage) = upkeep.check().await else {
             tokio::time::sleep(RETRY_DELAY).await;
@@ -117,6 +122,11 @@ async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
         };
         let (pause, now) = (usage.pause(), since_start());
         let EtcdUsage { used_bytes, quota_bytes, is_full, history } = usage;
+        let is_compacted = history == History::Compacted;
+        let window = if is_compacted { COMPACTED_WINDOW } else { HOUR };
+        if trend.window != window || is_compacted && now - began < SETTLING_TIME {
+            trend = Trend::over(window);
+        }
         let left = trend.time_left(now, used_bytes, quota_bytes);
         let outlook = Outlook {
             used_bytes,
