@@ -12,6 +12,7 @@ mod stores;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use admin::Sample;
@@ -92,6 +93,8 @@ pub(crate) struct Config {
 pub(crate) struct InNode {
     pub(crate) cluster: String,
     pub(crate) bookie: LocalBookie,
+    /// Whether the node has copied what it had missed before its start.
+    pub(crate) is_caught_up: Arc<AtomicBool>,
     pub(crate) narrowing: Narrowing,
     /// Whether a clean stop tells auto-recovery to expect this node back.
     pub(crate) announces_restarts: bool,
@@ -236,6 +239,7 @@ pub(crate) async fn serve(
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
+        is_caught_up: node.map(|node| node.is_caught_up.clone()),
         runtime: config.runtime(),
     };
     if let Some((_, name)) = deployment.runtime.iter_mut().find(|(key, _)| *key == "clusterName") {

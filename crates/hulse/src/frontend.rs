@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use authentication::{Authenticator, BadSettings};
@@ -114,6 +115,8 @@ pub(crate) struct Deployment {
     pub(crate) bookies: Vec<String>,
     /// The bookie in this process.
     pub(crate) own_bookie: Option<String>,
+    /// Whether a node has copied what it had missed before its start.
+    pub(crate) is_caught_up: Option<Arc<AtomicBool>>,
     /// Starts a graceful shutdown for the REST API. `None` if the process belongs to another program.
     pub(crate) stop: Option<fn()>,
     /// Every supported configuration key with its effective value.

@@ -19,7 +19,7 @@ mod watchdog;
 use std::cell::OnceCell;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin::Sample;
@@ -45,6 +45,10 @@ use crate::{bookie, broker, data_folder, listeners, recovery_daemon, samples};
 /// How long a starting node copies ledgers before it serves. In a new cluster that is enough for all of them, so none has
 /// a single replica once the second node is ready.
 const FIRST_PASS_WAIT: Duration = Duration::from_secs(3);
+
+/// A node that has run for this long and copies nothing counts as caught up. What it still lacks cannot be had now, and
+/// must not keep clients away.
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Parser)]
 #[command(
@@ -254,12 +258,14 @@ async fn serve_broker(
         admission::finish(&*store, &id).await;
     }
     let ((repairer, locks), narrow_ledgers) =
-        (repair_tools(&store, &settings.bookie, &id, recovery_stats)?, Arc::<AtomicU64>::default());
+        (repair_tools(&store, &settings.bookie, &id, recovery_stats.clone())?, Arc::<AtomicU64>::default());
+    let (has_widened, is_caught_up) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
     let widener = Widener {
         catalog: catalog(&store),
         repairer: repairer.another(),
         locks,
         narrow_ledgers: narrow_ledgers.clone(),
+        has_caught_up: has_widened.clone(),
         removal_lock: removal::LOCK,
     };
     let (first_pass, has_passed) = oneshot::channel();
@@ -269,6 +275,8 @@ async fn serve_broker(
     let (own, gaps) = (storage.clone(), Arc::<GapProgress>::default());
     let filling = auto_recovery::fill_gaps(repairer, id.clone(), move || own.ledgers(), gaps.clone());
     let filling = runtime::spawn(TaskKind::Critical("copying missed entries"), filling);
+    let catching_up = note_catch_up(gaps.clone(), has_widened, recovery_stats, is_caught_up.clone());
+    let catching_up = runtime::spawn(TaskKind::Critical("noting the end of catching up"), catching_up);
     let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0);
     let watching = runtime::spawn(TaskKind::Critical("disk watchdog"), watching);
     let following = removal::follow(store.clone(), id.clone(), health);
@@ -278,11 +286,12 @@ async fn serve_broker(
     let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
     let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
     let of_storage = samples::node_storage(storage, disks);
+    let caught_up = is_caught_up.clone();
     let samples = move || {
         let mut all = of_storage();
         all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
         all.push(Sample::gauge("hulse_missing_replica_bytes", gaps.missing_bytes.load(Ordering::Relaxed)));
-        all.push(Sample::gauge("hulse_node_caught_up", gaps.has_caught_up.load(Ordering::Relaxed).into()));
+        all.push(Sample::gauge("hulse_node_caught_up", caught_up.load(Ordering::Relaxed).into()));
         all
     };
     let node = broker::InNode {
@@ -290,16 +299,37 @@ async fn serve_broker(
         banner: joining::banner(&*store, &id).await,
         etcd,
         bookie: LocalBookie { id, access },
+        is_caught_up,
         narrowing: settings.narrowing,
         announces_restarts: !settings.has_own_recovery_delay,
         samples: Arc::new(samples),
     };
     let result =
         broker::serve(&settings.broker, (settings.budget, settings.memory), Some(node), machine, shutdown).await;
-    for task in [widening, filling, watching, draining, answering] {
+    for task in [widening, filling, catching_up, watching, draining, answering] {
         task.abort();
     }
     result
+}
+
+/// Sets `is_caught_up` when the node has the entries that it has missed, and the ledgers that were written without it.
+async fn note_catch_up(
+    gaps: Arc<GapProgress>,
+    has_widened: Arc<AtomicBool>,
+    stats: Arc<Stats>,
+    is_caught_up: Arc<AtomicBool>,
+) {
+    let began = tokio::time::Instant::now();
+    while !(gaps.has_caught_up.load(Ordering::Relaxed) && has_widened.load(Ordering::Relaxed)) {
+        if began.elapsed() >= CATCH_UP_PATIENCE && stats.worker.write_rate.bytes_per_second() == 0 {
+            tracing::info!(
+                "this node cannot copy all that it has missed for now; `hulse node status` shows what is left"
+            );
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    is_caught_up.store(true, Ordering::Relaxed);
 }
 
 fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {

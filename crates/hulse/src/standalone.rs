@@ -197,6 +197,7 @@ impl Running {
             metadata_url,
             bookies: vec![BOOKIE.to_owned()],
             own_bookie: Some(BOOKIE.to_owned()),
+            is_caught_up: None,
             runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
         };
         let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), storage.disks.clone());

@@ -1,6 +1,7 @@
 //! `/admin/v2/brokers`: the brokers of the cluster and their bundles, configuration, readiness and health.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use authorization::{BrokerOperation as Do, Permission};
 use axum::extract::{Path, RawQuery, State};
@@ -208,8 +209,8 @@ async fn drain(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
 
 /// With the query `replicas=complete`, a node is not OK until it has copied what it had missed before its start.
 async fn status(State(admin): State<Admin>, RawQuery(query): RawQuery) -> Answer {
-    let is_behind = |sample: &telemetry::Sample| sample.name == "hulse_node_caught_up" && sample.value == 0.0;
-    if query.is_some_and(|query| query == "replicas=complete") && admin.samples().iter().any(is_behind) {
+    let is_behind = admin.settings().is_caught_up.as_ref().is_some_and(|flag| !flag.load(Ordering::Relaxed));
+    if query.is_some_and(|query| query == "replicas=complete") && is_behind {
         return Err(Refusal::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "this node is copying the entries that it has missed",

@@ -94,7 +94,7 @@ mod websockets;
 
 use std::any::Any;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{DefaultBodyLimit, Request};
@@ -176,6 +176,8 @@ pub struct Settings {
     pub metadata_url: String,
     /// URL of the configuration metadata store, which holds tenants, namespaces and clusters.
     pub configuration_url: String,
+    /// Whether a node has copied what it had missed before its start. `None` in other processes.
+    pub is_caught_up: Option<Arc<AtomicBool>>,
     /// The bookie addresses to report. If it is empty, the bookies registered in the metadata store are reported.
     pub bookies: Vec<String>,
     /// Every configuration key with its value at startup. Secret values are masked.

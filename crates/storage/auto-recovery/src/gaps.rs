@@ -65,7 +65,7 @@ pub type Gaps = Vec<(Fragment, Availability)>;
 pub struct GapProgress {
     /// The size of the entries that the bookie lacks.
     pub missing_bytes: AtomicU64,
-    /// Whether the bookie has copied what it had missed before its start, as far as that is possible.
+    /// Whether the bookie has copied what it had missed before its start.
     pub has_caught_up: AtomicBool,
 }
 
@@ -90,6 +90,8 @@ struct Searched {
     count: usize,
     /// Whether the last search has ended without finding a gap.
     was_whole: bool,
+    /// Whether the last search has seen all that it should, or auto-recovery is off.
+    was_thorough: bool,
     /// How long the current search has waited between its batches.
     waited: Duration,
     /// The closed ledgers that need not be looked at again.
@@ -194,7 +196,7 @@ pub async fn fill_gaps(
         let due = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
         let (took, waited) = (began.elapsed(), std::mem::take(&mut searched.waited));
         let pause = LONGEST_PAUSE.min(took.saturating_sub(waited + SHORT_SEARCH) * PAUSE_FACTOR).saturating_sub(waited);
-        let is_caught_up = searched.was_whole || began - started >= WRITERS_RETURN;
+        let is_caught_up = searched.was_thorough && (due.is_empty() || began - started >= WRITERS_RETURN);
         let mut has_measured_again = false;
         let measuring = async {
             loop {
@@ -216,7 +218,7 @@ pub async fn fill_gaps(
         } else {
             progress.missing_bytes.store(left_bytes, Ordering::Relaxed);
         }
-        progress.has_caught_up.fetch_or(is_caught_up, Ordering::Relaxed);
+        progress.has_caught_up.fetch_or(is_caught_up && left_bytes == 0, Ordering::Relaxed);
         sleep(pause).await;
     }
 }
@@ -271,9 +273,10 @@ async fn search(
 ) -> Result<Vec<Due>, RepairError> {
     let (catalog, search, mut due) = (&repairer.catalog, &GapSearch::new(&*repairer.bookies), Vec::new());
     let settings = UnderReplication::new(catalog.store.clone(), &catalog.root);
-    let writable = catalog.registered().await?.writable;
-    if !settings.is_enabled().await? || !writable.contains(bookie) {
-        searched.was_whole = false;
+    searched.was_thorough = false;
+    let (writable, is_enabled) = (catalog.registered().await?.writable, settings.is_enabled().await?);
+    if !is_enabled || !writable.contains(bookie) {
+        (searched.was_whole, searched.was_thorough) = (false, !is_enabled);
         return Ok(due);
     }
     let all = match searched.skips_listing {
@@ -324,6 +327,7 @@ async fn search(
             }
         }
     }
+    searched.was_thorough = search.silent.lock().is_empty();
     known.sort_unstable();
     foreign.sort_unstable();
     unfinished.retain(|ledger| known.binary_search(ledger).is_err());

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::iter;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState};
@@ -42,6 +42,8 @@ pub struct Widener {
     pub locks: Locks,
     /// Receives the number of narrow ledgers, except the open ones that have several replicas.
     pub narrow_ledgers: Arc<AtomicU64>,
+    /// Is set once a pass has found nothing to do.
+    pub has_caught_up: Arc<AtomicBool>,
     /// The path of the ephemeral node that exists while a command removes or abandons nodes.
     pub removal_lock: &'static str,
 }
@@ -110,6 +112,7 @@ impl Widener {
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
         let (total, mut reported, mut done, mut failed) = (due.len(), Instant::now(), 0, None);
         if total == 0 || !settings.is_enabled().await? {
+            self.has_caught_up.store(true, Ordering::Relaxed);
             return Ok(());
         }
         // Writers leave their single replica before the copying, which may take long.
@@ -254,6 +257,7 @@ pub(crate) mod tests {
             locks: Locks::new(UnderReplication::new(store.clone(), &root), "host".to_owned(), 0),
             catalog,
             narrow_ledgers: Arc::clone(&narrow_ledgers),
+            has_caught_up: Arc::default(),
             removal_lock: LOCK,
         };
         tokio::spawn(widener.run(oneshot::channel().0));
