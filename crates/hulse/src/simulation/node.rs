@@ -4,13 +4,13 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use broker::api::HostSample;
 use clap::Parser as _;
 use disk::simulated::SimDisk;
-use metadata::{Address, ConnectError, ConnectOptions, Event, MemoryStore, MetadataStore};
+use metadata::{Address, ConnectError, ConnectOptions, EmbeddedStore, Event, MemoryStore, MetadataStore};
 use runtime::TaskKind;
 use runtime::simulation::Process;
 use tiered_storage::ObjectStore;
@@ -46,6 +46,8 @@ struct Life {
 pub(super) struct SimulatedMachine {
     pub(super) store: Arc<StoreConnection>,
     pub(super) disk: SimDisk,
+    /// The store of a standalone, which takes the place of `store`.
+    pub(super) embedded: Arc<OnceLock<Weak<EmbeddedStore>>>,
     objects: Objects,
 }
 
@@ -120,7 +122,7 @@ impl Node {
             _ if word.starts_with(BOOKIE_ID) => word.clone(),
             _ => word.replace(&self.host.to_string(), &host.to_string()),
         };
-        let SimulatedMachine { store, objects, disk } = self.machine();
+        let SimulatedMachine { store, objects, disk, .. } = self.machine();
         let machine = SimulatedMachine::new(&store.0, objects, disk.after_kill(0));
         Node::start(host, self.command_line.borrow().iter().map(adapt).collect(), machine)
     }
@@ -163,7 +165,8 @@ async fn run_standalone(
     values.warn_about_unused_keys();
     let server =
         standalone::Running::start_on(machine, Some(Arc::new(machine.disk.clone())), args, config, None).await?;
-    // The embedded store takes the place of the machine's, which only counts.
+    machine.embedded.get_or_init(|| Arc::downgrade(&server.storage.metadata));
+    // The machine's own store only counts.
     let (mut changes, counter) = (server.storage.metadata.watch("/"), machine.store.clone());
     runtime::spawn(TaskKind::Job("counting metadata writes"), async move {
         while let Some(event) = changes.next().await {
@@ -181,7 +184,7 @@ impl SimulatedMachine {
     pub(super) fn new(store: &MemoryStore, objects: Objects, disk: SimDisk) -> Self {
         let session = store.connect();
         session.set_session_timeout(SESSION_TIMEOUT);
-        SimulatedMachine { store: Arc::new(StoreConnection::new(session)), disk, objects }
+        SimulatedMachine { store: Arc::new(StoreConnection::new(session)), disk, embedded: Arc::default(), objects }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Pulsar's clients in a script. They are those of the crate `client`, with shorthands for messages that are texts.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use client::{
     Client, ClientOptions, Consumer, ConsumerOptions, Message, OutgoingMessage, Producer, ProducerOptions,
@@ -10,10 +12,23 @@ use tokio::time::timeout;
 use super::Server;
 use crate::simulation::protocols::{POLL_TIME, patiently};
 
+thread_local! {
+    static CLIENTS: RefCell<Vec<Client>> = const { RefCell::new(Vec::new()) };
+}
+
 /// The clients of a topic, whose name may be as short as `t`.
 impl Server {
     pub(crate) fn pulsar(&self) -> Client {
-        Client::new(format!("pulsar://{}:6650", self.host()).parse().unwrap(), ClientOptions::default())
+        let client = Client::new(format!("pulsar://{}:6650", self.host()).parse().unwrap(), ClientOptions::default());
+        CLIENTS.with_borrow_mut(|clients| clients.push(client.clone()));
+        client
+    }
+
+    /// Closes the clients of all servers. One that is only dropped keeps its connections.
+    pub(crate) async fn close_pulsar_clients() {
+        for client in CLIENTS.take() {
+            client.close().await;
+        }
     }
 
     /// Its messages are not batched.

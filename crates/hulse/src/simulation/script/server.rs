@@ -1,5 +1,7 @@
 //! A server of a script: its clients, its operator and its faults.
 
+mod usage;
+
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -9,7 +9,7 @@ use runtime::net::TcpStream;
 use serde_json::{Value, json};
 
 use super::{Message, PORT, messages, read, write};
-use crate::simulation::protocols::{connect, patiently};
+use crate::simulation::protocols::{POLL_TIME, connect, patiently};
 
 /// The codes of requests.
 const PULL: u16 = 11;
@@ -28,6 +28,9 @@ pub(crate) const ROUTE: u16 = 105;
 const SEND: u16 = 310;
 const SEND_BATCH: u16 = 320;
 
+/// The code of a response after which clients try again.
+const NOT_AVAILABLE: u16 = 14;
+
 /// The outcomes of a transaction.
 pub(crate) const COMMIT: u8 = 8;
 pub(crate) const ROLLBACK: u8 = 12;
@@ -36,6 +39,8 @@ pub(crate) struct Connection {
     socket: TcpStream,
     /// The broker's own requests that have not been asked for yet.
     pushed: VecDeque<Command>,
+    /// How many more requests are repeated if the broker cannot serve them yet.
+    pub(crate) retries: u32,
 }
 
 /// A response, or a request of the broker.
@@ -63,7 +68,7 @@ impl Command {
 
 impl Connection {
     pub(crate) async fn open(broker: IpAddr) -> Connection {
-        Connection { socket: connect(broker, PORT).await.unwrap(), pushed: VecDeque::new() }
+        Connection { socket: connect(broker, PORT).await.unwrap(), pushed: VecDeque::new(), retries: 0 }
     }
 
     /// `properties` is an object, or null.
@@ -195,10 +200,17 @@ impl Connection {
     }
 
     pub(crate) async fn ask(&mut self, code: u16, fields: Value, body: &[u8]) -> Command {
-        write(&mut self.socket, &header(code, fields), body).await.unwrap();
+        let header = header(code, fields);
+        write(&mut self.socket, &header, body).await.unwrap();
         loop {
-            if let Some(response) = self.read().await {
-                return response;
+            match self.read().await {
+                Some(response) if response.code == NOT_AVAILABLE && self.retries > 0 => {
+                    self.retries -= 1;
+                    tokio::time::sleep(POLL_TIME).await;
+                    write(&mut self.socket, &header, body).await.unwrap();
+                }
+                Some(response) => return response,
+                None => {}
             }
         }
     }

@@ -1,0 +1,71 @@
+//! What a server takes of its machine and of the metadata store.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use metadata::MetadataStore;
+
+use super::{MILLISECOND, Server, wait};
+
+impl Server {
+    /// Returns the name of each task of the process.
+    pub(crate) fn tasks(&self) -> Vec<&'static str> {
+        self.0.node.process().tasks()
+    }
+
+    /// Returns how often this node has read from the metadata store since the last call. A standalone reads its disk.
+    pub(crate) fn take_metadata_reads(&self) -> u64 {
+        self.0.node.machine().store.take_reads().into_values().map(u64::from).sum()
+    }
+
+    /// Returns the path of each node in the metadata store, with the size of its value.
+    pub(crate) async fn metadata(&self) -> BTreeMap<String, usize> {
+        let machine = self.0.node.machine();
+        let embedded = machine.embedded.get().and_then(|store| store.upgrade());
+        let store: Arc<dyn MetadataStore> = match embedded {
+            Some(store) => store,
+            None => Arc::new(machine.store.0.connect()),
+        };
+        let (mut found, mut paths) = (BTreeMap::new(), vec!["/".to_owned()]);
+        while let Some(path) = paths.pop() {
+            let children = store.children(&path).await.unwrap();
+            paths.extend(children.iter().map(|child| format!("{}/{child}", path.trim_end_matches('/'))));
+            if path != "/" {
+                let bytes = store.get(&path).await.unwrap().map_or(0, |node| node.value.len());
+                found.insert(path, bytes);
+            }
+        }
+        found
+    }
+
+    /// Returns the sum of the series of this name whose labels contain each of `labels`.
+    pub(crate) async fn metric_sum(&self, name: &str, labels: &[&str]) -> u64 {
+        let (page, start) = (self.call("GET", "/metrics/", ()).await.1, format!("{name}{{"));
+        let lines = page.lines().filter(|line| line.starts_with(&start) && labels.iter().all(|it| line.contains(it)));
+        let values = Vec::from_iter(lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap()));
+        assert!(!values.is_empty(), "there is no series {name} with {labels:?}");
+        values.into_iter().sum::<f64>() as u64
+    }
+
+    /// Like [`Self::kill`]. Returns the bytes of memory that this has freed, or 0 without the GNU C library.
+    pub(crate) async fn kill_and_weigh(&self) -> u64 {
+        self.kill();
+        // The tasks are dropped in their next turns.
+        let before = allocated_bytes();
+        wait(MILLISECOND).await;
+        before.saturating_sub(allocated_bytes())
+    }
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "only the C library knows")]
+fn allocated_bytes() -> u64 {
+    // SAFETY: the function has no preconditions.
+    let heap = unsafe { libc::mallinfo2() };
+    (heap.uordblks + heap.hblkhd) as u64
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+fn allocated_bytes() -> u64 {
+    0
+}
