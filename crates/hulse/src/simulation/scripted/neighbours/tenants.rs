@@ -10,13 +10,14 @@ use crate::simulation::protocols::{amqp, kafka, mqtt, rocketmq};
 use crate::simulation::script::*;
 
 /// The tenants share 4 MiB of the publish buffer.
-pub(super) const SETTINGS: &str =
-    "--memory-limit=64M --kafka --mqtt --amqp --rocketmq backlogQuotaCheckIntervalInSeconds=1";
+pub(super) const SETTINGS: &str = "--memory-limit=64M --kafka --mqtt --amqp rocketmqListeners=rocketmq://HOST:9876
+    backlogQuotaCheckIntervalInSeconds=1";
 
 /// They share 7 MiB on a node, whose smallest limit is higher.
 pub(super) async fn small_nodes<const COUNT: usize>() -> [Server; COUNT] {
     // The nodes stop one after the other at the end.
     announce("cannot re-replicate a ledger");
+    announce("no ledger can be created now");
     nodes(&SETTINGS.replace("64M", "128M")).await
 }
 
@@ -138,7 +139,9 @@ impl Tenant {
     /// Sends a message of this size through each publisher, and repeats it until it is confirmed.
     pub(super) async fn flood(&self, publishers: &mut [Publisher], bytes: usize) {
         join_all(publishers.iter_mut().map(async |publisher| {
+            let began = Instant::now();
             while !self.send(publisher, bytes).await {
+                assert!(began.elapsed() < 2 * MINUTE, "{} is refused for good", self.name);
                 wait(5 * SECOND).await;
             }
         }))
