@@ -18,8 +18,8 @@ SESSION_MS = 4000
 class Etcd:
     """The Debian package's server on a free port, with a folder of its own."""
 
-    def __init__(self, folder):
-        self.folder, self.port, self.process = folder, free_port(), None
+    def __init__(self, folder, *options):
+        self.folder, self.port, self.process, self.options = folder, free_port(), None, options
         self.store = f"etcd:http://127.0.0.1:{self.port}"
 
     def start(self):
@@ -27,7 +27,7 @@ class Etcd:
         urls = ["--listen-client-urls", client, "--advertise-client-urls", client]
         urls += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"default={peer}"]
         self.process = subprocess.Popen(
-            ["etcd", "--data-dir", str(self.folder), *urls],
+            ["etcd", "--data-dir", str(self.folder), *urls, *self.options],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
         )
         until(self.answers, what="etcd")
@@ -48,10 +48,10 @@ def zookeeper(folder, host=HERE):
     return ZooKeeper(folder, host).start()
 
 
-def etcd(folder):
+def etcd(folder, *options):
     if shutil.which("etcd") is None:
         languages.missing("etcd")
-    return Etcd(folder).start()
+    return Etcd(folder, *options).start()
 
 
 def initialize(store, *options, binary=BINARY):

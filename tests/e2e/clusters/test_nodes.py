@@ -7,6 +7,7 @@ import pathlib
 import re
 import shutil
 import signal
+import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -111,6 +112,19 @@ def test_a_node_refuses_a_start_that_could_lose_data(tmp_path):
         with running_nodes(tmp_path / "elsewhere") as empty:
             assert "store is empty" in refusal(node.command(metadataStoreUrl=empty.server.store))
             assert "holds no cluster" in refusal(empty.command("status"))
+
+
+def test_a_node_starts_beside_one_with_the_same_port_on_the_machines_own_address(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        node = nodes.add(**FEW_PARTITIONS)
+        other = f"{socket.gethostbyname(socket.gethostname())}:{node.settings['bookiePort']}"
+        cluster.initialize(nodes.server.store)
+        cookie = f'4\nbookieHost: "{other}"\njournalDir: "/other"\nledgerDirs: "1\\t/other"\n'
+        nodes.etcd("put", key=f"/ledgers/cookies/{other}".encode(), value=cookie.encode())
+        node.settings["clusterName"] = "test"
+        node.start(wait=False).announce("")
+        until(lambda: "cookies checked" in node.log_text() or node.process.poll() is not None, 120)
+        assert "cookies checked" in node.log_text()
 
 
 @pytest.mark.long
