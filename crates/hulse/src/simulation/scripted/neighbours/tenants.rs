@@ -18,6 +18,7 @@ pub(super) async fn small_nodes<const COUNT: usize>() -> [Server; COUNT] {
     // The nodes stop one after the other at the end.
     announce("cannot re-replicate a ledger");
     announce("no ledger can be created now");
+    announce("connection lost");
     nodes(&SETTINGS.replace("64M", "128M")).await
 }
 
