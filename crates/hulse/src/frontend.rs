@@ -390,8 +390,7 @@ impl Frontend {
                 .chain(samples::process())
                 .collect()
         };
-        let (api, sockets) = api.start(&services, &deployment, &budget, protocols.names(), samples)?;
-        let api = api.with_shares_of(&web_limits);
+        let (api, sockets) = api.start(&services, &deployment, &budget, &web_limits, protocols.names(), samples)?;
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let advertised = keys.advertised_listeners.by_name.values();

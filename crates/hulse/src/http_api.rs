@@ -66,6 +66,7 @@ impl HttpApi {
         services: &Services<'_>,
         deployment: &Deployment,
         budget: &Budget,
+        limits: &http_server::Limits,
         protocols: Vec<&'static str>,
         samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<(Admin, Option<WebSockets>), AnyError> {
@@ -102,6 +103,7 @@ impl HttpApi {
             is_secret: Some(hulse_config::is_secret),
         };
         let admin = Admin::new(services.network, settings, move || samples())
+            .with_shares_of(limits)
             .with_websockets(sockets.clone())
             .with_extension(Some(console))
             .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))));

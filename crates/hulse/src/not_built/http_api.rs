@@ -38,6 +38,7 @@ impl HttpApi {
         _: &Services<'_>,
         _: &Deployment,
         _: &Budget,
+        _: &http_server::Limits,
         _: Vec<&'static str>,
         _: impl Fn() -> Vec<Sample>,
     ) -> Result<(Router, Option<WebSockets>), AnyError> {
