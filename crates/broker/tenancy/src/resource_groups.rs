@@ -82,8 +82,8 @@ impl Tenancy {
         self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
-    /// Visits each group that this broker has used, with its rates of publishing and of dispatch. `visit` may change the rates
-    /// of the limiters.
+    /// Calls `visit` for each group that this broker has used, with its configured rates of publishing and of dispatch.
+    /// It also gets the limits that this broker enforces for the group, and may change them.
     pub fn visit_groups(&self, mut visit: impl FnMut(&str, [Rates; 2], &SharedLimits)) {
         self.groups.lock().iter().for_each(|(name, group)| visit(name, group.rates, &group.limits));
     }

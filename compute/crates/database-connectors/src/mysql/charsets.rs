@@ -17,7 +17,7 @@ use super::connection::{quote, unavailable};
 /// The server's character sets.
 #[derive(Clone, Default)]
 pub(super) struct Charsets {
-    /// By the ids of their collations.
+    /// The name of the character set for each collation id.
     pub names: HashMap<u16, String>,
     pub conversions: HashMap<String, Rc<Conversion>>,
 }

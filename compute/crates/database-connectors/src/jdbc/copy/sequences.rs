@@ -28,7 +28,7 @@ const MAY_ADVANCE: &str = "
     SELECT (has_sequence_privilege(seqrelid, 'SELECT') AND has_sequence_privilege(seqrelid, 'UPDATE'))::text
     FROM pg_sequence WHERE seqrelid = to_regclass($1)";
 
-/// By the quoted names of sequences.
+/// What the copy knows of its sequences. Both maps have the quoted name of a sequence as their key.
 #[derive(Default)]
 pub(super) struct Sequences {
     /// The values that have been written since the sequence was advanced.
