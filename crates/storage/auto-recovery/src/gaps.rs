@@ -26,6 +26,7 @@ use crate::bookies::Bookies;
 use crate::catalog::{BATCHED_READS, CONCURRENT_READS, VersionedMetadata};
 use crate::fragments::{Fragment, all_fragments, bookie_at, entries_at};
 use crate::inspect::ENTRY_BYTES;
+use crate::replica_placement::ReplicaPlacement;
 use crate::widening::is_narrow;
 use crate::{CONCURRENT_COPIES, Catalog, CatalogError, RepairError, Repairer, UnderReplication};
 
@@ -205,11 +206,10 @@ pub async fn fill_gaps(
         if !searched.skips_listing {
             listed = began;
         }
-        let due = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
+        let (due, due_bytes) = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
         let (took, waited) = (began.elapsed(), std::mem::take(&mut searched.waited));
         let pause = LONGEST_PAUSE.min(took.saturating_sub(waited + SHORT_SEARCH) * PAUSE_FACTOR).saturating_sub(waited);
         let is_caught_up = searched.was_thorough && (due.is_empty() || began - started >= WRITERS_RETURN);
-        let due_bytes: u64 = due.iter().map(|due| due.bytes).sum();
         let mut has_measured_again = false;
         let measuring = async {
             loop {
@@ -222,7 +222,7 @@ pub async fn fill_gaps(
         // A search only reads, so it may be dropped.
         let left_bytes = runtime::select! {
             biased;
-            left_bytes = fill_all(&repairer, due) => left_bytes,
+            left_bytes = fill_all(&repairer, due, due_bytes) => left_bytes,
             () = measuring => continue,
         };
         // More may have been missed during a long copy.
@@ -237,31 +237,30 @@ pub async fn fill_gaps(
     }
 }
 
-/// Searches, and publishes how much is missing.
+/// Searches, and publishes how much is missing. Returns the ledgers with gaps, and the size of all gaps in bytes.
 async fn measure(
     repairer: &Repairer,
     bookie: &BookieId,
     stored: impl Fn() -> Vec<LedgerId>,
     searched: &mut Searched,
     progress: &GapProgress,
-) -> Vec<Due> {
+) -> (Vec<Due>, u64) {
     match search(repairer, bookie, stored, searched).await {
         Ok(due) => {
             let due_bytes: u64 = due.iter().map(|due| due.bytes).sum();
             progress.missing_bytes.store(due_bytes + searched.narrow_bytes, Ordering::Relaxed);
-            due
+            (due, due_bytes)
         }
         Err(error) => {
             debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
-            Vec::new()
+            (Vec::new(), 0)
         }
     }
 }
 
 /// Returns the bytes that could not be copied.
-async fn fill_all(repairer: &Repairer, due: Vec<Due>) -> u64 {
+async fn fill_all(repairer: &Repairer, due: Vec<Due>, bytes: u64) -> u64 {
     if !due.is_empty() {
-        let bytes: u64 = due.iter().map(|due| due.bytes).sum();
         info!(ledgers = due.len(), bytes, "this bookie lacks entries that the others have; copying them");
     }
     let fill = |Due { ledger, metadata, gaps, bytes }: Due| async move {
@@ -313,14 +312,14 @@ async fn search(
     };
     let (mut foreign, others): (Vec<_>, Vec<_>) = others.into_iter().partition(may_wait);
     let (writable, is_first, exempt) = (&writable, searched.count == 0, &searched.open_at_start);
-    let (mut open_at_start, mut narrow_bytes) = (exempt.clone(), 0);
+    let (mut open_at_start, mut narrow_bytes) = (BTreeSet::new(), 0);
     let look = |(ledger, found): (LedgerId, Result<Option<VersionedMetadata>, CatalogError>)| async move {
         let Some(found) = found? else { return Ok(None) };
         let Some(gaps) = search.gaps(ledger, &found.metadata, bookie).await else { return Ok(None) };
         let is_exempt = exempt.contains(&ledger) || is_first && !is_closed(&found.metadata);
         let bytes = if !gaps.is_empty() {
             search.bytes(ledger, &found.metadata, Some(&gaps)).await
-        } else if !is_exempt && awaits(catalog, &found.metadata, bookie, writable).await? {
+        } else if !is_exempt && awaits(repairer, &found.metadata, bookie, writable).await? {
             search.bytes(ledger, &found.metadata, None).await
         } else {
             0
@@ -359,6 +358,7 @@ async fn search(
     known.sort_unstable();
     foreign.sort_unstable();
     unfinished.retain(|ledger| known.binary_search(ledger).is_err());
+    open_at_start.append(&mut searched.open_at_start);
     *searched = Searched {
         count: searched.count + 1,
         was_whole: due.is_empty(),
@@ -374,7 +374,7 @@ async fn search(
 
 /// Whether a ledger lacks a replica that `bookie` could hold, in a cluster that has enough bookies for all its replicas.
 async fn awaits(
-    catalog: &Catalog,
+    repairer: &Repairer,
     metadata: &LedgerMetadata,
     bookie: &BookieId,
     writable: &BTreeSet<BookieId>,
@@ -387,8 +387,12 @@ async fn awaits(
     if members.len() + spare < wanted_replicas(metadata) {
         return Ok(false);
     }
-    let Some(groups) = Groups::of(&metadata.custom) else { return Ok(true) };
-    Ok(catalog.racks().await?.admits(bookie, &groups.primary))
+    // Most ledgers have no isolation groups, and need no read of the racks.
+    if Groups::of(&metadata.custom).is_none() {
+        return Ok(true);
+    }
+    let racks = repairer.catalog.racks().await?;
+    Ok(ReplicaPlacement { policy: &repairer.policy, racks: &racks }.admitted(metadata, writable).contains(bookie))
 }
 
 /// Compares what `bookie` holds with what it should. An open ledger consists of what its other bookies hold.

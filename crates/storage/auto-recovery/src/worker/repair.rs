@@ -38,7 +38,7 @@ pub struct Repairer {
     pub(crate) catalog: Catalog,
     pub(crate) bookies: Arc<dyn Bookies>,
     pub(super) stats: Arc<Stats>,
-    pub(super) policy: Policy,
+    pub(crate) policy: Policy,
     repairs_placement: bool,
     pub(super) batch_size: usize,
     pub(super) pace: Arc<Pace>,
