@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{Catalog, GapSearch, Gaps, UnderReplication};
+use auto_recovery::{Catalog, GapSearch, Gaps, UnderReplication, is_narrow};
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
@@ -86,8 +86,8 @@ impl Status {
                 }
             }
             let mut named = metadata.segments.iter().flat_map(|segment| &segment.bookies);
-            let lacks_a_bookie = named.any(|bookie| registered.presence(bookie) == Presence::Gone)
-                || ledger::wanted_replicas(&metadata) > metadata.write_quorum as usize;
+            let lacks_a_bookie =
+                named.any(|bookie| registered.presence(bookie) == Presence::Gone) || is_narrow(&metadata);
             let bytes = match lacks_a_bookie {
                 false if gaps.is_empty() => 0,
                 false => search.bytes(ledger, &metadata, Some(&gaps)).await,
@@ -103,10 +103,9 @@ impl Status {
                 lacks |= registered.presence(bookie) == Presence::Gone;
                 status.nodes.entry(bookie.clone()).and_modify(|(_, count)| *count += 1);
             }
-            let is_narrow = ledger::wanted_replicas(&metadata) > metadata.write_quorum as usize;
             status.ledgers += 1;
             match metadata.state {
-                _ if !lacks && !is_narrow => {}
+                _ if !lacks && !is_narrow(&metadata) => {}
                 LedgerState::Open | LedgerState::InRecovery if !lacks && metadata.write_quorum > 1 => {
                     status.deferred += 1;
                     status.deferred_bytes += bytes;

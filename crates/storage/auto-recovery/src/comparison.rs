@@ -201,7 +201,7 @@ impl Comparison {
         for other in &others {
             answers.push(last_entry(bookies, other, ledger, round));
         }
-        let is_narrow = ledger::wanted_replicas(&metadata) > metadata.write_quorum as usize;
+        let is_narrow = crate::is_narrow(&metadata);
         let (mut replicas, mut may_give_up) = (Vec::new(), round.is_late && !waits_for_all);
         for (answer, other) in join_all(answers).await.into_iter().zip(others) {
             let is_needed = round.members.contains(other)

@@ -211,7 +211,8 @@ impl Widener {
     }
 }
 
-pub(crate) fn is_narrow(metadata: &LedgerMetadata) -> bool {
+/// Whether a ledger has fewer than its [`wanted_replicas`].
+pub fn is_narrow(metadata: &LedgerMetadata) -> bool {
     wanted_replicas(metadata) > metadata.write_quorum as usize
 }
 
