@@ -420,23 +420,20 @@ impl BookieReader {
                 Candidate::InMemory(bytes) => return Ok(Some(EntrySource::InMemory(bytes))),
                 Candidate::At(stamp, location) => return Ok(Some(EntrySource::OnDisk(stamp, location))),
                 Candidate::InSealedRun(stamp, run) => {
+                    let failed = |error: io::Error| {
+                        // If the ledger has been deleted or moved meanwhile, the next attempt finds that out.
+                        if !self.shared.state.read().is_read_from(ledger, stamp.generation) {
+                            return ReadAttemptError::Moved;
+                        }
+                        ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error))
+                    };
                     let run = match self.load_run(ledger, &stamp, run) {
                         Ok(Some(run)) if run.covers(entry) => run,
                         Ok(_) => continue,
                         Err(LoadError::Outdated) => return Ok(None),
-                        Err(LoadError::Failed(error)) => {
-                            return Err(ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error)));
-                        }
+                        Err(LoadError::Failed(error)) => return Err(failed(error)),
                     };
-                    let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
-                        // The segment may have been freed meanwhile, after its ledgers were moved or deleted.
-                        let is_there = self.shared.state.read().is_live(stamp.generation);
-                        if is_there {
-                            ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error))
-                        } else {
-                            ReadAttemptError::Moved
-                        }
-                    })?;
+                    let table = self.table(ledger, entry, &stamp, &run).map_err(failed)?;
                     if let Some(location) = table.get(entry) {
                         return Ok(Some(EntrySource::OnDisk(stamp, location)));
                     }
@@ -811,7 +808,7 @@ impl Shared {
 
 /// Why one attempt to read an entry failed.
 enum ReadAttemptError {
-    /// The segment was freed or recycled after the entry was looked up.
+    /// The entry was moved or deleted after it was looked up, so its segment may have been freed or recycled.
     Moved,
     Failed(BookieError),
 }

@@ -506,9 +506,9 @@ impl LogState {
         (start..end).filter_map(at).filter(|segment| ages.contains(&segment.by_age())).collect()
     }
 
-    /// Whether any ledger is still read from the segment. Otherwise its file may be renamed or removed at any time.
-    pub(crate) fn is_live(&self, id: SegmentId) -> bool {
-        self.segments.get(&id).is_some_and(|segment| !segment.live.is_dead())
+    /// Whether the ledger is still read from the segment. That ends with its deletion, or when a merge moves its run.
+    pub(crate) fn is_read_from(&self, ledger: LedgerId, segment: SegmentId) -> bool {
+        self.ledgers.get(&ledger).is_some_and(|ledger| ledger.segments.iter().any(|one| one == segment))
     }
 
     /// Returns the ids of all current segments.

@@ -30,7 +30,7 @@ const LEDGERS_PER_LOCK: usize = 1024;
 /// Why a run could not be loaded.
 #[derive(Debug)]
 pub(crate) enum LoadError {
-    /// The segment has been superseded or freed, or its index has been rebuilt in memory. Looking the run up again will
+    /// The segment is no longer in use, or its index has been rebuilt in memory. Looking the run up again will
     /// not lead to the same page.
     Outdated,
     Failed(io::Error),
@@ -44,10 +44,10 @@ impl BookieConfig {
 }
 
 impl LogState {
-    /// Returns the segment unless it is superseded or freed. The file of a superseded segment may be renamed before the
-    /// segment leaves the state, so a failure to read it only means that its entries have moved.
+    /// Returns the segment if it is live or a merge uses it. The file of any other segment may be renamed before the
+    /// segment leaves the state, so a failure to read it only means that its entries have been moved or deleted.
     pub(crate) fn segment_in_use(&self, id: SegmentId) -> Option<&Segment> {
-        self.segments.get(&id).filter(|segment| segment.role != CompactionRole::Superseded)
+        self.segments.get(&id).filter(|segment| !segment.live.is_dead() || segment.role == CompactionRole::Source)
     }
 
     /// Evicts the runs of the oldest segments if all runs together exceed `limit_bytes`.
@@ -167,8 +167,8 @@ impl BookieReader {
         Ok(run)
     }
 
-    /// Returns each ledger with entries in the segment, with the length of their records. A superseded or freed
-    /// segment has none.
+    /// Returns each ledger with entries in the segment, with the length of their records. A segment that is not
+    /// [in use](LogState::segment_in_use) has none.
     pub(crate) fn run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
         loop {
             let (stamp, pages) = match self.shared.state.read().segment_in_use(id) {
@@ -319,16 +319,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_that_is_being_freed_after_a_merge_is_outdated_and_not_unreadable() {
+    fn a_segment_that_is_being_freed_is_outdated_and_not_unreadable() {
         let disk = std::sync::Arc::new(disk::simulated::SimDisk::new(0));
         let reader = crate::BookieStateMachine::open(BookieConfig::default(), disk).unwrap().0.reader();
         let (id, stamp) = (SegmentId(99), SegmentStamp::new(1, SegmentId(99)));
-        for (role, is_outdated) in [(CompactionRole::Normal, false), (CompactionRole::Superseded, true)] {
+        for (role, runs, is_outdated) in [
+            (CompactionRole::Normal, 1, false),
+            (CompactionRole::Normal, 0, true),
+            (CompactionRole::Source, 0, false),
+            (CompactionRole::Superseded, 0, true),
+        ] {
+            let live = Live { runs, bytes: runs, needs_recount: false };
             let index = Index::Sealed(SealedIndex { pages: Default::default(), runs: None });
-            reader.shared.state.write().segments.insert(id, Segment { role, index, ..Segment::new(stamp, 0, 0, 0) });
+            let segment = Segment { role, index, live, ..Segment::new(stamp, 0, 0, 0) };
+            reader.shared.state.write().segments.insert(id, segment);
             let read = reader.read_or_rebuild::<()>(&stamp, || Err(io::ErrorKind::NotFound.into()));
-            assert_eq!(matches!(read, Err(LoadError::Outdated)), is_outdated, "{role:?}");
-            assert_eq!(reader.run_sizes(id).is_ok(), is_outdated, "{role:?}");
+            assert_eq!(matches!(read, Err(LoadError::Outdated)), is_outdated, "{role:?}, {runs} runs");
+            assert_eq!(reader.run_sizes(id).is_ok(), is_outdated, "{role:?}, {runs} runs");
         }
     }
 

@@ -432,8 +432,8 @@ impl Merge {
                 Run::Open(table) => table,
                 Run::Sealed(run) => match self.reader.load_table(ledger, &stamp, &run) {
                     Ok(table) => table,
-                    // Only the deletion of this ledger can have taken its run from that segment.
-                    Err(_) if self.may_be_freed(&stamp) => return Ok(Vec::new()),
+                    // The deletion may have freed that segment. The rename waits until the tombstone is durable.
+                    Err(_) if self.is_deleted(ledger) => return Ok(Vec::new()),
                     Err(error) => return Err(self.read_failed(ledger, &stamp, error)),
                 },
             };
@@ -452,7 +452,6 @@ impl Merge {
                     Some(Run::Sealed(run)) => match self.reader.load_run(ledger, &stamp, run) {
                         Ok(run) => run.map(Run::Sealed),
                         Err(LoadError::Outdated) => continue 'look_up,
-                        Err(LoadError::Failed(_)) if self.may_be_freed(&stamp) => continue 'look_up,
                         Err(LoadError::Failed(error)) => return Err(self.read_failed(ledger, &stamp, error)),
                     },
                     Some(Run::Open(table)) => Some(Run::Open(table)),
@@ -480,9 +479,8 @@ impl Merge {
         state.segments_of(found, oldest.age..=youngest.age).into_iter().map(run_in).collect()
     }
 
-    /// Whether the log may have taken the segment's file away. It never takes that of a source.
-    fn may_be_freed(&self, stamp: &SegmentStamp) -> bool {
-        !self.ids.contains(&stamp.generation) && !self.shared.state.read().is_live(stamp.generation)
+    fn is_deleted(&self, ledger: LedgerId) -> bool {
+        self.shared.state.read().ledgers.get(&ledger).is_some_and(|found| found.deleted)
     }
 
     /// The error for an index that cannot be read. Only a source is blamed for that.
