@@ -45,7 +45,7 @@ use tracing::info;
 pub(crate) use self::first_messages::FirstMessage;
 use self::first_messages::FirstMessages;
 use crate::input::SMALL_FRAME;
-use crate::overdraft::Overdraft;
+use crate::overdraft::{Overdraft, TenantOverdraft};
 
 /// What every tenant may hold, so that tenants that are stuck cannot starve it together.
 const FLOOR_BYTES: usize = 32 << 10;
@@ -114,6 +114,8 @@ pub(crate) struct FrameRoom {
     bytes: usize,
     /// All of `bytes`, or 0 once they are those of the whole frame.
     incomplete_bytes: usize,
+    /// The part of `bytes` that is taken from the overdraft.
+    overdrawn_bytes: usize,
     is_huge: bool,
     /// Whether it is counted as a first message, is exempt from that, or may queue as a huge frame.
     is_admitted: bool,
@@ -123,7 +125,7 @@ pub(crate) struct FrameRoom {
 struct Account {
     budget: Arc<PublishBudget>,
     share: Arc<BufferShare>,
-    overdraft: Option<Arc<Overdraft>>,
+    overdraft: Option<TenantOverdraft>,
     /// The bytes of unanswered messages.
     held: AtomicUsize,
     /// The bytes that have been answered since `period` began.
@@ -156,9 +158,10 @@ impl PublishBudget {
         }
     }
 
-    pub(crate) fn account(self: &Arc<Self>, tenant: &str, overdraft: Option<Arc<Overdraft>>) -> PublishAccount {
+    pub(crate) fn account(self: &Arc<Self>, tenant: &str, overdraft: Option<&Overdraft>) -> PublishAccount {
         self.first_messages.note_tenant(tenant);
         let (budget, share) = (Arc::clone(self), self.buffer.share(tenant));
+        let overdraft = overdraft.map(|overdraft| overdraft.of(tenant));
         let (held, answered) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let period = Mutex::new(Period { began: since_start(), previous_bytes: 0 });
         PublishAccount(Arc::new(Account { budget, share, overdraft, held, answered, period }))
@@ -277,7 +280,7 @@ impl PublishAccount {
     /// Ready when small frames may be read.
     #[inline]
     pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<Room> {
-        let has_overdraft = || self.0.overdraft.as_deref().is_some_and(Overdraft::is_open);
+        let has_overdraft = || self.0.overdraft.as_ref().is_some_and(|overdraft| overdraft.is_open(&self.0.share));
         self.poll_when(cx, || self.room().or_else(|| has_overdraft().then_some(Room::Plenty)))
     }
 
@@ -289,6 +292,7 @@ impl PublishAccount {
             connection,
             bytes: 0,
             incomplete_bytes: 0,
+            overdrawn_bytes: 0,
             is_huge: false,
             is_admitted: false,
             first: None,
@@ -376,7 +380,8 @@ impl PublishAccount {
     fn record(&self, added: usize, released: usize) {
         self.0.held.fetch_add(added.wrapping_sub(released), SeqCst);
         if let Some(overdraft) = &self.0.overdraft {
-            overdraft.update(added, released);
+            overdraft.held.charge(added);
+            overdraft.held.release(released);
         }
     }
 
@@ -453,13 +458,14 @@ impl FrameRoom {
             }
             share.try_charge(frame - held, |level| account.admits_rest(level, held, frame - held)).then_some(frame)
         };
-        let overdraw = || {
-            let is_admitted = overdraft.as_deref().is_some_and(|overdraft| overdraft.admit_frame(self.connection));
-            is_admitted.then(|| share.charge(step)).map(|()| wanted)
+        let mut overdraw = || {
+            overdraft.as_ref().filter(|overdraft| overdraft.try_take(frame - held, share))?;
+            self.overdrawn_bytes += frame - held;
+            Some(frame)
         };
         let polled = match self.is_huge {
-            true => account.poll_waiting(0, cx, || take_huge().or_else(overdraw)),
-            false => account.poll_when(cx, || take_large().or_else(overdraw)),
+            true => account.poll_waiting(0, cx, || take_huge().or_else(&mut overdraw)),
+            false => account.poll_when(cx, || take_large().or_else(&mut overdraw)),
         };
         // The attempt itself cannot do this, because it runs under the lock of the waiters.
         if has_reopened {
@@ -512,7 +518,7 @@ impl Drop for FrameRoom {
         self.set_incomplete(0);
         let Account { budget, share, overdraft, .. } = &*self.account.0;
         if let Some(overdraft) = overdraft {
-            overdraft.release_frame(self.connection);
+            overdraft.held.release(self.overdrawn_bytes);
         }
         share.release(self.bytes);
         if self.is_huge {

@@ -4,8 +4,13 @@
 //! messages for each other would therefore never read again. So a service that receives such messages has an
 //! *overdraft*: it goes on reading while it holds little itself, whatever others hold. Each service has its own, because
 //! what one has received may be forwarded again to another.
+//!
+//! A tenant whose topics are held can make a service hold much. So a tenant of which the service holds nothing is read
+//! too, until the budget is exceeded by the limit of an overdraft.
 
-use parking_lot::Mutex;
+use std::sync::Arc;
+
+use tenant_budget::{BufferShare, Level, TenantBuffer};
 
 use crate::input::SMALL_FRAME;
 
@@ -15,20 +20,22 @@ const SERVICES: usize = 3;
 /// The limit of an overdraft is this fraction of the budget.
 const BUDGET_DIVISOR: usize = 16;
 
-/// Decides when one service may exceed the budget, which it does by at most the limit and one frame.
-///
-/// It wakes nobody. Ask it after the budget has registered the waker, and release it before the budget.
+/// What one service holds for each tenant. It exceeds the budget by at most the limit and one frame.
 pub(crate) struct Overdraft {
-    limit_bytes: usize,
-    state: Mutex<State>,
+    buffer_bytes: usize,
+    held: TenantBuffer,
 }
 
-#[derive(Default)]
-struct State {
-    /// Bytes of unanswered messages. Half-read frames do not count, because they would wait for each other.
-    held_bytes: usize,
-    /// Id of the connection that may complete its large frame.
-    reader: Option<u64>,
+/// Decides when a service may exceed the budget for one tenant.
+///
+/// It wakes nobody. Ask it after the budget has registered the waker, and release it before the budget.
+pub(crate) struct TenantOverdraft {
+    limit_bytes: usize,
+    /// The bytes in the budget from which even a tenant that holds nothing is not read.
+    ceiling_bytes: usize,
+    /// The bytes of unanswered messages, whether or not the budget had room for them, and of overdrawn frames. Other
+    /// half-read frames do not count, because they would wait for each other.
+    pub(crate) held: Arc<BufferShare>,
 }
 
 /// Returns by how much the messages from other brokers may exceed a publish buffer of this size.
@@ -38,50 +45,39 @@ pub fn max_overdraft_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usi
 
 impl Overdraft {
     pub(crate) fn new(buffer_bytes: usize) -> Self {
-        Self { limit_bytes: buffer_bytes / BUDGET_DIVISOR, state: Mutex::default() }
+        Self { buffer_bytes, held: TenantBuffer::new(usize::MAX) }
     }
 
-    /// Records the messages that the service has received and answered, whether or not the budget had room for them.
-    pub(crate) fn update(&self, added_bytes: usize, released_bytes: usize) {
-        let mut state = self.state.lock();
-        state.held_bytes = state.held_bytes + added_bytes - released_bytes;
-    }
-
-    /// Whether small frames may be read.
-    pub(crate) fn is_open(&self) -> bool {
-        self.state.lock().held_bytes < self.limit_bytes
-    }
-
-    /// Returns whether a connection may read on in its large frame. It then may until [`Self::release_frame`].
-    pub(crate) fn admit_frame(&self, connection: u64) -> bool {
-        let mut state = self.state.lock();
-        if state.reader.is_none() && state.held_bytes < self.limit_bytes {
-            state.reader = Some(connection);
-        }
-        state.reader == Some(connection)
-    }
-
-    pub(crate) fn release_frame(&self, connection: u64) {
-        self.state.lock().reader.take_if(|reader| *reader == connection);
+    pub(crate) fn of(&self, tenant: &str) -> TenantOverdraft {
+        let limit_bytes = self.buffer_bytes / BUDGET_DIVISOR;
+        let ceiling_bytes = self.buffer_bytes.saturating_add(limit_bytes);
+        TenantOverdraft { limit_bytes, ceiling_bytes, held: self.held.share(tenant) }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl TenantOverdraft {
+    /// Whether small frames may be read. `share` is the tenant's share of the budget.
+    pub(crate) fn is_open(&self, share: &BufferShare) -> bool {
+        self.is_below_limit(self.held.level()) || self.admits_first(share.level())
+    }
 
-    #[test]
-    fn one_frame_at_a_time_begins_below_the_limit_and_always_completes() {
-        let overdraft = Overdraft::new(10 * BUDGET_DIVISOR);
-        overdraft.update(9, 0);
-        assert!(overdraft.admit_frame(1) && overdraft.is_open());
-        overdraft.release_frame(2);
-        assert!(!overdraft.admit_frame(2));
-        overdraft.update(1, 0);
-        assert!(overdraft.admit_frame(1) && !overdraft.is_open());
-        overdraft.release_frame(1);
-        assert!(!overdraft.admit_frame(1) && !overdraft.admit_frame(2));
-        overdraft.update(0, 1);
-        assert!(overdraft.admit_frame(2));
+    /// Takes all that a large frame lacks, from both `share` and the overdraft, and returns whether it has.
+    pub(crate) fn try_take(&self, bytes: usize, share: &BufferShare) -> bool {
+        if self.held.try_charge(bytes, |held| self.is_below_limit(held)) {
+            share.charge(bytes);
+        } else if share.try_charge(bytes, |budget| self.admits_first(budget)) {
+            self.held.charge(bytes);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn is_below_limit(&self, held: Level) -> bool {
+        held.total() < self.limit_bytes
+    }
+
+    fn admits_first(&self, budget: Level) -> bool {
+        self.held.level().own == 0 && budget.total() < self.ceiling_bytes
     }
 }

@@ -124,7 +124,7 @@ impl Network {
 
     /// Opens an account in a tenant's share of the budget, for one connection or task.
     pub fn account(&self, tenant: &str) -> PublishAccount {
-        self.0.budget.account(tenant, self.1.clone())
+        self.0.budget.account(tenant, self.1.as_deref())
     }
 
     /// Returns what each tenant with a publisher holds of the budget, and how long it has waited for room.

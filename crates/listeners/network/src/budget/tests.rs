@@ -138,10 +138,42 @@ fn the_first_messages_of_the_only_tenant_are_not_limited() {
 #[test]
 fn forwarded_messages_and_those_without_a_tenant_are_no_first_messages() {
     let budget = shared_budget(96 * MB, 12 * MB);
-    for (tenant, overdraft) in [(NO_TENANT, None), ("a", Some(Arc::new(Overdraft::new(0))))] {
-        let leases = Vec::from_iter((0..12).map(|_| budget.account(tenant, overdraft.clone()).try_acquire(5 * MB)));
+    for (tenant, overdraft) in [(NO_TENANT, None), ("a", Some(Overdraft::new(0)))] {
+        let leases = Vec::from_iter((0..12).map(|_| budget.account(tenant, overdraft.as_ref()).try_acquire(5 * MB)));
         assert!(leases.iter().all(Option::is_some), "{tenant}");
     }
+}
+
+#[test]
+fn a_service_overdraws_by_its_limit_and_one_frame_that_always_completes() {
+    let (budget, overdraft) = (shared_budget(96 * MB, 12 * MB), Overdraft::new(96 * MB));
+    let _local = budget.account("a", None).lease(96 * MB);
+    let link = budget.account("a", Some(&overdraft));
+    let _forwarded = link.lease(6 * MB - 1);
+    let [mut first, mut second] = [1, 2].map(|id| link.begin_frame(id));
+    assert!(is_open(&link) && grows(&mut first, MB, 5 * MB));
+    assert!(!is_open(&link) && !grows(&mut second, MB, 5 * MB) && grows(&mut first, 5 * MB, 5 * MB));
+    let message = first.into_lease();
+    assert!(!grows(&mut second, MB, 5 * MB));
+    drop(message);
+    assert!(grows(&mut second, MB, 5 * MB));
+    drop(second);
+    assert_eq!(budget.buffer.used(), 102 * MB - 1);
+}
+
+#[test]
+fn the_held_messages_of_one_tenant_leave_another_its_overdraft() {
+    let (budget, overdraft) = (shared_budget(96 * MB, 12 * MB), Overdraft::new(96 * MB));
+    let [stuck, link] = ["a", "b"].map(|tenant| budget.account(tenant, Some(&overdraft)));
+    // The local messages of `b` wait for the broker at the other end of `link`.
+    let (_held, _local) = (stuck.lease(20 * MB), budget.account("b", None).lease(64 * MB));
+    let mut frame = link.begin_frame(1);
+    assert!(!is_open(&stuck) && is_open(&link) && grows(&mut frame, MB, 5 * MB));
+    assert!(!is_open(&link) && !grows(&mut link.begin_frame(2), MB, 5 * MB));
+    drop(frame);
+    assert!(is_open(&link));
+    let _beyond_the_ceiling = stuck.lease(18 * MB);
+    assert!(!is_open(&link) && !grows(&mut link.begin_frame(2), MB, 5 * MB));
 }
 
 #[test]
