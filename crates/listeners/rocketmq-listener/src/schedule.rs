@@ -3,6 +3,7 @@
 //!
 //! All tenants share the schedule, so it is read on however far a partition is behind. Of the messages for which the
 //! releaser has no spare room, only the position is kept. They stay unacknowledged, and are read again in their turn.
+//! If their tenant may keep no more, they are postponed as soon as they are due, without waiting for their partition.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,7 +13,8 @@ use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
 use broker::api::{
-    BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TopicName, unpinned,
+    BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TenantBudget, TopicName,
+    unpinned,
 };
 use futures_util::{StreamExt as _, stream};
 use gateway::{Due, DueOf, LinkEvent, Links, Releaser, Schedule, Settlement, now_ms};
@@ -29,7 +31,13 @@ use crate::publisher::Publisher;
 const PERMITS: u32 = 1024;
 
 /// What a message of which only the position is kept needs here and in the subscription, besides its partition's name.
-const POSITION_BYTES: usize = 400;
+const POSITION_BYTES: usize = 500;
+
+/// A tenant may keep this many positions even without memory, so that its messages are not postponed for ever.
+const GUARANTEED_POSITIONS: usize = 64;
+
+/// At least this many messages may wait for their partitions, however low `maxUnackedMessagesPerBroker` is.
+const MIN_WAITING: usize = 16;
 
 /// So many messages of a batch are read again at a time.
 const CONCURRENT_READS: usize = 16;
@@ -49,7 +57,10 @@ struct Partitions {
 /// A message without its envelope.
 struct Sent {
     at_ms: u64,
+    partition: TopicName,
     kept: Kept,
+    /// Counts it among the messages that wait for their partitions, unless it is postponed at once.
+    _counted: Option<Charge>,
 }
 
 enum Kept {
@@ -73,6 +84,7 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
     let consumer = schedule.subscribe(links, SubscriptionType::Shared);
     let mut releaser = Releaser::new(Partitions { shared: Arc::clone(shared), next_warning: Instant::now().into() });
     let (mut ownership, mut arrived) = (interval(OWNERSHIP_INTERVAL), VecDeque::new());
+    let waiting = TenantBudget::new("maxUnackedMessagesPerBroker", max_waiting(shared));
     loop {
         // All branches are cancel-safe. Timers come first, so that a busy topic cannot starve them.
         let (settled, mut first) = runtime::select! {
@@ -110,20 +122,34 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
                 let bytes = entry.metadata.encoded_len() + entry.payload.len();
                 // A compressed entry, which only an admin can have written, would be decompressed by the second read.
                 let keeps_entry = releaser.has_spare_room(bytes) || entry.metadata.compression.is_some();
-                let memory = if keeps_entry { None } else { charge_position(shared, &partition) };
+                let account = waiting.account(partition.tenant(), Purpose::Count);
+                let counted = account.try_charge(1).ok();
+                let keeps_position = counted.is_some() && !keeps_entry;
+                let memory = if keeps_position { charge_position(shared, &partition, account.used()) } else { None };
+                let counted = counted.filter(|_| keeps_entry || memory.is_some());
+                let destination = counted.is_some().then(|| partition.clone());
                 let is_in_memory = memory.is_none();
                 let kept = memory.map_or_else(|| Kept::Entry(Box::new(entry)), |_memory| Kept::Position { _memory });
-                let (due_ms, content) = (envelope.due_ms, Sent { at_ms: sent_ms, kept });
-                releaser.add(vec![Due { id, destination: partition, due_ms, bytes, is_in_memory, content }]);
+                let (due_ms, content) = (envelope.due_ms, Sent { at_ms: sent_ms, partition, kept, _counted: counted });
+                releaser.add(vec![Due { id, destination, due_ms, bytes, is_in_memory, content }]);
             }
         }
     }
 }
 
-/// Returns `None` if the partition's tenant has used up its share.
-fn charge_position(shared: &Shared, partition: &TopicName) -> Option<Charge> {
+/// Returns how many messages of all tenants may wait for their partitions. They are unacknowledged, and a subscription
+/// that the broker has blocked continues only when it is down to half of its limit.
+fn max_waiting(shared: &Shared) -> usize {
+    let config = shared.broker.config();
+    let Some(max) = config.max_unacked_messages_per_broker else { return usize::MAX };
+    ((f64::from(max) * config.unacked_share_when_blocked) as usize / 2).max(MIN_WAITING)
+}
+
+/// Returns `None` if the partition's tenant has used up its share. `waiting` counts its messages, including this one.
+fn charge_position(shared: &Shared, partition: &TopicName, waiting: usize) -> Option<Charge> {
     let account = shared.broker.memory().account(partition.tenant(), Purpose::Deliveries);
-    account.try_charge(POSITION_BYTES + partition.as_str().len()).ok()
+    let bytes = POSITION_BYTES + partition.as_str().len();
+    if waiting <= GUARANTEED_POSITIONS { Some(account.force_charge(bytes)) } else { account.try_charge(bytes).ok() }
 }
 
 impl Partitions {
@@ -148,12 +174,14 @@ impl Partitions {
 
 impl Schedule for Partitions {
     type Id = Position;
-    type Destination = TopicName;
+    /// `None` has the messages that are postponed at once. In the releaser's own lane for postponing, their entries
+    /// would fill the window behind all the positions of a slow partition.
+    type Destination = Option<TopicName>;
     type Content = Sent;
     /// A token is an index in the batch.
     type Writer = Publisher<usize>;
 
-    /// It applies only while a tenant has no memory for further positions, so that entries fill the releaser.
+    /// It applies only while a tenant may keep no further messages, so that their entries crowd the releaser.
     const PATIENCE: Duration = Duration::from_secs(2);
 
     fn writer(&self) -> Publisher<usize> {
@@ -163,7 +191,8 @@ impl Schedule for Partitions {
     }
 
     async fn release(&self, publisher: &mut Publisher<usize>, batch: &[DueOf<Self>]) -> Vec<bool> {
-        let (Shared { broker, held, network, .. }, partition) = (&*self.shared, &batch[0].destination);
+        let Some(partition) = &batch[0].destination else { return self.postpone(publisher, batch).await };
+        let Shared { broker, held, network, .. } = &*self.shared;
         // A batch may be outside the releaser's window, so only its tenant's share bounds it.
         let (account, rest) = (network.account(partition.tenant()), batch[1..].iter().map(|due| due.bytes).sum());
         let _room = (account.acquire(batch[0].bytes).await, account.lease(rest));
@@ -227,8 +256,8 @@ async fn flush(publisher: &mut Publisher<usize>, done: &mut [bool]) -> Vec<(usiz
     refusals
 }
 
-fn wrapped(Due { destination, due_ms, content, .. }: &DueOf<Partitions>, entry: Entry) -> Entry {
-    Envelope::new(destination, *due_ms).sent_at(content.at_ms).wrap(entry)
+fn wrapped(Due { due_ms, content, .. }: &DueOf<Partitions>, entry: Entry) -> Entry {
+    Envelope::new(&content.partition, *due_ms).sent_at(content.at_ms).wrap(entry)
 }
 
 fn is_gone(error: &BrokerError) -> bool {

@@ -1,5 +1,7 @@
 //! A destination that is held does not delay the delayed AMQP and RocketMQ messages of others.
 
+use std::collections::BTreeSet;
+
 use client::{Client, ClientOptions, Credentials, ProducerOptions};
 
 use crate::simulation::protocols::amqp::{Channel, Content, DURABLE};
@@ -145,6 +147,45 @@ fn a_rocketmq_queue_that_is_far_behind_keeps_its_order_and_delays_no_other_tenan
         server.set_disk_speed(Speed::CLOUD_VOLUME);
         let bodies = client.bodies("T", 0, 2400).await;
         assert_eq!(Vec::from_iter(bodies.iter().map(|body| body.trim_end())), numbers(0..2400));
+    });
+}
+
+#[test]
+fn a_rocketmq_tenant_that_may_keep_no_more_due_messages_delays_no_other() {
+    script(async || {
+        // A node stops, and a topic lacks its bookie.
+        announce("");
+        runtime::simulation::speed_up_network();
+        let nodes: [Server; 4] = nodes("rocketmqListeners=rocketmq://HOST:9876 maxUnackedMessagesPerBroker=400").await;
+        let (server, partition) = (&nodes[0], "public/wide/T-partition-0");
+        let four = json!({"bookkeeperEnsemble": 4, "bookkeeperWriteQuorum": 4, "bookkeeperAckQuorum": 4});
+        server.put("namespaces/public/wide", json!({"persistence": four})).await;
+        server.put("persistent/public/wide/T/partitions", 1).await;
+        server.subscribe(partition, "s").await.close().await;
+        let (mut client, due_ms) = (server.rocketmq().await, unix_ms() + 60_000);
+        client.retries = 100;
+        for body in numbers(0..450) {
+            client.send("public|wide%T", &body, json!({"TIMER_DELIVER_MS": due_ms})).await;
+        }
+        server.put("namespaces/public/wide/unload", ()).await;
+        nodes[3].stop().await;
+        wait(10 * SECOND).await;
+
+        let mut quiet = server.rocketmq().await;
+        quiet.retries = 100;
+        quiet.send("other", "first", Value::Null).await;
+        quiet.send("other", "due", json!({"TIMER_DELIVER_MS": due_ms + 3000})).await;
+        wait(Duration::from_millis(due_ms - unix_ms())).await;
+        assert_eq!(quiet.bodies("other", 1, 1).await, ["due"]);
+        let late_ms = unix_ms().saturating_sub(due_ms + 3000);
+        assert!(late_ms < 1000, "{late_ms} ms late");
+
+        server.delete("namespaces/public/wide/persistence").await;
+        wait(SECOND).await;
+        let (consumer, mut missing) = (server.subscribe(partition, "s").await, BTreeSet::from_iter(numbers(0..450)));
+        while !missing.is_empty() {
+            missing.remove(&consumer.take(1).await[0]);
+        }
     });
 }
 
