@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use broker::api::{CoarseCharge, NO_TENANT, Purpose};
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use gateway::Principal;
 use network::{Closed, FrameTooLarge, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, Opening, SizePrefixed, Transport};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -35,6 +35,9 @@ const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 
 /// What the requests of a connection may always take, and the unit in which more is charged.
 const MEMORY_STEP_BYTES: usize = 256 << 10;
+
+/// The longest time for which a rate limit leaves a send in its socket. The client's heartbeats wait behind it.
+const MAX_UNREAD: Duration = Duration::from_secs(30);
 
 /// How long a close waits for the peer to read the last responses and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -328,7 +331,12 @@ impl Connection {
                 return None;
             }
             let (topic, queue) = queue_of(start)?;
-            publisher.links.until_admitted(topic, queue)
+            let wait = publisher.links.remaining_wait(topic.tenant());
+            if wait.is_zero() {
+                publisher.links.until_admitted(topic, queue)
+            } else {
+                Some(sleep(wait.min(MAX_UNREAD)).boxed())
+            }
         })
     }
 

@@ -31,6 +31,9 @@ const VERSION_5: i32 = 412;
 /// What a held message leaves of the maximum size, so that it fits into every envelope on its way.
 const ENVELOPE_BYTES: usize = 2048;
 
+/// How often a send that waits for a rate limit checks whether the limit has been raised.
+const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The properties that ask for a delay.
 const DELAY_LEVEL: &str = "DELAY";
 const DELAY_SECONDS: &str = "TIMER_DELAY_SEC";
@@ -108,6 +111,9 @@ pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, 
     if header.is_batch && !matches!(route, Route::Now) {
         return Err(Malformed("a batch can be neither delayed nor transactional").into());
     }
+    if matches!(route, Route::Now) {
+        wait_for_rate_limits(client, partition.tenant()).await;
+    }
     let unique_key = properties.get(mapping::UNIQUE_KEY).filter(|_| is_transactional).map(str::to_owned);
     let entry = header.entry(properties)?;
     let messages = u64::from(entry.metadata.num_messages_in_batch().unsigned_abs());
@@ -158,8 +164,24 @@ pub(crate) async fn send_back(client: &Client, request: &Command) -> Result<Comm
         }
     }
     let target = client.partition(&target, 0, IfMissing::Create).await?;
+    if matches!(route, Route::Now) {
+        client.sends_to(target.tenant());
+        let _memory = client.origin.account.borrow().lease(message.body.len());
+        wait_for_rate_limits(client, target.tenant()).await;
+    }
     store(client, &target, mapping::entry(message), route, order).await?;
     Ok(Command::success())
+}
+
+/// Waits for the debt of the connection's earlier messages to a tenant. The caller holds [`Client::send_order`].
+async fn wait_for_rate_limits(client: &Client, tenant: &str) {
+    loop {
+        let wait = client.publisher.borrow().links.remaining_wait(tenant);
+        if wait.is_zero() {
+            return;
+        }
+        tokio::time::sleep(wait.min(RATE_CHECK_INTERVAL)).await;
+    }
 }
 
 /// Makes an entry durable, and returns its offset if it is in its partition and this broker owns that. The next send of
@@ -189,10 +211,6 @@ async fn store(
             Either::Right(async { durable.await.map(|()| None) })
         }
     };
-    let throttle = client.publisher.borrow_mut().links.take_throttle();
-    if !throttle.is_zero() {
-        tokio::time::sleep(throttle).await;
-    }
     drop(order);
     durable.await.map_err(refusal_of_publish)
 }

@@ -197,6 +197,17 @@ impl<T> Links<T> {
         self.producers.values().filter(|link| matches!(link.state, State::Open(_))).map(|link| &link.topic).collect()
     }
 
+    /// Returns how long the client must still wait before it publishes to a tenant, at the present rates of the limits.
+    /// It is for callers that do not use [`Self::take_throttle`].
+    pub fn remaining_wait(&self, tenant: &str) -> Duration {
+        // The producers of a client that has never exceeded a limit are not searched for each message.
+        if self.throttle.is_zero() {
+            return Duration::ZERO;
+        }
+        let of_tenant = self.producers.values().filter(|link| link.topic.tenant() == tenant);
+        of_tenant.filter_map(|link| link.local()).map(Producer::remaining_wait).max().unwrap_or_default()
+    }
+
     /// Closes a producer unless it has unanswered publishes, and returns whether it is closed.
     pub fn close_producer(&mut self, producer: ProducerId) -> bool {
         let is_idle = self.producers.get(&producer).is_none_or(|link| link.queue.is_empty());

@@ -255,6 +255,37 @@ fn a_message_that_waits_in_its_socket_is_refused_in_the_usual_time() {
     }
 }
 
+/// Limits the bytes that a tenant may publish in a second, until [`Tenant::lift`].
+async fn limit_bytes(server: &Server, tenant: &Tenant, bytes: usize) {
+    server.post(&tenant.policy("publishRate"), json!({"publishThrottlingRateInByte": bytes})).await;
+    wait(2 * SECOND).await;
+}
+
+#[test]
+fn a_rate_limit_answers_a_send_of_rocketmq_at_once_and_leaves_the_next_in_its_socket() {
+    const BYTES: usize = 1_000_000;
+    script(async || {
+        let server = standalone(SETTINGS).await;
+        let tenant = Tenant::create(&server, "held", RocketMq).await;
+        let (mut client, text) = (server.rocketmq().await, "x".repeat(BYTES));
+        client.send("public|default%quiet", "small", Value::Null).await;
+        client.send("held|ns%t", "small", Value::Null).await;
+        limit_bytes(&server, &tenant, BYTES / 10).await;
+
+        let began = Instant::now();
+        client.send("held|ns%t", &text, Value::Null).await;
+        client.send("public|default%quiet", "small", Value::Null).await;
+        assert!(began.elapsed() < 2 * SECOND, "the answers have taken {:?}", began.elapsed());
+        let watching = async {
+            wait(5 * SECOND).await;
+            assert_eq!(buffered(&server, "held").await + buffered(&server, "public").await, 0);
+        };
+        tokio::join!(client.send("held|ns%t", &text, Value::Null), watching);
+        // A second's worth has passed at once.
+        assert!((9 * SECOND..12 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+    });
+}
+
 #[test]
 fn a_server_stops_cleanly_while_a_message_waits_in_its_socket() {
     script(async || {
