@@ -157,6 +157,13 @@ impl ConnectionState {
         }
     }
 
+    /// Ends the pause if its time has come, and otherwise has the task woken then.
+    fn poll_throttle(&mut self, cx: &mut Context<'_>) {
+        if self.throttle.as_mut().is_some_and(|throttle| throttle.as_mut().poll(cx).is_ready()) {
+            self.throttle = None;
+        }
+    }
+
     /// Names the tenant for which the connection's requests wait from now on.
     #[inline]
     pub(crate) fn produces_to(&mut self, tenant: &str) {
@@ -245,7 +252,9 @@ impl Connection {
         match reason {
             // A producer that waits for no acknowledgement may disconnect right after its last request.
             CloseReason::Transport(Closed::ByPeer | Closed::Lost(_)) => {
-                self.drain(self.state.shared.settings.request_timeout).await;
+                // Its requests may wait for a rate limit for longer than the timeout.
+                let within = self.state.shared.settings.request_timeout;
+                while !self.drain(within).await && self.state.throttle.is_some() && !self.transport.is_stopping() {}
             }
             CloseReason::Transport(Closed::Stopping) => {
                 self.drain(DRAIN_TIMEOUT).await;
@@ -258,15 +267,16 @@ impl Connection {
         }
     }
 
-    /// Waits for the outcome of the Produce requests that have started.
-    async fn drain(&mut self, within: Duration) {
+    /// Waits for the outcome of the Produce requests that have started. Returns false if the time has run out.
+    async fn drain(&mut self, within: Duration) -> bool {
         let drained = poll_fn(|cx| {
             let is_over = self.collect_replies(cx).is_err()
                 || self.started.front().is_none_or(|oldest| oldest.key != ApiKey::Produce);
+            self.state.poll_throttle(cx);
             if is_over { Poll::Ready(()) } else { Poll::Pending }
         });
         // Clients repeat what has not been answered.
-        let _ = timeout(within, drained).await;
+        timeout(within, drained).await.is_ok()
     }
 
     /// The event loop. `Ok` holds the shard to whose thread the connection should move.
@@ -308,6 +318,10 @@ impl Connection {
         if !self.is_established && shared.settings.authenticator.is_some() && now - self.opened >= 2 * TICK {
             return Err(CloseReason::Other("the client has not authenticated in time"));
         }
+        // A client that is not read is not idle.
+        if self.state.throttle.is_some() {
+            self.last_active = now;
+        }
         if self.started.is_empty() {
             self.started.shrink_to_fit();
             if shared.settings.max_idle.is_some_and(|max_idle| now - self.last_active >= max_idle) {
@@ -326,9 +340,7 @@ impl Connection {
 
     /// Starts the requests that may start now, and returns whether there were any.
     fn start_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
-        if self.state.throttle.as_mut().is_some_and(|throttle| throttle.as_mut().poll(cx).is_ready()) {
-            self.state.throttle = None;
-        }
+        self.state.poll_throttle(cx);
         let mut has_started = false;
         while self.has_room() {
             if self.waiting.is_none() {

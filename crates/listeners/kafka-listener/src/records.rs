@@ -105,6 +105,7 @@ impl Area for Records {
     }
 
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
+        produce::extend_throttle(state);
         if let Some(fetching) = &mut state.areas.records.fetching {
             fetching.poll_leftovers(&state.shared, cx);
         }

@@ -339,12 +339,16 @@ fn address_of(host: &str, broker: IpAddr) -> Attempt<IpAddr> {
 }
 
 async fn call<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<R::Response> {
+    write_request(socket, version, request).await?;
+    let mut response = read_long(socket).await?;
+    ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
+    Ok(R::Response::decode(&mut response, version)?)
+}
+
+async fn write_request<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<()> {
     let mut bytes = BytesMut::new();
     let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
     header.encode(&mut bytes, R::header_version(version))?;
     request.encode(&mut bytes, version)?;
-    socket.write_all(&long(&bytes)).await?;
-    let mut response = read_long(socket).await?;
-    ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
-    Ok(R::Response::decode(&mut response, version)?)
+    Ok(socket.write_all(&long(&bytes)).await?)
 }

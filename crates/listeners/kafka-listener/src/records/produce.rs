@@ -63,6 +63,8 @@ pub(super) struct Producing {
     next_ticket: u64,
     failed_starts: HashMap<PartitionKey, FailedStart>,
     retries: Retries,
+    /// The ids of the producers that a batch with acks=0 has left with a debt above [`MAX_THROTTLE`].
+    in_debt: Vec<u64>,
 }
 
 struct Request {
@@ -130,6 +132,19 @@ pub(crate) fn permitted_topic(state: &ConnectionState, start: &[u8]) -> Option<B
     Some(Box::pin(async move { Some(partition.resolve(&cx, PRODUCE).await.ok()?.1) }))
 }
 
+/// Leaves the next request in the socket while the debt of a batch with acks=0 lasts. Such a client cannot be told to
+/// retry, so its request would wait in the publish buffer. Call it before [`poll_oldest`], because it takes answers.
+pub(super) fn extend_throttle(state: &mut ConnectionState) {
+    let Some(producing) = state.areas.records.producing.as_mut().filter(|one| !one.in_debt.is_empty()) else { return };
+    // Changed limits arrive in the outbox.
+    producing.take_answers();
+    let waits = producing.in_debt.iter().filter_map(|id| Some(producing.by_id.get(id)?.producer.remaining_wait()));
+    match waits.max().filter(|wait| !wait.is_zero()) {
+        Some(wait) => state.throttle(wait.min(MAX_THROTTLE)),
+        None => producing.in_debt.clear(),
+    }
+}
+
 /// Passes on what can be passed on, and answers the oldest request once its batches are durable.
 fn poll_oldest(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
     let mut producing = state.areas.records.producing.take().expect("a request is waiting");
@@ -153,6 +168,7 @@ impl Producing {
             next_ticket: 0,
             failed_starts: HashMap::default(),
             retries: Retries::default(),
+            in_debt: Vec::new(),
         }
     }
 
@@ -275,7 +291,11 @@ impl Producing {
                     ))
                 }
                 (Stage::Ready(publish), Some(target)) => {
-                    request.throttle = request.throttle.max(target.producer.send(publish).min(MAX_THROTTLE));
+                    let wait = target.producer.send(publish);
+                    request.throttle = request.throttle.max(wait.min(MAX_THROTTLE));
+                    if wait > MAX_THROTTLE && !request.wants_answer {
+                        self.in_debt.push(target.id);
+                    }
                     request.unanswered += 1;
                     if target.topic.config.window_bytes.is_some() {
                         target.sent_bytes.fetch_add(part.bytes, Relaxed);

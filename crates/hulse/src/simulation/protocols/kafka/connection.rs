@@ -19,7 +19,7 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 use runtime::net::TcpStream;
 
-use super::{PORT, call, produce_request, record};
+use super::{PORT, call, produce_request, record, write_request};
 use crate::simulation::protocols::{Attempt, connect, patiently};
 
 /// As a key or a value, this text stands for none.
@@ -95,6 +95,13 @@ impl Connection {
             ..record(None, Some(value.clone()))
         }));
         self.send_batch(topic, &records).await.unwrap();
+    }
+
+    /// Sends one record with acks=0.
+    pub(crate) async fn produce_without_answer(&mut self, topic: &str, value: &str) {
+        let records = [record(None, Some(Bytes::copy_from_slice(value.as_bytes())))];
+        let request = produce_request(name(topic), 0, &records).unwrap().with_acks(0);
+        write_request(&mut self.0, 7, request).await.unwrap();
     }
 
     async fn send_batch(&mut self, topic: &str, records: &[Record]) -> Answer<i64> {

@@ -287,6 +287,49 @@ fn a_rate_limit_answers_a_send_of_rocketmq_at_once_and_leaves_the_next_in_its_so
 }
 
 #[test]
+fn a_rate_limit_leaves_a_kafka_request_without_acks_in_its_socket_until_it_is_lifted() {
+    const BYTES: usize = 500_000;
+    script(async || {
+        let server = standalone(&format!("{SETTINGS} connectionMaxIdleMs=10000")).await;
+        let tenant = Tenant::create(&server, "held", Kafka).await;
+        let mut client = server.kafka().await;
+        let first = client.produce("held/ns/t", &[("k", "small")]).await;
+        limit_bytes(&server, &tenant, BYTES / 100).await;
+        let sending = async move {
+            client.produce_without_answer("held/ns/t", &"x".repeat(BYTES)).await;
+            wait(SECOND).await;
+            client.produce_without_answer("held/ns/t", &"x".repeat(BYTES)).await;
+            drop(client);
+        };
+        let watching = async {
+            wait(30 * SECOND).await;
+            assert_eq!(buffered(&server, "held").await, 0);
+            assert_eq!(server.kafka().await.log_end("held/ns/t").await, first + 2);
+            tenant.lift(&server, Rate).await;
+            wait(7 * SECOND).await;
+            assert_eq!(server.kafka().await.log_end("held/ns/t").await, first + 3);
+        };
+        tokio::join!(sending, watching);
+    });
+}
+
+#[test]
+fn kafka_requests_without_acks_wait_for_a_rate_limit_after_their_client_has_left() {
+    script(async || {
+        let server = standalone(SETTINGS).await;
+        let tenant = Tenant::create(&server, "held", Kafka).await;
+        limit_bytes(&server, &tenant, 50).await;
+        let mut client = server.kafka().await;
+        for _ in 0..4 {
+            client.produce_without_answer("held/ns/t", &"x".repeat(1000)).await;
+        }
+        drop(client);
+        wait(90 * SECOND).await;
+        assert_eq!(server.kafka().await.log_end("held/ns/t").await, 4);
+    });
+}
+
+#[test]
 fn a_server_stops_cleanly_while_a_message_waits_in_its_socket() {
     script(async || {
         let server = standalone(SETTINGS).await;
