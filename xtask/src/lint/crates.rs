@@ -79,6 +79,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "transactions",
             "rate-limit",
             "broker-types",
+            "tenant-budget",
         ],
     ),
     (
