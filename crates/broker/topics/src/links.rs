@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use replication::Event;
 use runtime::HashMap;
+use tenant_budget::{BufferShare, TenantBuffer};
 use tokio::sync::mpsc;
 
 use crate::mailbox::{Command, Mailbox};
@@ -23,13 +24,21 @@ const MAX_UNWRITTEN_BYTES: usize = 1 << 20;
 /// The links to one remote cluster together may queue this fraction of the broker's outbound memory.
 const CLUSTER_SHARE: usize = 8;
 
+/// What a tenant may queue for a cluster even if others have left nothing. A read can exceed it by one entry.
+const FLOOR_BYTES: usize = 32 << 10;
+
+/// The floor is no longer granted once this many tenants have reached it and twice the cluster's limit is queued. That
+/// bounds the memory for a cluster that reads nothing.
+const MAX_FLOORS: usize = 16;
+
 /// Passes the topics' requests concerning remote clusters to the broker. Cheap to clone.
 #[derive(Clone)]
 pub struct Remotes {
     /// Holds at most one task for each replicator.
     tasks: mpsc::UnboundedSender<RemoteTask>,
-    /// The bytes queued for the sockets of each remote cluster, so that one that stalls leaves the others their memory.
-    unwritten: Arc<Mutex<HashMap<String, Arc<AtomicUsize>>>>,
+    /// The bytes queued for the sockets of each remote cluster, so that a cluster or a tenant that stalls leaves the
+    /// others their memory.
+    unwritten: Arc<Mutex<HashMap<String, TenantBuffer>>>,
     /// Each topic adds to these a few times per snapshot interval.
     pub(crate) snapshots: Arc<Mutex<crate::stats::SnapshotStats>>,
 }
@@ -86,7 +95,8 @@ struct Shared {
     events: Mutex<Vec<Event>>,
     connection: OnceLock<String>,
     unwritten: AtomicUsize,
-    cluster_unwritten: Arc<AtomicUsize>,
+    cluster_unwritten: TenantBuffer,
+    tenant_unwritten: Arc<BufferShare>,
     /// The topic is to be woken when frames have been written.
     wants_room: AtomicBool,
 }
@@ -102,7 +112,7 @@ pub(crate) enum Room {
     Bytes(usize),
     /// The topic is woken when the link's own frames have been written.
     Full,
-    /// Other links to the cluster hold all memory, and nothing announces when they free it.
+    /// Other links to the cluster leave nothing of the tenant's share, and nothing announces when they free it.
     Contended,
 }
 
@@ -136,13 +146,16 @@ impl Link {
     /// Starts opening a link for the topic with this key and name.
     pub(crate) fn open(key: u64, topic: &TopicName, target: LinkTarget, env: &Env) -> Self {
         let LinkTarget { cluster, remote_topic, producer_name, may_create } = target;
+        let empty = || TenantBuffer::new(FLOOR_BYTES);
+        let cluster_unwritten = env.remotes.unwritten.lock().entry(cluster.clone()).or_insert_with(empty).clone();
         let shared = Arc::new(Shared {
             mailbox: env.mailbox.clone(),
             topic: key,
             events: Mutex::default(),
             connection: OnceLock::new(),
             unwritten: AtomicUsize::new(0),
-            cluster_unwritten: env.remotes.unwritten.lock().entry(cluster.clone()).or_default().clone(),
+            tenant_unwritten: cluster_unwritten.share(topic.tenant()),
+            cluster_unwritten,
             wants_room: AtomicBool::new(false),
         });
         let (sender, commands) = mpsc::unbounded_channel();
@@ -166,9 +179,11 @@ impl Link {
     pub(crate) fn room(&self, env: &Env) -> Room {
         let shared = &self.shared;
         let free = || {
-            let of_cluster = env.config.max_outbound_bytes / CLUSTER_SHARE;
-            let of_cluster = of_cluster.saturating_sub(shared.cluster_unwritten.load(SeqCst));
-            MAX_UNWRITTEN_BYTES.saturating_sub(shared.unwritten.load(SeqCst)).min(of_cluster)
+            let (level, limit) = (shared.tenant_unwritten.level(), env.config.max_outbound_bytes / CLUSTER_SHARE);
+            let has_floor = level.total() / 2 < limit || shared.cluster_unwritten.tenants_above_floor() < MAX_FLOORS;
+            let floor = if has_floor { FLOOR_BYTES } else { 0 };
+            let of_tenant = level.share(limit).max(floor).saturating_sub(level.own);
+            MAX_UNWRITTEN_BYTES.saturating_sub(shared.unwritten.load(SeqCst)).min(of_tenant)
         };
         if let bytes @ 1.. = free() {
             return Room::Bytes(bytes);
@@ -184,7 +199,7 @@ impl Link {
 
     pub(crate) fn send(&self, frames: Bytes) {
         self.shared.unwritten.fetch_add(frames.len(), SeqCst);
-        self.shared.cluster_unwritten.fetch_add(frames.len(), SeqCst);
+        self.shared.tenant_unwritten.charge(frames.len());
         self.command(LinkCommand::Send(Bytes::from_owner(Unwritten { frames, shared: self.shared.clone() })));
     }
 
@@ -236,7 +251,7 @@ impl AsRef<[u8]> for Unwritten {
 impl Drop for Unwritten {
     fn drop(&mut self) {
         self.shared.unwritten.fetch_sub(self.frames.len(), SeqCst);
-        self.shared.cluster_unwritten.fetch_sub(self.frames.len(), SeqCst);
+        self.shared.tenant_unwritten.release(self.frames.len());
         if self.shared.wants_room.swap(false, SeqCst) {
             self.shared.wake();
         }

@@ -296,7 +296,7 @@ fn a_tenant_has_its_own_connections_to_a_remote_cluster_until_it_is_deleted() {
     script(async || {
         // The servers stop one after the other at the end.
         announce("connection lost");
-        let keys = "numIOThreads=1 replicationConnectionsPerBroker=1";
+        let keys = "--memory-limit=64M numIOThreads=1 replicationConnectionsPerBroker=1";
         let (near, far) = (standalone(&format!("{keys} clusterName=near")).await, standalone("clusterName=far").await);
         for (server, name, other) in [(&near, "far", &far), (&far, "near", &near)] {
             let host = other.host();
@@ -306,18 +306,30 @@ fn a_tenant_has_its_own_connections_to_a_remote_cluster_until_it_is_deleted() {
         let (held, quiet) = (Tenant::create(&near, "held", Pulsar).await, Tenant::create(&near, "quiet", Pulsar).await);
         Tenant::create(&far, "quiet", Pulsar).await;
         Tenant::create(&far, "held", Pulsar).await.hold(&far, Rate).await;
+        for server in [&near, &far] {
+            server.put("persistent/held/ns/many/partitions", 12).await;
+        }
         for (server, tenant) in [(&far, &held), (&far, &quiet), (&near, &held), (&near, &quiet)] {
             assert_eq!(server.call("POST", &tenant.policy("replication"), ["near", "far"]).await.0, 200);
         }
         let (producer, consumer) = (near.producer(&quiet.topic()).await, far.subscribe(&quiet.topic(), "s").await);
         producer.publish(["before"]).await;
         assert_eq!(consumer.take(1).await, ["before"]);
+        // The links of the partitions must be open before the remote broker stops reading their connection.
+        let partitions = Vec::from_iter((0..12).map(|index| format!("persistent://held/ns/many-partition-{index}")));
+        join_all(partitions.iter().map(|partition| near.publish(partition, ["first"]))).await;
+        wait(SECOND).await;
         held.flood(&mut held.publishers(&near, 100).await, 10_000).await;
+        // This is more than the remote broker holds and all links to a cluster may queue.
+        let text = "x".repeat(15_000);
+        join_all(partitions.iter().map(|partition| near.publish(partition, [text.as_str(); 100]))).await;
         wait(2 * SECOND).await;
-        let began = Instant::now();
-        producer.publish(["beside"]).await;
-        assert_eq!(consumer.take(1).await, ["beside"]);
-        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        for _ in 0..5 {
+            let began = Instant::now();
+            producer.publish(["beside"]).await;
+            assert_eq!(consumer.take(1).await, ["beside"]);
+            assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        }
         held.lift(&far, Rate).await;
         held.check_nothing_lost(&far).await;
 
@@ -327,6 +339,7 @@ fn a_tenant_has_its_own_connections_to_a_remote_cluster_until_it_is_deleted() {
         let of_both = connections().await;
         assert_eq!(near.call("POST", &held.policy("replication"), ["near"]).await.0, 200);
         near.delete("persistent/held/ns/t?force=true").await;
+        near.delete("persistent/held/ns/many/partitions?force=true").await;
         near.delete("namespaces/held/ns").await;
         near.delete("tenants/held").await;
         until_equal(connections, of_both / 2.0).await;
