@@ -30,6 +30,7 @@ use transactions::coordinator::{CoordinatorRefusal, Request};
 
 use self::driver::{CoordinatorCommand, CoordinatorDriver};
 use self::issued_ids::IssuedIds;
+use self::participants::PeerKey;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
 use crate::owners::{Owners, served_elsewhere_error};
@@ -70,8 +71,8 @@ pub struct Transactions {
     issued_ids: Mutex<IssuedIds>,
     /// Topics for which this broker has written an empty transaction buffer snapshot; see `snapshot_stub`.
     announced: Mutex<HashSet<TopicName>>,
-    /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
-    peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
+    /// Clients for the other brokers that serve participants.
+    peer_clients: Arc<Mutex<HashMap<PeerKey, client::Client>>>,
     external: OnceLock<Box<dyn ExternalCoordinator>>,
     /// A transaction belongs to no tenant, because it may use the topics of many.
     memory: Account,
@@ -122,7 +123,7 @@ impl Transactions {
             started: Notify::new(),
             issued_ids: Mutex::default(),
             announced: Mutex::default(),
-            peer_clients: Mutex::default(),
+            peer_clients: Arc::default(),
             external: OnceLock::new(),
             memory: resources.memory.account(NO_TENANT, Purpose::Coordination),
             config: resources.config.clone(),

@@ -1,11 +1,12 @@
 //! Delivers the outcome (commit or abort) of a transaction to its participants, on this broker and on others. The
 //! participants are the topics to which it published and the subscriptions on which it acknowledged messages.
 
-use std::collections::hash_map::Entry;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 use pulsar_proto::TopicName;
+use runtime::TaskKind;
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{SubscriptionRequest, TopicRequest};
 use transactions::coordinator::Participant;
@@ -13,6 +14,18 @@ use transactions::{Outcome, TxnId};
 
 use super::Transactions;
 use crate::catalog::Creation;
+
+/// How long new requests use a client. Its connection closes when the last of them has ended.
+const PEER_CLIENT_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Each tenant has its own connection to a broker. A broker serves a limited number of requests per connection, and
+/// the marker of a topic that cannot write occupies one of them for as long as it waits.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct PeerKey {
+    url: String,
+    url_tls: Option<String>,
+    tenant: String,
+}
 
 impl Transactions {
     /// Ends a transaction in a topic. On return the outcome is durable, and readers either see its messages or never
@@ -76,7 +89,7 @@ impl Transactions {
         let notified = async {
             match (self.owners.owner(&topic).await, subscription) {
                 (Ok((_, Owner::Other(other))), _) => {
-                    let client = self.peer_client(&other)?;
+                    let client = self.peer_client(&other, topic.tenant())?;
                     // No refusal is final: it may be caused by this broker's permissions or the other broker's
                     // settings.
                     let notified = client.end_transaction_at(topic.as_str(), subscription, id, outcome, oldest).await;
@@ -100,11 +113,21 @@ impl Transactions {
         false
     }
 
-    fn peer_client(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
-        let address = (owner.native_url.clone(), owner.native_url_tls.clone());
-        Ok(match self.peer_clients.lock().entry(address) {
-            Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(new) => new.insert(self.peers.client_of(owner)?).clone(),
-        })
+    fn peer_client(&self, owner: &NamespaceEphemeralData, tenant: &str) -> Result<client::Client, BrokerError> {
+        let (url, url_tls) = (owner.native_url.clone(), owner.native_url_tls.clone());
+        let key = PeerKey { url, url_tls, tenant: tenant.to_owned() };
+        let mut clients = self.peer_clients.lock();
+        if let Some(known) = clients.get(&key) {
+            return Ok(known.clone());
+        }
+        let client = self.peers.client_of(owner)?;
+        clients.insert(key.clone(), client.clone());
+        drop(clients);
+        let clients = self.peer_clients.clone();
+        self.shards.spawn(TaskKind::Job("expiry of a transaction client"), move || async move {
+            tokio::time::sleep(PEER_CLIENT_LIFETIME).await;
+            clients.lock().remove(&key);
+        });
+        Ok(client)
     }
 }
