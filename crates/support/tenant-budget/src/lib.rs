@@ -7,6 +7,7 @@
 //!
 //! This crate knows no protocol. Read [`TenantBudget`], [`Account`] and [`Charge`]. The tests are in `tests.rs`.
 //! [`TenantBuffer`] has the same shares for bytes that change with every message, and is tested with its user in `network`.
+//! [`TenantPermits`] limits the jobs that run at once, and never gives all permits to one tenant.
 //!
 //! # Invariants
 //!
@@ -16,6 +17,7 @@
 
 mod buffer;
 mod coarse;
+mod permits;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +29,7 @@ use tokio::sync::Notify;
 
 pub use self::buffer::{BufferShare, BufferUsage, BufferWait, Level, TenantBuffer};
 pub use self::coarse::CoarseCharge;
+pub use self::permits::{TenantPermit, TenantPermits};
 
 /// The tenant of everything that belongs to none. It all has one share, because a share for each role or address would
 /// let a few of them lock out every tenant.
