@@ -59,7 +59,9 @@ pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
-pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
+pub use tenant_budget::{
+    Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget, TenantPermits,
+};
 pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};

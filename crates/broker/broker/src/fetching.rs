@@ -7,6 +7,7 @@ use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log};
 use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
+use tenant_budget::TenantPermits;
 use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, Sequencing, SubscriptionRequest,
     TopicRequest, unpinned,
@@ -56,6 +57,11 @@ impl Session {
 }
 
 impl Broker {
+    /// Returns the permits for [`LogHandle::find_published`], which limit the memory of the reads for its indexes.
+    pub fn indexing_permits(&self) -> &TenantPermits {
+        &self.inner().indexing
+    }
+
     /// Returns the position of the entry that holds the message with this index, or of the first one after it that is
     /// still stored. Returns `None` if there is neither.
     pub async fn position_of_index(&self, topic: &TopicName, index: u64) -> Result<Option<Position>, BrokerError> {

@@ -24,7 +24,7 @@ use pulsar_proto::TopicName;
 use rate_limit::{AttemptLimiter, Rate};
 use runtime::TaskKind;
 use tenancy::{ClusterUrls, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits, metadata_error};
-use tenant_budget::TenantBudget;
+use tenant_budget::{TenantBudget, TenantPermits};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::{
     Command, ConsumerHandle, Env, Mailbox, Moved, NewConsumer, NewProducer, OutboundBudget, Outbox, ProducerCreated,
@@ -171,6 +171,8 @@ pub(crate) struct Inner {
     is_shut_down: AtomicBool,
     /// Limits the number of concurrent lookups.
     lookups: Semaphore,
+    /// See [`Broker::indexing_permits`].
+    pub(crate) indexing: TenantPermits,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) followed: Arc<FollowedNamespaces>,
     pub(crate) placement: Arc<Placement>,
@@ -332,6 +334,7 @@ impl Broker {
         };
         let inner = Inner {
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
+            indexing: TenantPermits::new(2),
             long_search: Arc::default(),
             settings: resources.settings,
             memory: resources.memory,

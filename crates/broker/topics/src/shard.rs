@@ -37,7 +37,8 @@ use managed_ledger::{
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tenant_budget::TenantPermits;
+use tokio::sync::{Notify, oneshot};
 use traces::{Recorder, Tracer};
 
 use self::adds::Adds;
@@ -206,10 +207,10 @@ struct Shard<G> {
     /// The most recent managed ledger configuration that differs from the default, kept for sharing between topics.
     last_config: Option<Arc<ManagedLedgerConfig>>,
     background_tasks: Vec<BackgroundTask>,
-    /// Lets one topic of this shard be compacted at a time. Its memory comes from the broker's [`CompactionPool`].
-    compacting: Rc<Semaphore>,
+    /// Limits the compactions of this shard to one per tenant. Their memory comes from the broker's [`CompactionPool`].
+    compacting: Rc<TenantPermits>,
     /// Limits the topics whose expired records are being read.
-    expiring: Rc<Semaphore>,
+    expiring: Rc<TenantPermits>,
     /// The number of shards in the broker.
     shard_count: usize,
     /// The least recently used topics without clients are closed beyond this number.
@@ -268,8 +269,8 @@ impl<G: ShardRuntime> Shard<G> {
             effects: Effects::new(),
             performing: Effects::new(),
             background_tasks: Vec::new(),
-            compacting: Rc::new(Semaphore::new(1)),
-            expiring: Rc::new(Semaphore::new(2)),
+            compacting: Rc::new(TenantPermits::new(1)),
+            expiring: Rc::new(TenantPermits::new(2)),
             shard_count,
             session_left_ms,
             term: 0,
@@ -472,10 +473,10 @@ impl<G: ShardRuntime> Shard<G> {
         for task in self.background_tasks.drain(..) {
             let turns = if matches!(task, BackgroundTask::Expire(_)) { &self.expiring } else { &self.compacting };
             let (context, completions, turns) = (self.context.clone(), self.completions.clone(), turns.clone());
-            let (pool, pin) = (self.env.compaction_pool.clone(), topic.pin.clone());
+            let (pool, pin, name) = (self.env.compaction_pool.clone(), topic.pin.clone(), topic.name.clone());
             // The task ends by itself or with the runtime. Its result is dropped if the topic is closed.
             self.runtime.spawn(TaskKind::Critical("background task of a topic"), async move {
-                let done = run(task, context, pool, &turns).await;
+                let done = run(task, context, pool, &turns, name.tenant()).await;
                 // Until here, a topic that is opened again must wait for the same turns.
                 drop(pin);
                 completions.push(Completion::BackgroundTask { topic: key, done });
@@ -687,14 +688,15 @@ async fn run(
     task: BackgroundTask,
     context: Context,
     pool: Arc<CompactionPool>,
-    turns: &Semaphore,
+    turns: &TenantPermits,
+    tenant: &str,
 ) -> BackgroundTaskResult {
     let (name, failed): (_, fn(CompactingError) -> BackgroundTaskResult) = match task {
         BackgroundTask::Compact(_) => ("topic compaction", |error| BackgroundTaskResult::Compacted(Err(error))),
         BackgroundTask::Expire(_) => ("expiry of records", |error| BackgroundTaskResult::Expired(Err(error))),
         _ => return task.run(&context, &pool).await,
     };
-    let _permit = turns.acquire().await.expect("the semaphore is never closed");
+    let _permit = turns.acquire(tenant).await;
     // These are CPU-heavy, so they must not run on the thread that serves the other topics. That thread keeps driving
     // the sockets and timers for both.
     let done = ::runtime::blocking_future(name, async move { task.run(&context, &pool).await });

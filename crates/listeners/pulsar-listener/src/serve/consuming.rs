@@ -323,9 +323,10 @@ impl Connection {
 
 /// Returns `None` if the topic cannot be searched. The client then reads all of it, and meets the cause if that matters.
 async fn find_published(session: &Session, times: &proto::PublishTimes) -> Option<Published> {
-    let log = session.inspect_log(&TopicName::parse(&times.topic).ok()?).await.ok()?;
+    let topic = TopicName::parse(&times.topic).ok()?;
+    let log = session.inspect_log(&topic).await.ok()?;
     let [from_ms, to_ms] = [times.from_ms, times.to_ms].map(|time_ms| i64::try_from(time_ms).unwrap_or(i64::MAX));
-    log.find_published(from_ms..=to_ms).await.ok()
+    log.find_published(from_ms..=to_ms, session.broker().indexing_permits(), topic.tenant()).await.ok()
 }
 
 /// Clamps a negative time to 0. Clients send signed times although the protocol declares them unsigned, and a time

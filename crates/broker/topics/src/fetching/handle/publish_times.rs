@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use managed_ledger::{LogSnapshot, Position, ReadLimit};
-use tokio::sync::Semaphore;
+use tenant_budget::TenantPermits;
 use tokio::time::Instant;
 
 use super::{LogHandle, MAX_UNDECIDED, storage_error};
@@ -24,9 +24,6 @@ const MAX_READ_BYTES: usize = 2 << 20;
 
 /// If a bisection leaves at most this many entries, their times are checked one by one.
 const MAX_CHECKED_ENTRIES: u64 = 64;
-
-/// The reads for all indexes that may be in memory at once.
-static INDEXING: Semaphore = Semaphore::const_new(2);
 
 /// Where the messages of a range of publish times are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +47,14 @@ enum Bound {
 
 impl LogHandle {
     /// Searches the entries that are confirmed now. The times are Unix milliseconds, and none is below 0.
-    pub async fn find_published(&self, times_ms: RangeInclusive<i64>) -> Result<Published, FetchError> {
+    ///
+    /// Each read for the index takes one of `permits` for `tenant`, who owns the topic.
+    pub async fn find_published(
+        &self,
+        times_ms: RangeInclusive<i64>,
+        permits: &TenantPermits,
+        tenant: &str,
+    ) -> Result<Published, FetchError> {
         let log = self.view().await?.log;
         let first = self.first_index(&log).await?;
         let offsets = first.index..log.next_index;
@@ -62,7 +66,7 @@ impl LogHandle {
         let (before, deadline) = (self.time_index(TimeKind::Publish).await?, Instant::now() + INDEXING_TIME);
         for gap in gaps_of(&before) {
             if Instant::now() < deadline
-                && let Err(error) = self.index_gap(&log, gap, deadline).await
+                && let Err(error) = self.index_gap(&log, gap, deadline, permits, tenant).await
             {
                 tracing::debug!(%error, "cannot index the publish times of some entries; every search includes them");
             }
@@ -93,10 +97,17 @@ impl LogHandle {
     }
 
     /// Reads the entries at these offsets until the deadline, and adds their times to the topic's index.
-    async fn index_gap(&self, log: &LogSnapshot, mut gap: Range<u64>, deadline: Instant) -> Result<(), FetchError> {
+    async fn index_gap(
+        &self,
+        log: &LogSnapshot,
+        mut gap: Range<u64>,
+        deadline: Instant,
+        permits: &TenantPermits,
+        tenant: &str,
+    ) -> Result<(), FetchError> {
         let mut position = self.find_offset(log, gap.start).await?;
         loop {
-            let _permit = INDEXING.acquire().await;
+            let _permit = permits.acquire(tenant).await;
             // An entry has at least one offset.
             let max_entries = (gap.end - gap.start).min(MAX_READ_ENTRIES) as usize;
             let entries = log
