@@ -8,9 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use broker::api::time_index::{Stretch, TimeIndex, TimeKind, TimeRange};
-use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, search_from};
+use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, TenantPermits, TopicName, search_from};
 use kafka_records::{ReadOptions, visit_timestamps};
-use tokio::sync::Semaphore;
 
 use super::partition::Partition;
 use super::reading::{limit_work, offsets_of};
@@ -21,9 +20,6 @@ use crate::Cx;
 const FIRST_READ_BYTES: usize = 64 << 10;
 const MAX_READ_BYTES: usize = 2 << 20;
 const MAX_READ_ENTRIES: usize = 4096;
-
-/// The reads for all indexes that may be in memory at once.
-static INDEXING: Semaphore = Semaphore::const_new(2);
 
 /// A message that a search has found.
 #[derive(Clone, Copy)]
@@ -42,7 +38,9 @@ pub(super) enum Wanted {
 }
 
 struct TimeSearch {
+    topic: TopicName,
     log: LogHandle,
+    indexing: Arc<TenantPermits>,
     options: ReadOptions,
 }
 
@@ -63,7 +61,8 @@ pub(super) async fn search(
 ) -> Result<Option<Found>, FetchError> {
     let turn = Arc::clone(&partition.searching_times).lock_owned().await;
     let log = cx.broker().internal_session().inspect_log(&partition.name).await.map_err(|_| FetchError::Moved)?;
-    let mut search = TimeSearch { log, options: read_options(&cx.shared, true) };
+    let (topic, indexing) = (partition.name.clone(), Arc::clone(&cx.shared.areas.records.indexing));
+    let mut search = TimeSearch { topic, log, indexing, options: read_options(&cx.shared, true) };
     let searching = runtime::spawn_with_result("Kafka search by time", async move {
         let (_turn, index) = (turn, search.log.time_index(TimeKind::Kafka).await?);
         match wanted {
@@ -125,7 +124,7 @@ impl TimeSearch {
             offsets.start = self.skip_earlier(offsets.clone(), stretch, time_ms).await?;
         }
         while !offsets.is_empty() && scanned.first.is_none() {
-            let _permit = if known.is_none() { INDEXING.acquire().await.ok() } else { None };
+            let _permit = if known.is_none() { Some(self.indexing.acquire(self.topic.tenant()).await) } else { None };
             let (mut entries, mut end) = self.read(offsets.start, max_bytes).await?;
             limit_work(&mut entries, &mut end, &options);
             let read = offsets.start..end.clamp(offsets.start + 1, offsets.end);
