@@ -17,6 +17,7 @@ mod rates;
 mod reclaiming;
 mod remainders;
 mod rocketmq;
+mod stalled_consumers;
 mod upkeep;
 mod write_cache;
 mod year;

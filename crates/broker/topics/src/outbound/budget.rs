@@ -4,18 +4,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
+use parking_lot::Mutex;
+use runtime::HashMap;
+use tenant_budget::Level;
+
 use crate::mailbox::{Command, Mailbox};
 
 /// Shares a memory limit among an unknown number of connections.
 ///
 /// A connection may queue a fraction of what is *still free*. Each stalled connection leaves less for the next, none
-/// can take everything, and a single connection gets a large share. A reserve is kept for connections whose peers have
-/// acknowledged a message, so many clients that never read cannot starve those that do.
+/// can take everything, and a single connection gets a large share.
+///
+/// A tenant may fill three quarters of what the other tenants leave, and nine tenths through connections whose peers
+/// have acknowledged a message. So clients that never read cannot starve those that do, and a tenant whose clients read
+/// slowly leaves room for the next one.
 pub struct OutboundBudget {
     /// The memory limit in bytes.
     limit: usize,
     /// The bytes currently queued for all connections.
     used: AtomicUsize,
+    /// The part of `used` that each tenant holds. It is locked only when an outbox is given its tenant.
+    tenants: Mutex<HashMap<Box<str>, Arc<AtomicUsize>>>,
     /// Bit n is set if shard n was denied memory and waits for a notification.
     waiting: AtomicU64,
     /// Waiting shards are notified when usage falls to this many bytes. Notifying them on every release would wake them
@@ -29,7 +38,8 @@ const MAX_CONNECTION_BYTES: usize = 4 << 20;
 /// One connection may queue 1/`SHARE` of the free memory. Twenty connections that stall one after another leave a third
 /// of it.
 const SHARE: usize = 16;
-/// 1/`RESERVE` of the limit is reserved for connections that are known to read.
+/// 1/`RESERVE` of the limit is reserved for connections that are known to read. While no more than that is in use, the
+/// shares of tenants are not computed.
 const RESERVE: usize = 4;
 /// Waiting shards are notified when 1/`NOTIFY_DIVISOR` of the limit has been freed.
 const NOTIFY_DIVISOR: usize = 16;
@@ -41,6 +51,7 @@ impl OutboundBudget {
         Self {
             limit: limit_bytes,
             used: AtomicUsize::new(0),
+            tenants: Mutex::default(),
             waiting: AtomicU64::new(0),
             notify_at: AtomicUsize::new(0),
             shards,
@@ -51,16 +62,49 @@ impl OutboundBudget {
         self.used.load(SeqCst)
     }
 
-    /// Whether a topic waits for memory that connections hold.
+    /// Whether a topic or a fetch waits for memory that connections hold.
     pub fn is_contended(&self) -> bool {
         self.waiting.load(SeqCst) != 0
     }
 
     /// The free bytes available to a connection, given `unflushed` bytes that are about to be queued but are not
-    /// charged yet. Only a connection whose peer is known to read may use the reserve.
-    pub(crate) fn free(&self, peer_reads: bool, unflushed: usize) -> usize {
-        let limit = if peer_reads { self.limit } else { self.limit - self.limit / RESERVE };
-        limit.saturating_sub(self.used_bytes() + unflushed)
+    /// charged yet. `own` returns the bytes that its tenant holds.
+    #[inline]
+    pub(super) fn free(&self, peer_reads: bool, unflushed: usize, own: impl FnOnce() -> usize) -> usize {
+        let (used, reserve) = (self.used_bytes() + unflushed, self.limit / RESERVE);
+        if used > reserve {
+            // Unflushed bytes may be those of any tenant, so each counts them as its own.
+            return self.free_for_tenant(peer_reads, used, own() + unflushed);
+        }
+        if peer_reads { self.limit - used } else { self.limit - reserve - used }
+    }
+
+    #[cold]
+    fn free_for_tenant(&self, peer_reads: bool, used: usize, own: usize) -> usize {
+        let level = Level { own, others: used.saturating_sub(own) };
+        let share = match (own, peer_reads) {
+            // The first message of a tenant may be as large as all that the others leave.
+            (0, _) => self.limit.saturating_sub(used),
+            (_, true) => level.share(self.limit),
+            (_, false) => level.bulk_share(self.limit),
+        };
+        share.saturating_sub(own)
+    }
+
+    /// Returns the counter of the bytes that a tenant holds.
+    pub(super) fn tenant(&self, name: &str) -> Arc<AtomicUsize> {
+        let mut tenants = self.tenants.lock();
+        if !tenants.contains_key(name) {
+            tenants.retain(|_, held| Arc::strong_count(held) > 1);
+        }
+        Arc::clone(tenants.entry(name.into()).or_default())
+    }
+
+    /// The usage at which a tenant that holds `own` bytes and was denied more should retry. One that holds little cannot
+    /// release much, and the others may never release anything.
+    pub(super) fn retry_at(&self, own: usize, unflushed: usize) -> usize {
+        let step = self.limit / NOTIFY_DIVISOR;
+        (self.used_bytes() + unflushed).saturating_sub(if own == 0 { step } else { step.min(own.div_ceil(2)) })
     }
 
     /// The bytes that one connection may queue while `free` bytes are free.
@@ -79,7 +123,11 @@ impl OutboundBudget {
         let charged = self.used.fetch_sub(bytes, SeqCst);
         // An outbox releases its bytes when it is dropped, and a second panic would abort the process.
         assert!(bytes <= charged || std::thread::panicking(), "{bytes} bytes released, but only {charged} charged");
-        let used = charged.saturating_sub(bytes);
+        self.notify_if_due(charged.saturating_sub(bytes));
+    }
+
+    #[inline]
+    fn notify_if_due(&self, used: usize) {
         if self.waiting.load(SeqCst) != 0 && used <= self.notify_at.load(SeqCst) {
             let waiting_shards = self.waiting.swap(0, SeqCst);
             self.notify_at.store(0, SeqCst);
@@ -100,11 +148,13 @@ impl OutboundBudget {
         self.shards.iter().enumerate().filter(|(shard, _)| *shard != awake).for_each(|(_, mailbox)| mailbox.wake());
     }
 
-    /// Requests a [`Command::BudgetAvailable`] to `shard` once enough memory is free to retry. The shard also retries
+    /// Requests a [`Command::BudgetAvailable`] to `shard` once usage has fallen to `retry_at`. The shard also retries
     /// periodically: if only connections that do not read remain, nothing is released and no notification is sent.
-    pub(crate) fn await_budget(&self, shard: usize) {
-        self.notify_at.fetch_max(self.used_bytes().saturating_sub(self.limit / NOTIFY_DIVISOR), SeqCst);
+    pub(crate) fn await_budget(&self, shard: usize, retry_at: usize) {
+        self.notify_at.fetch_max(retry_at, SeqCst);
         self.waiting.fetch_or(1 << shard, SeqCst);
+        // The memory may have been released since it was denied.
+        self.notify_if_due(self.used_bytes());
     }
 
     /// Withdraws the request of `shard` for a notification.
@@ -116,7 +166,7 @@ impl OutboundBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbound::{Admission, Outbox, Outgoing};
+    use crate::outbound::{Admission, Outbox, Outboxes, Outgoing};
 
     const LIMIT: usize = 32 << 20;
 
@@ -128,13 +178,23 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
+            Self::with_limit(LIMIT)
+        }
+
+        fn with_limit(limit: usize) -> Self {
             let mailbox = Arc::new(Mailbox::default());
-            Self { budget: Arc::new(OutboundBudget::new(LIMIT, Arc::from([mailbox.clone()]))), mailbox, next: 0 }
+            Self { budget: Arc::new(OutboundBudget::new(limit, Arc::from([mailbox.clone()]))), mailbox, next: 0 }
         }
 
         fn connection(&mut self) -> Outbox {
             self.next += 1;
             Outbox::new(self.next, self.budget.clone())
+        }
+
+        fn connection_of(&mut self, tenant: &str) -> Outbox {
+            let outbox = self.connection();
+            outbox.set_tenant(tenant);
+            outbox
         }
 
         fn notifications(&self) -> String {
@@ -216,7 +276,7 @@ mod tests {
         let (a, b) = (fixture.connection(), fixture.connection());
         push(&a, 8 << 20);
         push(&b, 8 << 20);
-        fixture.budget.await_budget(0);
+        fixture.budget.await_budget(0, a.retry_at(1, 0));
         assert!(fixture.budget.is_contended() && a.holds_contended_memory());
         a.written(1 << 20);
         assert_eq!(fixture.notifications(), "");
@@ -231,10 +291,91 @@ mod tests {
         assert_eq!(fixture.notifications(), "resume 1");
         assert!(!a.await_drained(0, 100));
 
-        fixture.budget.await_budget(0);
+        fixture.budget.await_budget(0, b.retry_at(1, 0));
         b.close();
         assert_eq!(fixture.notifications(), "budget available");
         assert_eq!(fixture.budget.used_bytes(), 100);
+    }
+
+    #[test]
+    fn a_tenant_that_fills_its_share_leaves_room_for_the_largest_message_of_another() {
+        const MIB: usize = 1 << 20;
+        // Whether its peers read, the weight of its messages, the bytes without a tenant, and the MiB that it gets.
+        for (reads, weight, cached, expected) in [
+            (false, 5 * MIB, 0, 50),
+            (true, 5 * MIB, 0, 60),
+            (false, MIB, 0, 54),
+            (true, MIB, 0, 64),
+            (true, MIB, 18 * MIB, 48),
+        ] {
+            let mut fixture = Fixture::with_limit(72 * MIB);
+            let cache = fixture.connection();
+            cache.charge(cached);
+            let stalled: Vec<Outbox> = (0..100).map(|_| fixture.connection_of("a")).collect();
+            stalled.iter().filter(|_| reads).for_each(Outbox::mark_reading);
+            assert_eq!(stalled.iter().map(|outbox| fill(outbox, weight)).sum::<usize>(), expected * MIB);
+            assert_eq!(fixture.connection_of("a").admits(weight, 0, 0), Admission::WaitForBudget);
+            let other = fixture.connection_of("b");
+            assert!(other.room_for(false, 5 * MIB).is_some());
+            assert_eq!(fill(&other, 5 * MIB), 5 * MIB);
+            assert!(fixture.budget.used_bytes() <= 72 * MIB);
+        }
+    }
+
+    #[test]
+    fn a_connection_is_charged_to_its_first_tenant_from_then_on() {
+        let mut fixture = Fixture::new();
+        let (outbox, held) = (fixture.connection(), fixture.budget.tenant("a"));
+        outbox.charge(100);
+        outbox.set_tenant("a");
+        outbox.set_tenant("b");
+        outbox.charge(30);
+        assert_eq!(held.load(SeqCst), 30);
+        outbox.written(100);
+        outbox.charge(5);
+        outbox.close();
+        assert_eq!((held.load(SeqCst), fixture.budget.used_bytes()), (0, 0));
+        drop((outbox, held));
+        fixture.budget.tenant("c");
+        assert_eq!(fixture.budget.tenants.lock().len(), 1);
+    }
+
+    #[test]
+    fn a_tenant_with_a_small_share_is_notified_of_its_own_releases() {
+        let mut fixture = Fixture::new();
+        let (stalled, busy) = (fixture.connection_of("a"), fixture.connection_of("b"));
+        stalled.charge(LIMIT - (1 << 20));
+        busy.charge(768 << 10);
+        let mut out = Outboxes::new(0, fixture.budget.clone());
+        let slot = out.register(&Arc::new(fixture.connection_of("b")));
+        assert!(!out.admits(slot, 1024, 1));
+        out.flush();
+        assert_eq!(fixture.notifications(), "");
+        busy.written(384 << 10);
+        assert_eq!(fixture.notifications(), "budget available");
+        assert!(out.admits(slot, 1024, 1));
+    }
+
+    #[test]
+    fn a_denial_that_is_due_to_unflushed_bytes_is_retried_at_once() {
+        let mut fixture = Fixture::new();
+        let (outbox, unflushed) = (fixture.connection_of("b"), LIMIT - LIMIT / RESERVE);
+        assert_eq!(outbox.admits(1024, 0, unflushed), Admission::WaitForBudget);
+        fixture.budget.await_budget(0, outbox.retry_at(1024, unflushed));
+        assert_eq!(fixture.notifications(), "budget available");
+    }
+
+    #[test]
+    fn a_fetch_that_lacks_memory_is_contention_until_memory_is_released() {
+        let mut fixture = Fixture::new();
+        let (stalled, fetching) = (fixture.connection_of("a"), fixture.connection_of("a"));
+        stalled.charge(23 << 20);
+        assert_eq!(fetching.room_for(false, 1 << 20), Some(1 << 20));
+        assert!(!stalled.holds_contended_memory());
+        assert_eq!(fetching.room_for(false, 2 << 20), None);
+        assert!(stalled.holds_contended_memory());
+        stalled.close();
+        assert!(!fetching.is_budget_contended());
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! An item's *weight* is the number of bytes it counts for against the memory limits. A *block* is a buffer that
 //! several entries are slices of.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_types::BrokerErrorKind;
@@ -153,6 +153,10 @@ pub struct Outbox {
     queue: Mutex<Vec<Outgoing>>,
     /// Bytes queued, or taken and not yet written.
     bytes: AtomicUsize,
+    /// The bytes that the tenant of this connection holds in all its outboxes; see [`Self::set_tenant`].
+    tenant: OnceLock<Arc<AtomicUsize>>,
+    /// The part of `bytes` that is counted in `tenant`. What was queued before the tenant was known is not.
+    tenant_bytes: AtomicUsize,
     /// The peer has acknowledged a message, which proves that it reads.
     peer_reads: AtomicBool,
     notify: Notify,
@@ -185,6 +189,8 @@ impl Outbox {
             id,
             queue: Mutex::default(),
             bytes: AtomicUsize::new(0),
+            tenant: OnceLock::new(),
+            tenant_bytes: AtomicUsize::new(0),
             peer_reads: AtomicBool::new(false),
             notify: Notify::new(),
             closed: AtomicBool::new(false),
@@ -198,6 +204,19 @@ impl Outbox {
 
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// Charges what is queued from now on to a tenant. A connection that serves several keeps the first one.
+    pub fn set_tenant(&self, tenant: &str) {
+        self.tenant.get_or_init(|| self.budget.tenant(tenant));
+    }
+
+    /// Like [`Self::set_tenant`], with the tenant of `other` if that has one.
+    #[inline]
+    pub fn adopt_tenant(&self, other: &Outbox) {
+        if let Some(tenant) = other.tenant.get() {
+            self.tenant.get_or_init(|| Arc::clone(tenant));
+        }
     }
 
     /// Resolves when there is something to take (or at once after a [`Self::wake`]). Cancel-safe.
@@ -228,9 +247,61 @@ impl Outbox {
     }
 
     /// Counts bytes that the connection has queued by itself, until it reports them as [`Self::written`].
+    #[inline]
     pub fn charge(&self, weight: usize) {
+        // `bytes` comes last: a concurrent `close` releases whatever it finds there.
         self.budget.charge(weight);
+        if let Some(tenant) = self.tenant.get() {
+            tenant.fetch_add(weight, Ordering::SeqCst);
+            self.tenant_bytes.fetch_add(weight, Ordering::SeqCst);
+        }
         self.bytes.fetch_add(weight, Ordering::SeqCst);
+    }
+
+    #[inline]
+    fn release(&self, weight: usize) {
+        // The tenant comes first, so that a shard that the budget notifies finds the room.
+        if let Some(tenant) = self.tenant.get() {
+            let less = |counted: usize| Some(counted.saturating_sub(weight));
+            let (Ok(counted) | Err(counted)) = self.tenant_bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+            tenant.fetch_sub(counted.min(weight), Ordering::SeqCst);
+        }
+        self.budget.release(weight);
+    }
+
+    /// The bytes that the tenant holds. Without a tenant, all bytes in use count as its own.
+    fn held_by_tenant(&self) -> usize {
+        self.tenant.get().map_or_else(|| self.budget.used_bytes(), |tenant| tenant.load(Ordering::SeqCst))
+    }
+
+    /// The bytes that the tenant may still take, for a protocol whose clients fetch.
+    #[inline]
+    pub fn room(&self, peer_reads: bool) -> usize {
+        self.budget.free(peer_reads, 0, || self.held_by_tenant())
+    }
+
+    /// Returns [`Self::room`] if a read of about `estimate` bytes may begin. Otherwise the budget is contended until
+    /// memory is released, and the caller must poll.
+    #[inline]
+    pub fn room_for(&self, peer_reads: bool, estimate: usize) -> Option<usize> {
+        let room = self.room(peer_reads);
+        // The estimate may be too high, which must not stop a tenant that holds little.
+        if room > 0 && (room >= estimate || room >= self.held_by_tenant()) {
+            return Some(room);
+        }
+        // A fetch has no shard. The first one stands in for it, and a needless notification does no harm.
+        self.budget.await_budget(0, self.budget.retry_at(self.held_by_tenant(), 0));
+        None
+    }
+
+    /// The usage of the budget at which a message that got [`Admission::WaitForBudget`] should be tried again.
+    #[cold]
+    pub(crate) fn retry_at(&self, weight: usize, unflushed: usize) -> usize {
+        // The unflushed bytes may turn out to be those of another tenant.
+        if unflushed > 0 && weight <= self.room(self.peer_reads.load(Ordering::Relaxed)) {
+            return usize::MAX;
+        }
+        self.budget.retry_at(self.held_by_tenant(), unflushed)
     }
 
     /// Reports that `weight` of the taken bytes have been written to the socket or dropped.
@@ -238,7 +309,7 @@ impl Outbox {
         let queued = self.bytes.fetch_sub(weight, Ordering::SeqCst);
         assert!(weight <= queued, "outbox {} has written {weight} bytes, but only {queued} were queued", self.id);
         let left = queued - weight;
-        self.budget.release(weight);
+        self.release(weight);
         if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.notify_at.load(Ordering::SeqCst) {
             let shards = self.waiting.swap(0, Ordering::SeqCst);
             // A shard that registers between the swap and this store is notified too early, which only costs it one
@@ -256,7 +327,7 @@ impl Outbox {
     /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
     /// `unflushed` bytes for all connections including this one.
     pub(crate) fn admits(&self, weight: usize, pending: usize, unflushed: usize) -> Admission {
-        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), unflushed);
+        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), unflushed, || self.held_by_tenant());
         let limit = OutboundBudget::connection_limit(free);
         let queued = self.bytes() + pending;
         if queued + weight <= limit {
@@ -288,7 +359,12 @@ impl Outbox {
         self.slow.store(slow, Ordering::SeqCst);
     }
 
-    /// Whether this connection holds memory while topics are waiting for the budget.
+    /// Whether a topic or a fetch waits for the budget.
+    pub fn is_budget_contended(&self) -> bool {
+        self.budget.is_contended()
+    }
+
+    /// Whether this connection holds memory while topics or fetches are waiting for the budget.
     pub fn holds_contended_memory(&self) -> bool {
         self.bytes() > 0 && self.budget.is_contended()
     }
@@ -300,7 +376,7 @@ impl Outbox {
         let queued = std::mem::take(&mut *self.queue.lock());
         drop(queued);
         drop(self.take_probes());
-        self.budget.release(self.bytes.swap(0, Ordering::SeqCst));
+        self.release(self.bytes.swap(0, Ordering::SeqCst));
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -343,9 +419,7 @@ impl Outbox {
             items.iter_mut().for_each(Outgoing::unpin);
         }
         let weight: usize = items.iter().map(Outgoing::weight).sum();
-        // Charge the budget first: a concurrent `close` releases whatever it finds in `bytes`.
-        self.budget.charge(weight);
-        self.bytes.fetch_add(weight, Ordering::SeqCst);
+        self.charge(weight);
         {
             let mut queue = self.queue.lock();
             if queue.is_empty() {
@@ -380,6 +454,6 @@ impl Outgoing {
 impl Drop for Outbox {
     fn drop(&mut self) {
         // Release the items that were pushed concurrently with `close`.
-        self.budget.release(*self.bytes.get_mut());
+        self.release(self.bytes());
     }
 }

@@ -79,8 +79,8 @@ pub(crate) struct Outboxes {
     bytes: usize,
     /// Topics that wait for memory that other connections hold.
     starved: FxHashSet<u64>,
-    /// A topic was added to `starved` in this loop iteration.
-    needs_budget: bool,
+    /// Set if a topic was added to `starved` in this loop iteration: the usage of the budget at which to retry.
+    retry_at: Option<usize>,
 }
 
 impl Outboxes {
@@ -96,7 +96,7 @@ impl Outboxes {
             budget,
             bytes: 0,
             starved: FxHashSet::default(),
-            needs_budget: false,
+            retry_at: None,
         }
     }
 
@@ -182,8 +182,9 @@ impl Outboxes {
                 false
             }
             Admission::WaitForBudget => {
+                let retry_at = data.outbox.retry_at(weight, unflushed);
+                self.retry_at = self.retry_at.max(Some(retry_at));
                 self.starved.insert(topic);
-                self.needs_budget = true;
                 false
             }
         }
@@ -247,8 +248,8 @@ impl Outboxes {
             self.hand_over(self.dirty[at]);
         }
         self.dirty.clear();
-        if std::mem::take(&mut self.needs_budget) {
-            self.budget.await_budget(self.shard);
+        if let Some(retry_at) = self.retry_at.take() {
+            self.budget.await_budget(self.shard, retry_at);
         }
         let mut resumed = Vec::new();
         for (index, left) in std::mem::take(&mut self.congested) {

@@ -161,6 +161,7 @@ impl Topic {
             trimmed::joined(subscription, &request, &mut self.ledger, ctx);
         }
         let key = ctx.key();
+        request.outbox.set_tenant(self.name.tenant());
         let slot = ctx.out.register(&request.outbox);
         let mut consumer =
             Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, OutgoingMessage, Passive, Position,
-    SubscribeOptions, SubscriptionFlag, SubscriptionStart, SubscriptionType, TopicName,
+    Ack, AckId, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, NewConsumer, OutgoingMessage, Passive,
+    Position, SubscribeOptions, SubscriptionFlag, SubscriptionStart, SubscriptionType, TopicName,
 };
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -82,6 +82,8 @@ enum Step {
 pub(super) async fn run(shared: Arc<Shared>, mut questions: mpsc::UnboundedReceiver<Question>) {
     let (consumers, opening, busy, failed, steps, paths, matched) = Default::default();
     let (own, router) = (OwnLinks::new(&shared), &shared.router);
+    // The router reads for all tenants, so it must not wait for the share of one.
+    own.links.outbox().set_tenant(NO_TENANT);
     let mut driver =
         Driver { shared: Arc::clone(&shared), own, consumers, opening, busy, failed, steps, paths, matched };
     let mut tick = interval(TICK);

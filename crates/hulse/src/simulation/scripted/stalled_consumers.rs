@@ -1,0 +1,73 @@
+//! A tenant whose consumers do not read does not delay the consumers of another.
+
+use std::net::SocketAddr;
+
+use runtime::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::simulation::script::*;
+
+/// The types of Pulsar's commands. Each is also the number of the field that holds the command.
+const CONNECT: u8 = 2;
+const CONNECTED: u8 = 3;
+const SUBSCRIBE: u8 = 4;
+const FLOW: u8 = 11;
+const SUCCESS: u8 = 13;
+
+/// Encodes a Protobuf field of less than 128 bytes.
+fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[(number << 3) | 2, bytes.len() as u8][..], bytes].concat()
+}
+
+/// Encodes a Protobuf field with a value below 128.
+fn integer(number: u8, value: u8) -> Vec<u8> {
+    vec![number << 3, value]
+}
+
+async fn send(socket: &mut TcpStream, kind: u8, fields: &[Vec<u8>]) {
+    let command = [integer(1, kind), field(kind, &fields.concat())].concat();
+    let size = command.len() as u32;
+    socket.write_all(&[&(size + 4).to_be_bytes()[..], &size.to_be_bytes()[..], &command[..]].concat()).await.unwrap();
+}
+
+async fn expect(socket: &mut TcpStream, kind: u8) {
+    let mut frame = vec![0; socket.read_u32().await.unwrap() as usize];
+    socket.read_exact(&mut frame).await.unwrap();
+    assert_eq!(frame[4..6], integer(1, kind));
+}
+
+/// Subscribes exclusively and grants permits. Nothing reads the returned socket.
+async fn stalled_consumer(server: &Server, topic: &str, subscription: usize) -> TcpStream {
+    let mut socket = TcpStream::connect(SocketAddr::new(server.host(), 6650)).await.unwrap();
+    send(&mut socket, CONNECT, &[field(1, b"stalled"), integer(4, 19)]).await;
+    expect(&mut socket, CONNECTED).await;
+    let (topic, name) = (field(1, topic.as_bytes()), field(2, format!("s{subscription}").as_bytes()));
+    send(&mut socket, SUBSCRIBE, &[topic, name, integer(3, 0), integer(4, 1), integer(5, 1)]).await;
+    expect(&mut socket, SUCCESS).await;
+    send(&mut socket, FLOW, &[integer(1, 1), integer(2, 100)]).await;
+    socket
+}
+
+#[test]
+fn stalled_consumers_of_one_tenant_do_not_delay_a_new_consumer_of_another() {
+    const STALLED: &str = "persistent://stalled/ns/t";
+    const QUIET: &str = "persistent://quiet/ns/t";
+    script(async || {
+        // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
+        let (server, large) = (standalone("--memory-limit=64M").await, "x".repeat(500_000));
+        let clusters = server.get("clusters").await;
+        for tenant in ["stalled", "quiet"] {
+            server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;
+            server.put(&format!("namespaces/{tenant}/ns"), ()).await;
+        }
+        server.subscribe(QUIET, "s").await.close().await;
+        server.publish(QUIET, [&large]).await;
+        let _sockets = join_all((0..30).map(|number| stalled_consumer(&server, STALLED, number))).await;
+        server.publish(STALLED, [&large, &large]).await;
+        wait(SECOND).await;
+
+        let began = Instant::now();
+        assert_eq!(server.subscribe(QUIET, "s").await.take(1).await[0].len(), large.len());
+        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    });
+}
