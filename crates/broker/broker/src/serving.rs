@@ -611,11 +611,6 @@ impl Broker {
         self.inner.shards.spawn(kind, make);
     }
 
-    /// Returns the number of bytes waiting to be written to sockets, over all connections.
-    pub fn outbound_bytes(&self) -> usize {
-        self.inner.shards.outbound_bytes()
-    }
-
     /// Creates the outbox for a new connection.
     pub fn new_outbox(&self) -> Arc<Outbox> {
         self.inner.shards.new_outbox()

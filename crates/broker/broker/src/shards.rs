@@ -95,10 +95,6 @@ impl Shards {
         self.spawn_on(self.next_background.fetch_add(1, Ordering::Relaxed) % self.mailboxes.len(), kind, make);
     }
 
-    pub(crate) fn outbound_bytes(&self) -> usize {
-        self.outbound.used_bytes()
-    }
-
     pub(crate) fn new_outbox(&self) -> Arc<Outbox> {
         let id = self.next_outbox.fetch_add(1, Ordering::Relaxed);
         Arc::new(Outbox::new(id, self.outbound.clone()))

@@ -41,6 +41,7 @@ mod transactional;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use broker::api::TenantPermits;
 use kafka_protocol::messages::ApiKey;
 use kafka_records::{Codec, EntryFormat};
 
@@ -61,6 +62,8 @@ pub(crate) use self::requests::{FetchRequest, ProduceRequest};
 pub(crate) struct Records {
     pub(crate) producer_ids: ProducerIds,
     partitions: Partitions,
+    /// Limits the reads for time indexes that are in memory at once.
+    indexing: Arc<TenantPermits>,
     entry_format: EntryFormat,
     /// The codec of all batches that consumers get. `None` keeps the codec of each entry.
     fetch_codec: Option<Codec>,
@@ -95,6 +98,7 @@ impl Area for Records {
         Records {
             producer_ids: ProducerIds::default(),
             partitions: Partitions::default(),
+            indexing: Arc::new(TenantPermits::new(2)),
             entry_format: settings.records.entry_format.parse().expect("the configuration has checked the format"),
             fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
         }
@@ -107,9 +111,9 @@ impl Area for Records {
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
         produce::extend_throttle(state);
         if let Some(fetching) = &mut state.areas.records.fetching {
-            fetching.poll_leftovers(&state.shared, cx);
+            fetching.poll_leftovers(&state.outbox, cx);
         }
-        state.areas.records.unread.poll(&state.outbox, &state.shared.broker, cx)
+        state.areas.records.unread.poll(&state.outbox, cx)
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {

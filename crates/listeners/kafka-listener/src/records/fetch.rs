@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets};
+use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets, Outbox};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::FetchResponse;
@@ -19,13 +19,13 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::fetch_response::{Head, PartitionAnswer, encode};
 use super::fetch_session::{self, Session};
-use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME, free_bytes};
+use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME};
 use super::partition::{Failure, MAX_OPENING, PartitionKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
 use super::requests::FetchRequest;
 use crate::quotas::Direction;
-use crate::{Body, Call, Code, ConnectionState, Cx, Reply, Shared};
+use crate::{Body, Call, Code, ConnectionState, Cx, Reply};
 
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -149,7 +149,7 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     if let Err(code) = fetch_session::expand(&mut fetching.session, &cx, &mut request) {
         return Reply::of(&FetchResponse::default().with_error_code(code.code()), call.version);
     }
-    fetching.begin(cx, request, now);
+    fetching.begin(cx, request, &state.outbox, now);
     Reply::Poll(poll_answer)
 }
 
@@ -162,8 +162,11 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].has_leftover()) {
         fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
     }
+    if let Some(held) = fetching.slots.iter().find_map(|slot| slot.memory.first()) {
+        state.outbox.adopt_tenant(held.account());
+    }
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
-    fetching.poll_leftovers(&state.shared, cx);
+    fetching.poll_leftovers(&state.outbox, cx);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
     }
@@ -188,7 +191,7 @@ impl Fetching {
         }
     }
 
-    fn begin(&mut self, cx: Cx, request: FetchRequest, now: Instant) {
+    fn begin(&mut self, cx: Cx, request: FetchRequest, outbox: &Outbox, now: Instant) {
         if now >= self.prune_at.0 || self.readers.len() >= self.prune_at.1 {
             self.prune(now);
         }
@@ -231,7 +234,7 @@ impl Fetching {
                 });
             }
         }
-        let affordable = free_bytes(cx.broker(), self.is_known_to_read) / 8;
+        let affordable = outbox.room(self.is_known_to_read) / 8;
         let max_bytes = at_least_one(request.max_bytes).min(affordable.clamp(1, MAX_ANSWER_BYTES));
         self.request = Some(Request {
             isolation: isolation(request.isolation_level),
@@ -255,20 +258,20 @@ impl Fetching {
     /// Continues the work that answers have left out, because it may hold a turn to read from storage. If others lack
     /// memory, it drops the reads for which the client has not come back.
     #[inline]
-    pub(super) fn poll_leftovers(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+    pub(super) fn poll_leftovers(&mut self, outbox: &Outbox, cx: &mut Context<'_>) {
         if self.leftovers.is_some() {
-            self.continue_leftovers(shared, cx);
+            self.continue_leftovers(outbox, cx);
         }
     }
 
     #[cold]
-    fn continue_leftovers(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+    fn continue_leftovers(&mut self, outbox: &Outbox, cx: &mut Context<'_>) {
         let current = self.request.as_ref().map(|_| self.number);
         for reader in self.readers.iter_mut().filter(|reader| Some(reader.named.0) != current) {
-            reader.poll_unattended(shared, cx);
+            reader.poll_unattended(cx);
         }
         while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            let (now, lacks_memory) = (Instant::now(), free_bytes(&shared.broker, false) == 0);
+            let (now, lacks_memory) = (Instant::now(), outbox.is_budget_contended());
             for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.has_leftover()) {
                 if Some(reader.named.0) != current && now >= reader.named.1 + UNREAD_LIFETIME {
                     (reader.state, reader.finished) = (ReaderState::Closed, None);
@@ -357,7 +360,7 @@ impl Reader {
     }
 
     /// Continues the work that no request waits for. A failure is kept for the next one.
-    fn poll_unattended(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+    fn poll_unattended(&mut self, cx: &mut Context<'_>) {
         match &mut self.state {
             ReaderState::Opening(opening) => match opening.as_mut().poll(cx) {
                 Poll::Ready(Ok(open)) => self.state = ReaderState::Idle(open),
@@ -367,7 +370,7 @@ impl Reader {
             ReaderState::Reading(fetch, reading) => match reading.as_mut().poll(cx) {
                 Poll::Ready((open, Ok(read))) => {
                     let fetch = *fetch;
-                    self.keep(fetch, read, &open, shared);
+                    self.keep(fetch, read, &open);
                     self.state = ReaderState::Idle(open);
                 }
                 Poll::Ready(failed) => *reading = Box::pin(std::future::ready(failed)),
@@ -377,8 +380,8 @@ impl Reader {
         }
     }
 
-    fn keep(&mut self, fetch: Fetch, read: Read, open: &OpenLog, shared: &Shared) {
-        let memory = Held::new(shared.areas.records.partitions.read_account(&shared.broker), read.bytes);
+    fn keep(&mut self, fetch: Fetch, read: Read, open: &OpenLog) {
+        let memory = Held::new(&open.partition.read_account, read.bytes);
         open.partition.read_bytes.store(read.bytes, Relaxed);
         self.finished = Some((fetch, read, memory));
     }
@@ -470,17 +473,18 @@ impl Reader {
         if open.log.poll_beyond(offset, request.isolation, cx).is_pending() {
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        let lacks_memory = free_bytes(request.cx.broker(), request.is_known_to_read) == 0;
+        let estimate = open.partition.read_bytes.load(Relaxed).max(open.joining_bytes);
+        let lacks_memory = open.partition.read_account.room_for(request.is_known_to_read, estimate).is_none();
         if lacks_memory || request.reading >= MAX_READING {
-            (request.pass.has_deferred, request.pass.lacks_memory) = (true, lacks_memory);
+            request.pass.has_deferred = true;
+            request.pass.lacks_memory |= lacks_memory;
             return (ReaderState::Idle(open), Poll::Pending);
         }
         (request.reading, slot.is_working) = (request.reading + 1, true);
         let max_bytes = slot.max_bytes.saturating_sub(slot.bytes).min(request.read_bytes);
         let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
         // Without this, all connections that look at the budget before their reads end would take the same memory.
-        let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
-        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed).max(open.joining_bytes));
+        let reserved = Held::new(&open.partition.read_account, estimate);
         let reading = Box::pin(async move {
             let _reserved = reserved;
             let result = open.read(fetch, options).await;
@@ -498,7 +502,7 @@ impl Reader {
         request: &mut Request,
     ) -> ReaderState {
         match result {
-            Ok(read) => self.keep(fetch, read, &open, &request.cx.shared),
+            Ok(read) => self.keep(fetch, read, &open),
             Err(FetchError::Moved) => return ReaderState::Closed,
             Err(error) if slot.wants(&fetch, request) => {
                 if let FetchError::OutOfRange(offsets) = error {

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{Broker, Outbox, TopicName, Translator};
+use broker::api::{Outbox, TopicName, Translator};
 use bytes::{BufMut as _, Bytes};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
@@ -64,7 +64,6 @@ pub(super) struct Partitions {
     by_name: Mutex<HashMap<TopicName, (Arc<Partition>, Duration)>>,
     next_sweep_ms: AtomicU64,
     cache_budget: OnceLock<Arc<CacheBudget>>,
-    read_account: OnceLock<Arc<Outbox>>,
 }
 
 /// The shared state of one partition.
@@ -82,6 +81,8 @@ pub(super) struct Partition {
     /// The connections that fetch from the partition.
     pub(super) readers: AtomicUsize,
     pub(super) clients: super::readers::Readers,
+    /// Charges the partition's tenant for batches that have been read and are not yet part of an answer.
+    pub(super) read_account: Arc<Outbox>,
     /// The size of the last read, which is the estimate for the next.
     pub(super) read_bytes: AtomicUsize,
     /// Held during a search by time, so that no two read the same records for the index.
@@ -202,10 +203,12 @@ impl Partitions {
             converting_in_background: Mutex::default(),
             readers: AtomicUsize::new(0),
             clients: Default::default(),
+            read_account: broker.new_outbox(),
             read_bytes: AtomicUsize::new(FIRST_READ_BYTES),
             searching_times: Arc::default(),
             has_warned: AtomicBool::new(false),
         });
+        partition.read_account.set_tenant(name.tenant());
         by_name.insert(name, (Arc::clone(&partition), now));
         partition
     }
@@ -221,11 +224,6 @@ impl Partitions {
     pub(super) fn with_readers(&self) -> Vec<Arc<Partition>> {
         let all = self.by_name.lock();
         all.values().filter(|(one, _)| one.readers.load(Relaxed) > 0).map(|(one, _)| Arc::clone(one)).collect()
-    }
-
-    /// The account of batches that have been read and are not yet part of an answer.
-    pub(super) fn read_account(&self, broker: &Broker) -> &Arc<Outbox> {
-        self.read_account.get_or_init(|| broker.new_outbox())
     }
 
     /// Expires the caches and forgets unused partitions, unless that has been done lately.

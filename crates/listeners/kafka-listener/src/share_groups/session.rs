@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Access, Grant, LogHandle, Peer};
+use broker::api::{Access, Grant, LogHandle, Outbox, Peer};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -57,6 +57,8 @@ struct Session {
     last_served: PartitionId,
     /// Whether an earlier response had records. A client that asks again after that is known to read.
     has_sent_records: bool,
+    /// Charges the tenant of the first partition for the records that are being read.
+    read_account: Arc<Outbox>,
 }
 
 type PartitionId = (Uuid, i32);
@@ -94,6 +96,9 @@ pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) 
         let response = fetch(&cx, &mut *slot.lock().await, &request).await.unwrap_or_else(|refusal| {
             ShareFetchResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
+        if let Some(session) = &*slot.lock().await {
+            outbox.adopt_tenant(&session.read_account);
+        }
         match Reply::of(&response, cx.version) {
             Reply::Now(Body::One(body)) => {
                 let weight = body.len();
@@ -266,6 +271,7 @@ impl Session {
             partitions: BTreeMap::new(),
             last_served: PartitionId::default(),
             has_sent_records: false,
+            read_account: cx.broker().new_outbox(),
         })
     }
 
@@ -291,7 +297,7 @@ impl Session {
             return found;
         }
         for (id, open) in self.partitions.iter_mut().filter(|(_, open)| open.is_none()) {
-            match Box::pin(OpenPartition::open(cx, *id, &self.group)).await {
+            match Box::pin(OpenPartition::open(cx, *id, &self.group, &self.read_account)).await {
                 Ok(opened) => *open = Some(opened),
                 Err(refusal) => found.push((*id, Err(refusal))),
             }
@@ -301,7 +307,7 @@ impl Session {
             let is_last_try = !self.wait_for_records(min_bytes, deadline, &mut found).await;
             // An error is reported without waiting for memory.
             let until = if found.is_empty() { deadline } else { Instant::now() };
-            let Some(memory) = Held::reserve(&cx.shared, max_bytes, self.has_sent_records, until).await else {
+            let Some(memory) = Held::reserve(&self.read_account, max_bytes, self.has_sent_records, until).await else {
                 return found;
             };
             self.acquire(cx, Allowance { bytes: memory.bytes(), ..allowance }, &mut found).await;
@@ -380,8 +386,9 @@ impl Session {
 }
 
 impl OpenPartition {
-    async fn open(cx: &Cx, (topic, index): PartitionId, group: &Arc<str>) -> Result<Self, Refusal> {
+    async fn open(cx: &Cx, (topic, index): PartitionId, group: &Arc<str>, account: &Outbox) -> Result<Self, Refusal> {
         let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?.partition(index)?, &cx.client.session);
+        account.set_tenant(topic.tenant());
         let grant =
             session.grant(Access::Consume { topic: topic.clone(), subscription: Some(group.to_string()) }).await?;
         let log = session.open_log(&topic).await?.without_expired();
