@@ -25,7 +25,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("proxy-protocol", &["connection-limit"]),
     ("rate-limit", &[]),
     ("tenant-budget", &[]),
-    ("http-server", &["proxy-protocol", "tls", "connection-limit", "rate-limit"]),
+    ("http-server", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "tenant-budget"]),
     ("pulsar-proto", &["checksum"]),
     ("http-client", &["tls"]),
     ("traces", &["tls", "pulsar-proto", "http-client"]),

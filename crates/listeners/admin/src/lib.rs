@@ -56,7 +56,6 @@ mod header_case;
 mod health;
 mod last_hour;
 mod log_filter;
-mod long_requests;
 mod lookup;
 mod message_traces;
 mod message_views;
@@ -108,13 +107,11 @@ use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
 use websocket::WebSockets;
 
-use crate::long_requests::LongRequests;
-
 pub use authentication::Authentication;
 pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
 pub use health::check as check_health;
-pub use http_server::{Limits, Listener, OriginCheck, Site, UploadProbe};
+pub use http_server::{Limits, Listener, LongRequests, OriginCheck, Site, UploadProbe};
 pub use message_traces::bookie_trace_routes;
 pub use subjects::SchemaRegistryApi;
 pub use telemetry::Sample;

@@ -101,7 +101,10 @@ async fn produce(
         )));
     }
     let topic = choose_topic(&admin, &path_params).await?;
-    let _held_until_answered = admin.long_requests.admit_publish(topic.tenant(), &headers)?;
+    let _held_until_answered = admin
+        .long_requests
+        .admit_publish(topic.tenant(), &headers)
+        .map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later")))?;
     if admin.broker.effective_policies(&topic).await?.encryption_required {
         return Err(Refusal::precondition("the topic takes encrypted messages only"));
     }

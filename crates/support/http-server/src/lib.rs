@@ -17,6 +17,7 @@
 //! - Timeouts and the size of headers: `connection` and `socket`. Limits on bodies: `body`.
 //! - The audit log line: `audit`. The log lines about rejected clients: `refusals`.
 //! - Which web pages may use a loopback port: `origins`.
+//! - The tenants' shares of connections and of the memory for bodies: `long_requests`.
 //! - Which connection is evicted: the `connection-limit` crate.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -25,6 +26,7 @@ mod audit;
 mod body;
 mod browsers;
 mod connection;
+mod long_requests;
 mod origins;
 mod refusals;
 mod socket;
@@ -56,6 +58,7 @@ use crate::refusals::Refusals;
 
 pub use crate::audit::AuditEvent;
 pub use crate::body::UNBUDGETED_BYTES;
+pub use crate::long_requests::LongRequests;
 pub use crate::origins::{LOCAL_CLIENT, OriginCheck, Site, VIA_PROXY};
 
 /// The limits on connections and requests.

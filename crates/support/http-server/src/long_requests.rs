@@ -1,25 +1,25 @@
 //! Shares the HTTP server between tenants, for the requests whose duration a tenant decides: WebSockets, and publishes,
 //! which wait for rate limits and storage. They leave room for the admin API, the metrics and health checks.
 
-use axum::http::{HeaderMap, StatusCode, header};
-use broker::api::{Charge, Purpose, ShareExceeded, TenantBudget};
-use http_server::{Limits, UNBUDGETED_BYTES};
+use axum::http::{HeaderMap, header};
+use tenant_budget::{Charge, Purpose, ShareExceeded, TenantBudget};
 
-use crate::reply::Refusal;
+use crate::{Limits, UNBUDGETED_BYTES};
 
 /// This fraction of the connections is kept for other requests.
 const RESERVE_DIVISOR: usize = 16;
 
+/// The tenants' shares of a server's connections and of its memory for bodies. Clones use the same shares.
 #[derive(Clone)]
-pub(crate) struct LongRequests {
-    pub(crate) connections: TenantBudget,
+pub struct LongRequests {
+    pub connections: TenantBudget,
     bodies: TenantBudget,
     max_body_bytes: usize,
 }
 
 impl LongRequests {
     /// `limits` is `None` if the server has none.
-    pub(crate) fn new(limits: Option<&Limits>) -> Self {
+    pub fn new(limits: Option<&Limits>) -> Self {
         let connections = limits.and_then(|limits| limits.connections).unwrap_or(usize::MAX);
         let bodies_bytes = limits.map_or(usize::MAX, Limits::bodies_bytes);
         Self {
@@ -32,18 +32,15 @@ impl LongRequests {
         }
     }
 
-    /// Charges the connection and the body of a publish request to its tenant. Fails with 503 if they do not fit.
-    pub(crate) fn admit_publish(&self, tenant: &str, headers: &HeaderMap) -> Result<[Charge; 2], Refusal> {
-        let refusal = |error: ShareExceeded| {
-            Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later"))
-        };
+    /// Charges the connection and the body of a publish request to its tenant. Fails if they do not fit.
+    pub fn admit_publish(&self, tenant: &str, headers: &HeaderMap) -> Result<[Charge; 2], ShareExceeded> {
         let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let bytes = length.unwrap_or(self.max_body_bytes).saturating_sub(UNBUDGETED_BYTES);
-        let connection = self.connections.account(tenant, Purpose::Count).try_charge(1).map_err(refusal)?;
+        let connection = self.connections.account(tenant, Purpose::Count).try_charge(1)?;
         let account = self.bodies.account(tenant, Purpose::Count);
         // The first body is in memory already, and may be larger than a share.
         let body = if account.used() == 0 { Ok(account.force_charge(bytes)) } else { account.try_charge(bytes) };
-        Ok([connection, body.map_err(refusal)?])
+        Ok([connection, body?])
     }
 }
 
