@@ -29,6 +29,8 @@ pub trait Extension: Any + Send + Sync {
     }
 
     /// Answers a request of an authenticated caller. Checking the caller's permission is up to the extension.
+    ///
+    /// On a broker, the request carries [`LongRequests`](crate::LongRequests), to charge what may wait to its tenant.
     fn serve(self: Arc<Self>, _caller: Caller, _request: Request) -> BoxFuture<'static, Response> {
         Box::pin(reply::unknown_path())
     }
@@ -59,9 +61,12 @@ pub trait Extension: Any + Send + Sync {
 }
 
 /// Middleware that hands a request to the extension that serves it, if there is one.
-pub(crate) async fn dispatch(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+pub(crate) async fn dispatch(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
     match admin.extensions.iter().find(|extension| extension.serves(&request)).cloned() {
-        Some(extension) => extension.serve(request.extensions().get().cloned().unwrap_or_default(), request).await,
+        Some(extension) => {
+            request.extensions_mut().insert(admin.long_requests.clone());
+            extension.serve(request.extensions().get().cloned().unwrap_or_default(), request).await
+        }
         None => next.run(request).await,
     }
 }

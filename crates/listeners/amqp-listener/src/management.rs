@@ -14,6 +14,7 @@ mod views;
 
 use std::sync::Arc;
 
+use admin::LongRequests;
 use authorization::Caller;
 use axum::body::to_bytes;
 use axum::extract::{Query, Request};
@@ -49,6 +50,7 @@ struct Call {
     shared: Arc<Shared>,
     caller: Caller,
     session: Session,
+    long_requests: LongRequests,
 }
 
 enum Answer {
@@ -72,7 +74,8 @@ impl admin::Extension for Management {
             // The HTTP server has received the whole body, within its limit.
             let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
             let (broker, (reply, answer)) = (self.0.gateway.broker(), oneshot::channel());
-            let call = Call { shared: self.0.clone(), session: broker.session(caller.clone()), caller };
+            let long_requests = head.extensions.get().cloned().unwrap_or_else(|| LongRequests::new(None));
+            let call = Call { shared: self.0.clone(), session: broker.session(caller.clone()), caller, long_requests };
             // Neither an import nor the opening of a virtual host may end half-way when the client leaves.
             let shard = random::value::<u32>() as usize % broker.shards();
             broker.spawn_on(shard, TaskKind::Job("AMQP management request"), move || async move {

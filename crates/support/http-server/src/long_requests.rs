@@ -35,7 +35,12 @@ impl LongRequests {
     /// Charges the connection and the body of a publish request to its tenant. Fails if they do not fit.
     pub fn admit_publish(&self, tenant: &str, headers: &HeaderMap) -> Result<[Charge; 2], ShareExceeded> {
         let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let bytes = length.unwrap_or(self.max_body_bytes).saturating_sub(UNBUDGETED_BYTES);
+        self.admit(tenant, length.unwrap_or(self.max_body_bytes))
+    }
+
+    /// Like [`Self::admit_publish`], for a body of known size. Returns the charge of the connection first.
+    pub fn admit(&self, tenant: &str, body_bytes: usize) -> Result<[Charge; 2], ShareExceeded> {
+        let bytes = body_bytes.saturating_sub(UNBUDGETED_BYTES);
         let connection = self.connections.account(tenant, Purpose::Count).try_charge(1)?;
         let account = self.bodies.account(tenant, Purpose::Count);
         // The first body is in memory already, and may be larger than a share.

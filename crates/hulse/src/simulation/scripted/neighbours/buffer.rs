@@ -425,3 +425,28 @@ fn publishes_of_the_management_api_to_a_held_queue_leave_connections_to_operator
         assert_eq!(answers.iter().filter(|(status, _)| *status == 200).count(), 58, "{answers:?}");
     });
 }
+
+#[test]
+fn publishes_of_the_management_api_to_a_held_queue_leave_memory_for_bodies_to_others() {
+    script(async || {
+        // The client memory must not be the first limit that the tenant meets.
+        let server = &standalone(&SETTINGS.replace("64M", "2048M")).await;
+        let (tenant, _) = held(server, "held", Amqp, 0).await;
+        let payload = "x".repeat(1_000_000);
+        let body = &json!({"routing_key": "t", "payload": payload, "payload_encoding": "string"});
+        // The memory for bodies has room for 34 of these, and a tenant's share for 30.
+        let publishing = (0..34_u32).map(|index| async move {
+            wait(SECOND / 5 * index).await;
+            server.call("POST", "/api/exchanges/held%2Fns/amq.default/publish", body).await
+        });
+        let watching = async {
+            wait(10 * SECOND).await;
+            let body = json!({"messages": [{"payload": payload}]});
+            let (status, answer) = server.call("POST", "/topics/persistent/public/default/t", body).await;
+            assert_eq!(status, 200, "{answer}");
+            tenant.lift(server, Quota).await;
+        };
+        let (answers, ()) = tokio::join!(join_all(publishing), watching);
+        assert_eq!(answers.iter().filter(|(status, _)| *status == 200).count(), 30, "{answers:?}");
+    });
+}
