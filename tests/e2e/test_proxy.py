@@ -15,7 +15,7 @@ from certificates import Authority
 from hulse import free_port, until
 from test_authentication import CLASSES, client, guarded, token
 from test_broker import on_etcd
-from websocket import WebSocket
+from websocket import Refused, WebSocket
 from wire import CONNECT, CONNECTED, ERROR, field
 
 assert guarded and on_etcd  # Fixtures.
@@ -130,6 +130,40 @@ def test_all_brokers_are_reached_and_nothing_else(on_etcd, proxied):
     assert [connect(narrow, field(6, f"127.0.0.1:{one.port}")).read()[0] for one in (first, second)] == [CONNECTED, ERROR]
     second.stop()
     exchange(client(proxies[0]), "public/b/after")
+
+
+@pytest.mark.parametrize("path", ["/topics/persistent/{}/n/t", "/api/exchanges/{}%2Fn/e/publish"])
+def test_waiting_publishes_leave_memory_to_other_tenants(proxied, path):
+    broker, address = listen()
+    proxy = proxied(brokerServiceURL=f"pulsar://{address}", brokerWebServiceURL=f"http://{address}")
+    sockets = []
+
+    def is_forwarded(tenant):
+        """The broker never answers."""
+        connection = http.client.HTTPConnection("127.0.0.1", proxy.web_port, timeout=30)
+        connection.request("POST", path.format(tenant), bytes(1_000_000))
+        sockets.append(connection)
+        if broker in select.select([broker, connection.sock], [], [], 30)[0]:
+            sockets.append(broker.accept()[0])
+            return True
+        assert connection.getresponse().status == 503
+        return False
+
+    assert sum(is_forwarded("held") for _ in range(35)) == 30
+    assert is_forwarded("quiet")
+    for one in sockets:
+        one.close()
+
+
+def test_websockets_leave_connections_to_others(server, proxied):
+    proxy = proxied(server, webSocketServiceEnabled="true", maxHttpServerConnections=16)
+    path = "/ws/v2/producer/persistent/public/default/t"
+    sessions = [WebSocket(proxy, path) for _ in range(14)]
+    with pytest.raises(Refused, match="tenant `public` has used up its share"):
+        WebSocket(proxy, path)
+    assert ask(proxy, "/status.html") == (200, "OK")
+    for session in sessions:
+        session.close()
 
 
 def test_redirects_are_followed_by_the_proxy_and_limits_hold(proxied):

@@ -175,6 +175,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "authentication",
             "client",
             "metadata",
+            "tenant-budget",
         ],
     ),
     ("kafka-groups", &[]),

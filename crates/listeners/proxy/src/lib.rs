@@ -42,6 +42,7 @@ use axum::http::HeaderMap;
 use client::Credentials;
 use connection_limit::ConnectionLimiter;
 use futures_util::future::BoxFuture;
+use http_server::LongRequests;
 use metadata::MetadataStore;
 use runtime::{TaskKind, Thread};
 use tls::ClientTls;
@@ -129,6 +130,7 @@ struct Shared {
     limiter: ConnectionLimiter,
     /// Limits the pending lookups of all clients. A lookup takes one permit per KiB.
     lookups: Semaphore,
+    long_requests: LongRequests,
     counters: Counters,
     /// The traffic statistics of each connection.
     connections: Connections,
@@ -161,6 +163,7 @@ impl Proxy {
             brokers: Brokers::new(&settings, store),
             limiter: ConnectionLimiter::new(settings.connections),
             lookups: Semaphore::new(settings.max_lookups),
+            long_requests: LongRequests::new(Some(&settings.web_limits)),
             counters: Counters::default(),
             connections: Connections::new(),
             settings,

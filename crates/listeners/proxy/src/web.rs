@@ -17,9 +17,11 @@ use http_server::{LOCAL_CLIENT, PeerInfo};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use pulsar_proto::topic_name::{TopicName, decode_form};
 use runtime::TaskKind;
 use serde_json::{Value, json};
 use telemetry::log_filter;
+use tenant_budget::{Charge, NO_TENANT};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -152,6 +154,11 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
     let Ok(body) = to_bytes(body, usize::MAX).await else {
         return refuse(StatusCode::BAD_REQUEST, "cannot read the request body");
     };
+    // Only the broker checks permissions. A caller without them holds the charges until its refusal begins to arrive.
+    let charges = tenant_to_charge(&head.uri)
+        .map(|tenant| shared.long_requests.admit(&tenant, body.len()))
+        .transpose()
+        .map_err(|error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later")))?;
     // A functions worker that only its loopback address guards refuses what a proxy forwards.
     headers.append(header::VIA, HeaderValue::from_static(http_server::VIA_PROXY));
     let forwarded = ForwardedRequest { method: head.method, path: path_of(&head.uri), headers, body };
@@ -164,11 +171,34 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         // The tunnel holds the client's connection permit and ends when either side closes.
         Some(client) => drop(runtime::spawn(
             TaskKind::Connection("WebSocket tunnel"),
-            tunnel(client, hyper::upgrade::on(&mut answer), expires),
+            tunnel(client, hyper::upgrade::on(&mut answer), expires, charges.map(|[connection, _body]| connection)),
         )),
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
     Ok(answer.map(|body| stream_body(body, settings.http_timeout)))
+}
+
+/// Returns the tenant of a publish request or a WebSocket, and `None` for other requests.
+///
+/// An AMQP virtual host that names no tenant gets [`NO_TENANT`], because only the brokers know `amqpTenant`.
+fn tenant_to_charge(uri: &Uri) -> Option<String> {
+    let parts = Vec::from_iter(uri.path().trim_end_matches('/').split('/').skip(1));
+    let tenant = match parts[..] {
+        ["topics", _, tenant, ..] | ["ws", "v2", _, _, tenant, ..] => decode_form(tenant).map(String::from),
+        ["ws", ..] => tenant_of_first_topic(uri),
+        ["api", "exchanges", vhost, _, "publish"] => decode_form(vhost)
+            .and_then(|vhost| vhost.trim_start_matches('/').split_once('/').map(|(tenant, _)| tenant.to_owned())),
+        _ => return None,
+    };
+    Some(tenant.unwrap_or_else(|| NO_TENANT.to_owned()))
+}
+
+/// Returns the tenant of a WebSocket that has its topics in the query.
+fn tenant_of_first_topic(uri: &Uri) -> Option<String> {
+    let Query(parameters) = Query::<Vec<(String, String)>>::try_from_uri(uri).ok()?;
+    let lists = parameters.iter().filter(|(name, _)| name == "topics");
+    let first = lists.flat_map(|(_, topics)| topics.split(',')).find(|topic| !topic.is_empty())?;
+    Some(TopicName::parse(first).ok()?.tenant().to_owned())
 }
 
 /// No path passes that a broker could resolve to another one, as Pulsar's web server does with `..` and escapes.
@@ -364,7 +394,7 @@ fn stream_body(body: Incoming, chunk_timeout: Duration) -> Body {
 }
 
 /// Relays an upgraded WebSocket connection until either side closes or the client's credentials expire.
-async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime>) {
+async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime>, _connection: Option<Charge>) {
     let left = expires.map(|end| end.duration_since(now()).unwrap_or_default());
     let (Ok(client), Ok(broker)) = (client.await, broker.await) else { return };
     let halves = |side| tokio::io::split(Box::new(TokioIo::new(side)) as Stream);
@@ -380,7 +410,24 @@ async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime
 
 #[cfg(test)]
 mod tests {
-    use super::lookup_path;
+    use super::{NO_TENANT, lookup_path, tenant_to_charge};
+
+    #[test]
+    fn publishes_and_websockets_are_charged_to_their_tenant() {
+        for (path, tenant) in [
+            ("/topics/persistent/%61/n/x/partitions/2", Some("a")),
+            ("/ws/v2/consumer/persistent/a/n/x/s?topics=b/n/x", Some("a")),
+            ("/ws/v3/consumer/s?topics=,persistent%3A%2F%2Fa%2Fn%2Fx,b/n/x", Some("a")),
+            ("/api/exchanges/a%2Fn/e/publish", Some("a")),
+            ("/api/exchanges/%2Fa%2Fn/e/publish/", Some("a")),
+            ("/api/exchanges/n/e/publish", Some(NO_TENANT)),
+            ("/api/exchanges//a%2Fn/publish", Some(NO_TENANT)),
+            ("/api/exchanges/a%2Fn/publish", None),
+            ("/lookup/v2/topic/persistent/a/n/x", None),
+        ] {
+            assert_eq!(tenant_to_charge(&path.parse().unwrap()).as_deref(), tenant, "{path}");
+        }
+    }
 
     #[test]
     fn the_topic_of_a_request() {
