@@ -184,7 +184,10 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
 fn tenant_to_charge(uri: &Uri) -> Option<String> {
     let parts = Vec::from_iter(uri.path().trim_end_matches('/').split('/').skip(1));
     let tenant = match parts[..] {
-        ["topics", _, tenant, ..] | ["ws", "v2", _, _, tenant, ..] => decode_form(tenant).map(String::from),
+        // Brokers read what follows an escaped slash as a cluster.
+        ["topics", _, tenant, ..] | ["ws", "v2", _, _, tenant, ..] => {
+            decode_form(tenant).and_then(|name| name.split('/').next().map(str::to_owned))
+        }
         ["ws", ..] => tenant_of_first_topic(uri),
         ["api", "exchanges", vhost, _, "publish"] => decode_form(vhost)
             .and_then(|vhost| vhost.trim_start_matches('/').split_once('/').map(|(tenant, _)| tenant.to_owned())),
@@ -415,7 +418,7 @@ mod tests {
     #[test]
     fn publishes_and_websockets_are_charged_to_their_tenant() {
         for (path, tenant) in [
-            ("/topics/persistent/%61/n/x/partitions/2", Some("a")),
+            ("/topics/persistent/%61%2Fc/n/x/partitions/2", Some("a")),
             ("/ws/v2/consumer/persistent/a/n/x/s?topics=b/n/x", Some("a")),
             ("/ws/v3/consumer/s?topics=,persistent%3A%2F%2Fa%2Fn%2Fx,b/n/x", Some("a")),
             ("/api/exchanges/a%2Fn/e/publish", Some("a")),
