@@ -185,7 +185,9 @@ fn tenant_to_charge(uri: &Uri) -> Option<String> {
     let parts = Vec::from_iter(uri.path().trim_end_matches('/').split('/').skip(1));
     let tenant = match parts[..] {
         // Brokers read what follows an escaped slash as a cluster.
-        ["topics", _, tenant, ..] | ["ws", "v2", _, _, tenant, ..] => {
+        ["topics", _, tenant, ..]
+        | ["ws", "v2", _, _, tenant, ..]
+        | ["ws", "producer" | "consumer" | "reader", _, tenant, ..] => {
             decode_form(tenant).and_then(|name| name.split('/').next().map(str::to_owned))
         }
         ["ws", ..] => tenant_of_first_topic(uri),
@@ -420,6 +422,7 @@ mod tests {
         for (path, tenant) in [
             ("/topics/persistent/%61%2Fc/n/x/partitions/2", Some("a")),
             ("/ws/v2/consumer/persistent/a/n/x/s?topics=b/n/x", Some("a")),
+            ("/ws/reader/persistent/a/c/n/x?topics=b/n/x", Some("a")),
             ("/ws/v3/consumer/s?topics=,persistent%3A%2F%2Fa%2Fn%2Fx,b/n/x", Some("a")),
             ("/api/exchanges/a%2Fn/e/publish", Some("a")),
             ("/api/exchanges/%2Fa%2Fn/e/publish/", Some("a")),
