@@ -8,8 +8,6 @@ use crate::BookieConfig;
 
 /// A commit at the limit takes this many times the latency.
 const LATENCIES_PER_COMMIT: u128 = 24;
-/// Unfilled blocks raise the latency at most this much. The shortest commit into them may have been a long one.
-const MAX_UNFILLED_FACTOR: u32 = 8;
 /// The time of a commit up to this size is nearly all latency.
 const SMALL_COMMIT_BYTES: usize = 64 << 10;
 
@@ -19,15 +17,12 @@ pub(crate) struct CommitLimit {
     bytes: usize,
     /// The shortest write and fsync so far. Small commits raise it slowly, in case the disk has become slower.
     latency: Duration,
-    /// The same for commits into blocks that are not filled, whose fsync also has to allocate them.
-    unfilled_latency: Duration,
 }
 
 impl CommitLimit {
     pub(crate) fn new(config: &BookieConfig) -> CommitLimit {
         let bytes = config.commit_bytes;
-        let range = bytes..=config.max_commit_bytes.max(bytes);
-        CommitLimit { range, bytes, latency: Duration::MAX, unfilled_latency: Duration::MAX }
+        CommitLimit { range: bytes..=config.max_commit_bytes.max(bytes), bytes, latency: Duration::MAX }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -43,18 +38,12 @@ impl CommitLimit {
     }
 
     /// Records the time of a commit's write and fsync. Returns whether it was long enough to set the limit.
-    pub(crate) fn on_commit(&mut self, bytes: usize, took: Duration, was_filled: bool) -> bool {
-        let update = |latency: &mut Duration| {
-            let drift = if bytes <= SMALL_COMMIT_BYTES { *latency / 256 } else { Duration::ZERO };
-            *latency = latency.saturating_add(drift).min(took);
-            *latency
-        };
-        let shortest = update(&mut self.latency);
-        let latency = if was_filled { shortest } else { update(&mut self.unfilled_latency) };
-        let latency = latency.min(shortest * MAX_UNFILLED_FACTOR);
+    pub(crate) fn on_commit(&mut self, bytes: usize, took: Duration) -> bool {
+        let drift = if bytes <= SMALL_COMMIT_BYTES { self.latency / 256 } else { Duration::ZERO };
+        self.latency = self.latency.saturating_add(drift).min(took);
         let is_long = bytes > SMALL_COMMIT_BYTES && bytes >= self.bytes / 2;
         if is_long {
-            let wanted = bytes as u128 * LATENCIES_PER_COMMIT * latency.as_nanos() / took.as_nanos().max(1);
+            let wanted = bytes as u128 * LATENCIES_PER_COMMIT * self.latency.as_nanos() / took.as_nanos().max(1);
             self.bytes = usize::try_from(wanted).unwrap_or(usize::MAX).clamp(*self.range.start(), *self.range.end());
         }
         is_long
@@ -71,26 +60,12 @@ mod tests {
         {
             let mut limit = CommitLimit::new(&BookieConfig::default());
             let took = |bytes: usize| Duration::from_micros(latency_us + bytes as u64 / mb_per_second);
-            limit.on_commit(4096, took(4096), true);
+            limit.on_commit(4096, took(4096));
             assert!(!limit.has_grown());
             for _ in 0..5 {
-                limit.on_commit(limit.bytes(), took(limit.bytes()), true);
+                limit.on_commit(limit.bytes(), took(limit.bytes()));
             }
             assert_eq!(limit.bytes() >> 20, limit_mib, "{latency_us} µs, {mb_per_second} MB/s");
         }
-    }
-
-    #[test]
-    fn commits_into_new_blocks_are_sized_by_their_own_latency() {
-        let mut limit = CommitLimit::new(&BookieConfig::default());
-        let mut commit = |bytes: usize, was_filled| {
-            let latency_us = if was_filled { 100 } else { 500 };
-            limit.on_commit(bytes, Duration::from_micros(latency_us + bytes as u64 / 400), was_filled);
-            limit.bytes()
-        };
-        commit(4096, false);
-        commit(4096, true);
-        assert_eq!((0..5).fold(1 << 20, |bytes, _| commit(bytes, false)) >> 20, 4);
-        assert_eq!((0..5).fold(4 << 20, |bytes, _| commit(bytes, true)) >> 20, 1);
     }
 }

@@ -518,11 +518,9 @@ impl BookieStateMachine {
         if let (Some(began), Some(wrote), Some(ended)) = (began, wrote, now()) {
             gate.commit_ended(ended);
             let (write, sync) = (wrote - began, ended - wrote);
-            let was_filled = offset + commit_bytes <= writer.filled_to;
-            is_limit_new =
-                synced.is_ok() && self.commit_limit.on_commit(commit_bytes as usize, write + sync, was_filled);
+            is_limit_new = synced.is_ok() && self.commit_limit.on_commit(commit_bytes as usize, write + sync);
             if self.shared.config.prefill {
-                self.prefill_trial.on_commit(commit_bytes, write + sync, was_filled);
+                self.prefill_trial.on_commit(commit_bytes, write + sync, offset + commit_bytes <= writer.filled_to);
             }
             times.write_us.record(micros(write), 1);
             times.sync_us.record(micros(sync), 1);
