@@ -89,6 +89,7 @@ mod outbound;
 mod placement;
 mod producing;
 mod shard;
+mod signal;
 mod subscription;
 mod topic;
 mod traffic;

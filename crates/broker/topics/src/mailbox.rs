@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,7 +20,7 @@ use policies::ClusterUrl;
 use pulsar_proto::transaction::{Outcome, TxnId};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use crate::consuming::{
     Ack, ConsumerHandle, ConsumerSnapshot, Expiry, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo,
@@ -31,6 +32,7 @@ use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::placement::ShardPin;
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
+use crate::signal::Signal;
 use crate::stats::{
     BufferStats, LogStats, MessageState, PendingAckStats, ShardInspector, StatsDetail, TopicInternalStats, TopicStats,
 };
@@ -543,7 +545,7 @@ pub enum ConsumerCommand {
 #[derive(Default)]
 pub struct Mailbox {
     queue: Mutex<Queue>,
-    notify: Notify,
+    signal: Signal,
     /// See [`Mailbox::spare_time_used`].
     spare_us: AtomicU64,
     /// Where the shard's topics report their traffic.
@@ -582,18 +584,18 @@ impl Mailbox {
             queue.commands.len() == 1
         };
         if was_empty {
-            self.notify.notify_one();
+            self.signal.raise();
         }
     }
 
     /// Makes the shard run a loop iteration without a command.
     pub fn wake(&self) {
-        self.notify.notify_one();
+        self.signal.raise();
     }
 
-    /// Resolves when something was posted since the last call. Cancel-safe.
+    /// Resolves when something was posted since the last call. Only one task may wait. Cancel-safe.
     pub async fn posted(&self) {
-        self.notify.notified().await;
+        poll_fn(|cx| self.signal.poll_raised(cx)).await;
     }
 
     /// Moves everything into the empty `batch`.

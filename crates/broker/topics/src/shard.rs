@@ -38,7 +38,7 @@ use managed_ledger::{
 use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
 use tenant_budget::TenantPermits;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use traces::{Recorder, Tracer};
 
 use self::adds::Adds;
@@ -104,16 +104,15 @@ enum Completion {
 }
 
 /// The queue of task results. It is used on one thread, so it needs no lock.
-#[derive(Default)]
 struct Completions {
     queue: RefCell<Vec<Completion>>,
-    notify: Notify,
+    mailbox: Arc<Mailbox>,
 }
 
 impl Completions {
     fn push(&self, completion: Completion) {
         self.queue.borrow_mut().push(completion);
-        self.notify.notify_one();
+        self.mailbox.wake();
     }
 }
 
@@ -249,13 +248,13 @@ impl<G: ShardRuntime> Shard<G> {
             traces: Recorder::new(Tracer::installed()),
             session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
             adds: Adds::new(sink, env.config.max_publish_buffer_bytes),
+            completions: Rc::new(Completions { queue: RefCell::default(), mailbox: env.mailbox.clone() }),
             env,
             context,
             rounds: Rounds::default(),
             evictions: Evictions::default(),
             last_config: None,
             max_unused_topics,
-            completions: Rc::default(),
             topics: FxHashMap::default(),
             names: BTreeMap::new(),
             failed: FxHashMap::default(),
@@ -292,11 +291,11 @@ impl<G: ShardRuntime> Shard<G> {
         // One timer serves all iterations: registering a new one each time would wake this thread's own poll each time.
         let mut alarm = pin!(self.runtime.sleep(TICK));
         loop {
-            let (mut posted, mut arrived) = (pin!(mailbox.posted()), pin!(completions.notify.notified()));
+            let mut posted = pin!(mailbox.posted());
             let mut has_waited = false;
             // Each source only wakes the loop; the iteration below checks all of them. Both waits are cancel-safe.
             poll_fn(|cx| {
-                if posted.as_mut().poll(cx).is_ready() || arrived.as_mut().poll(cx).is_ready() {
+                if posted.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
                 if (!self.topics.is_empty() || self.loads.has_waiting()) && alarm.as_mut().poll(cx).is_ready() {
@@ -604,7 +603,7 @@ impl<G: ShardRuntime> Shard<G> {
         self.sweep_caches();
         let may_resume = self.out.is_resuming() && self.resumed_reading.len() < RESUMED_READS;
         if !self.dirty.is_empty() || self.rounds.is_in_progress() || may_resume {
-            self.completions.notify.notify_one();
+            self.env.mailbox.wake();
         }
     }
 

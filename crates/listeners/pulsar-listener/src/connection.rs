@@ -9,7 +9,6 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -456,8 +455,6 @@ impl Connection {
 
     /// Returns when there is something to do.
     async fn wait(&mut self) -> Wakeup {
-        let outbox = Arc::clone(self.outbox());
-        let mut ready = pin!(outbox.ready());
         poll_fn(|cx| {
             let mut progress = false;
             // Handle completed requests first, so that their responses are written in this iteration.
@@ -485,7 +482,7 @@ impl Connection {
             if let Poll::Ready(closed) = self.transport.poll_closed(cx) {
                 return Poll::Ready(Wakeup::Closed(closed.into()));
             }
-            progress |= ready.as_mut().poll(cx).is_ready();
+            progress |= self.outbox().poll_ready(cx).is_ready();
             progress |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
             // Handle frames that are already in memory without waiting for a read that may never happen.
             progress |= self.stalled && self.may_serve();

@@ -3,8 +3,10 @@
 //! An item's *weight* is the number of bytes it counts for against the memory limits. A *block* is a buffer that
 //! several entries are slices of.
 
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broker_types::BrokerErrorKind;
@@ -13,12 +15,13 @@ use managed_ledger::Position;
 use parking_lot::Mutex;
 use policies::ClusterUrl;
 use rate_limit::Limit;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use crate::formats::wire::Redeliveries;
 use crate::mailbox::Command;
 use crate::moves::Moved;
 use crate::outbound::OutboundBudget;
+use crate::signal::Signal;
 
 /// One item that a connection must send. It contains everything the listener needs to build the frame.
 #[derive(Debug)]
@@ -159,7 +162,7 @@ pub struct Outbox {
     tenant_bytes: AtomicUsize,
     /// The peer has acknowledged a message, which proves that it reads.
     peer_reads: AtomicBool,
-    notify: Notify,
+    signal: Signal,
     closed: AtomicBool,
     /// Queued messages are expected to wait long, so they are copied out of their shared blocks.
     slow: AtomicBool,
@@ -192,7 +195,7 @@ impl Outbox {
             tenant: OnceLock::new(),
             tenant_bytes: AtomicUsize::new(0),
             peer_reads: AtomicBool::new(false),
-            notify: Notify::new(),
+            signal: Signal::default(),
             closed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             waiting: AtomicU64::new(0),
@@ -219,14 +222,21 @@ impl Outbox {
         }
     }
 
-    /// Resolves when there is something to take (or at once after a [`Self::wake`]). Cancel-safe.
+    /// Resolves when there is something to take (or at once after a [`Self::wake`]). Only one task may wait.
+    /// Cancel-safe.
     pub async fn ready(&self) {
-        self.notify.notified().await;
+        poll_fn(|cx| self.poll_ready(cx)).await;
+    }
+
+    /// Polls for [`Self::ready`].
+    #[inline]
+    pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.signal.poll_raised(cx)
     }
 
     /// Wakes the connection's task without anything to send.
     pub fn wake(&self) {
-        self.notify.notify_one();
+        self.signal.raise();
     }
 
     /// Moves everything queued to the end of `into`. Call [`Self::written`] with the sum of the weights once the bytes
@@ -428,7 +438,7 @@ impl Outbox {
                 queue.append(items);
             }
         }
-        self.notify.notify_one();
+        self.signal.raise();
     }
 
     /// Requests a [`Command::Resume`] to `shard` once at most `left` bytes are queued. Returns false if that is already

@@ -48,8 +48,6 @@ const MAX_FAILURES: usize = 1 << 12;
 /// The producers and the unanswered requests of one connection.
 pub(super) struct Producing {
     outbox: Arc<Outbox>,
-    /// Resolves when the outbox has something.
-    outbox_ready: BoxFuture<'static, ()>,
     taken: Vec<Outgoing>,
     by_key: HashMap<PartitionKey, Arc<Target>>,
     by_id: FxHashMap<u64, Arc<Target>>,
@@ -156,7 +154,6 @@ fn poll_oldest(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
 impl Producing {
     fn new(outbox: Arc<Outbox>) -> Producing {
         Producing {
-            outbox_ready: ready(&outbox),
             outbox,
             taken: Vec::new(),
             by_key: HashMap::default(),
@@ -193,8 +190,7 @@ impl Producing {
     }
 
     fn poll_oldest(&mut self, state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
-        while self.outbox_ready.as_mut().poll(cx).is_ready() {
-            self.outbox_ready = ready(&self.outbox);
+        while self.outbox.poll_ready(cx).is_ready() {
             self.take_answers();
         }
         if let Err(close) = self.submit_requests(state, cx) {
@@ -435,11 +431,6 @@ impl Request {
         let throttle_ms = self.throttle.as_micros().div_ceil(1000) as i32;
         Reply::Now(produce_response::encode(&self.parts, throttle_ms, self.call.version).into())
     }
-}
-
-fn ready(outbox: &Arc<Outbox>) -> BoxFuture<'static, ()> {
-    let outbox = Arc::clone(outbox);
-    Box::pin(async move { outbox.ready().await })
 }
 
 #[cold]

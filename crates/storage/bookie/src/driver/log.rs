@@ -263,8 +263,9 @@ impl Log {
         self.committed_at = clock::now();
         record(&self.state_machine.arrivals, began, &times.queue_us);
         record(&std::mem::take(&mut self.state_machine.arrivals), self.committed_at, &times.answer_us);
-        self.fast_commits.note(self.committed_at - began);
-        self.pace.on_commit(began, self.committed_at - began, requests);
+        let took = self.committed_at - began;
+        self.fast_commits.note(took);
+        self.pace.on_commit(began, took, requests);
         self.next_tick = if self.state_machine.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
     }
 }
