@@ -52,7 +52,7 @@ use crate::background_tasks::compacting::CompactingError;
 use crate::background_tasks::pool::CompactionPool;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::deleting::ClosedTopic;
-use crate::mailbox::{Command, OwnershipGrant, Reply, TopicRequest};
+use crate::mailbox::{Command, Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::Charge;
 use crate::outbound::Outboxes;
 use crate::placement::ShardPin;
