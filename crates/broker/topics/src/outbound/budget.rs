@@ -129,8 +129,9 @@ impl OutboundBudget {
     #[inline]
     fn notify_if_due(&self, used: usize) {
         if self.waiting.load(SeqCst) != 0 && used <= self.notify_at.load(SeqCst) {
-            let waiting_shards = self.waiting.swap(0, SeqCst);
+            // `await_budget` takes the opposite order, so no shard is left waiting without its threshold.
             self.notify_at.store(0, SeqCst);
+            let waiting_shards = self.waiting.swap(0, SeqCst);
             self.post(waiting_shards, || Command::BudgetAvailable);
         }
     }
@@ -151,8 +152,8 @@ impl OutboundBudget {
     /// Requests a [`Command::BudgetAvailable`] to `shard` once usage has fallen to `retry_at`. The shard also retries
     /// periodically: if only connections that do not read remain, nothing is released and no notification is sent.
     pub(crate) fn await_budget(&self, shard: usize, retry_at: usize) {
-        self.notify_at.fetch_max(retry_at, SeqCst);
         self.waiting.fetch_or(1 << shard, SeqCst);
+        self.notify_at.fetch_max(retry_at, SeqCst);
         // The memory may have been released since it was denied.
         self.notify_if_due(self.used_bytes());
     }

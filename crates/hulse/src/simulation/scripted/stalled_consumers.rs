@@ -50,15 +50,28 @@ async fn stalled_consumer(server: &Server, topic: &str, subscription: usize) -> 
 
 #[test]
 fn stalled_consumers_of_one_tenant_do_not_delay_a_new_consumer_of_another() {
+    check_neighbour_of_stalled_consumers(None);
+}
+
+#[test]
+fn stalled_consumers_of_a_scalable_topic_do_not_delay_a_new_consumer_of_another_tenant() {
+    check_neighbour_of_stalled_consumers(Some("scalable/stalled/ns/t"));
+}
+
+/// A PUT on `creating` creates the topic of the stalled consumers.
+fn check_neighbour_of_stalled_consumers(creating: Option<&'static str>) {
     const STALLED: &str = "persistent://stalled/ns/t";
     const QUIET: &str = "persistent://quiet/ns/t";
-    script(async || {
+    script(async move || {
         // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
         let (server, large) = (standalone("--memory-limit=64M").await, "x".repeat(500_000));
         let clusters = server.get("clusters").await;
         for tenant in ["stalled", "quiet"] {
             server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;
             server.put(&format!("namespaces/{tenant}/ns"), ()).await;
+        }
+        if let Some(path) = creating {
+            server.put(path, ()).await;
         }
         server.subscribe(QUIET, "s").await.close().await;
         server.publish(QUIET, [&large]).await;

@@ -143,11 +143,15 @@ impl Relay {
                 "a compacted segment forgets the deletion of a key that its parents have",
             ));
         }
-        let client = ClientEnd::new(gateway, &request.outbox);
+        let (client, parking) = (ClientEnd::new(gateway, &request.outbox), broker.new_outbox());
+        // The segments dispatch by what the tenant holds, wherever the relay has put their messages.
+        for outbox in [&client.own, &parking, &request.outbox] {
+            outbox.set_tenant(request.topic.tenant());
+        }
         let mut relay = Relay {
             links: Links::new(gateway, session.clone(), request.peer.clone(), client.own.clone()),
             client,
-            parking: broker.new_outbox(),
+            parking,
             subscription: Subscription::new(broker, &request),
             request,
             layouts,
