@@ -253,8 +253,11 @@ impl Connection {
             // A producer that waits for no acknowledgement may disconnect right after its last request.
             CloseReason::Transport(Closed::ByPeer | Closed::Lost(_)) => {
                 // Its requests may wait for a rate limit for longer than the timeout.
-                let within = self.state.shared.settings.request_timeout;
-                while !self.drain(within).await && self.state.throttle.is_some() && !self.transport.is_stopping() {}
+                let deadline = Instant::now() + self.state.shared.settings.request_timeout;
+                while !self.drain(DRAIN_TIMEOUT).await
+                    && (Instant::now() < deadline || self.state.throttle.is_some())
+                    && !self.transport.is_stopping()
+                {}
             }
             CloseReason::Transport(Closed::Stopping) => {
                 self.drain(DRAIN_TIMEOUT).await;
