@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use broker::api::{CoarseCharge, NO_TENANT, Purpose};
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use gateway::Principal;
@@ -332,11 +332,11 @@ impl Connection {
             }
             let (topic, queue) = queue_of(start)?;
             let wait = publisher.links.remaining_wait(topic.tenant());
+            let admitted = publisher.links.until_admitted(topic, queue);
             if wait.is_zero() {
-                publisher.links.until_admitted(topic, queue)
-            } else {
-                Some(sleep(wait.min(MAX_UNREAD)).boxed())
+                return admitted;
             }
+            Some(sleep(wait.min(MAX_UNREAD)).then(|()| OptionFuture::from(admitted)).map(drop).boxed())
         })
     }
 
