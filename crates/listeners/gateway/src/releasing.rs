@@ -80,7 +80,7 @@ impl<S: Schedule> Releaser<S> {
         Releaser { schedule: Rc::new(schedule), lanes, idle, next_closing: Instant::now(), tasks, sender, written }
     }
 
-    /// Whether another message may be added. It changes only in [`Self::add`] and [`Self::step`].
+    /// Whether another message may be added. It changes only in the methods that take `&mut self`.
     pub fn has_room(&self) -> bool {
         self.lanes.has_room()
     }
@@ -93,6 +93,17 @@ impl<S: Schedule> Releaser<S> {
 
     pub fn is_writing(&self) -> bool {
         self.lanes.is_writing()
+    }
+
+    /// Whether the batch in flight to a destination has taken at least `time`.
+    pub fn is_stalled(&self, destination: &S::Destination, time: Duration) -> bool {
+        self.lanes.is_stalled(destination, now_ms().saturating_sub(time.as_millis() as u64))
+    }
+
+    /// Makes room at the expense of the [stalled](Self::is_stalled) destinations: their batches in flight no longer take
+    /// any, and those of their waiting copies that `is_moved` selects get the destination `to`.
+    pub fn redirect_stalled(&mut self, time: Duration, to: &S::Destination, is_moved: impl Fn(&S::Content) -> bool) {
+        self.lanes.redirect_stalled(now_ms().saturating_sub(time.as_millis() as u64), to, is_moved);
     }
 
     /// Returns the destinations that still lack a message which has come again after [`Settlement::Return`].

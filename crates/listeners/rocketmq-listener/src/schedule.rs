@@ -3,7 +3,8 @@
 //!
 //! All tenants share the schedule, so it is read on however far a partition is behind. Of the messages for which the
 //! releaser has no spare room, only the position is kept. They stay unacknowledged, and are read again in their turn.
-//! If their tenant may keep no more, they are postponed as soon as they are due, without waiting for their partition.
+//! If their tenant has no memory for that, they are *excess*: they keep their entry and fill the releaser, which applies
+//! back-pressure. The excess messages of a stalled partition are postponed instead.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -13,13 +14,12 @@ use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
 use broker::api::{
-    BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TenantBudget, TopicName,
-    unpinned,
+    BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TopicName, unpinned,
 };
 use futures_util::{StreamExt as _, stream};
 use gateway::{Due, DueOf, LinkEvent, Links, Releaser, Schedule, Settlement, now_ms};
 use prost::Message as _;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
 use crate::held::{self, Envelope, Gone, OWNERSHIP_INTERVAL, Unwrapped};
@@ -33,11 +33,11 @@ const PERMITS: u32 = 1024;
 /// What a message of which only the position is kept needs here and in the subscription, besides its partition's name.
 const POSITION_BYTES: usize = 500;
 
-/// A tenant may keep this many positions even without memory, so that its messages are not postponed for ever.
-const GUARANTEED_POSITIONS: usize = 64;
+/// A partition is stalled while one batch has been in progress for this long.
+const STALL_TIME: Duration = Duration::from_millis(500);
 
-/// At least this many messages may wait for their partitions, however low `maxUnackedMessagesPerBroker` is.
-const MIN_WAITING: usize = 16;
+/// How often a full releaser is searched for stalled partitions.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// So many messages of a batch are read again at a time.
 const CONCURRENT_READS: usize = 16;
@@ -59,8 +59,8 @@ struct Sent {
     at_ms: u64,
     partition: TopicName,
     kept: Kept,
-    /// Counts it among the messages that wait for their partitions, unless it is postponed at once.
-    _counted: Option<Charge>,
+    /// The releaser had no spare room for its entry, and its tenant no memory for its position.
+    is_excess: bool,
 }
 
 enum Kept {
@@ -84,8 +84,10 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
     let consumer = schedule.subscribe(links, SubscriptionType::Shared);
     let mut releaser = Releaser::new(Partitions { shared: Arc::clone(shared), next_warning: Instant::now().into() });
     let (mut ownership, mut arrived) = (interval(OWNERSHIP_INTERVAL), VecDeque::new());
-    let waiting = TenantBudget::new("maxUnackedMessagesPerBroker", max_waiting(shared));
+    let mut stall_check = interval(STALL_CHECK_INTERVAL);
+    stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let is_full = !releaser.has_room();
         // All branches are cancel-safe. Timers come first, so that a busy topic cannot starve them.
         let (settled, mut first) = runtime::select! {
             biased;
@@ -93,6 +95,10 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
                 schedule.check_owner(&shared.broker).await?;
                 held::expire_deletions(shared).await?;
                 continue;
+            }
+            _ = stall_check.tick(), if is_full => {
+                releaser.redirect_stalled(STALL_TIME, &None, |sent| sent.is_excess);
+                (Vec::new(), None)
             }
             settled = releaser.step() => (settled, None),
             event = links.event() => (Vec::new(), Some(event)),
@@ -122,34 +128,25 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
                 let bytes = entry.metadata.encoded_len() + entry.payload.len();
                 // A compressed entry, which only an admin can have written, would be decompressed by the second read.
                 let keeps_entry = releaser.has_spare_room(bytes) || entry.metadata.compression.is_some();
-                let account = waiting.account(partition.tenant(), Purpose::Count);
-                let counted = account.try_charge(1).ok();
-                let keeps_position = counted.is_some() && !keeps_entry;
-                let memory = if keeps_position { charge_position(shared, &partition, account.used()) } else { None };
-                let counted = counted.filter(|_| keeps_entry || memory.is_some());
-                let destination = counted.is_some().then(|| partition.clone());
+                let memory = if keeps_entry { None } else { charge_position(shared, &partition) };
+                let is_excess = !keeps_entry && memory.is_none();
+                let mut destination = Some(partition.clone());
+                if is_excess && releaser.is_stalled(&destination, STALL_TIME) {
+                    destination = None;
+                }
                 let is_in_memory = memory.is_none();
                 let kept = memory.map_or_else(|| Kept::Entry(Box::new(entry)), |_memory| Kept::Position { _memory });
-                let (due_ms, content) = (envelope.due_ms, Sent { at_ms: sent_ms, partition, kept, _counted: counted });
+                let (due_ms, content) = (envelope.due_ms, Sent { at_ms: sent_ms, partition, kept, is_excess });
                 releaser.add(vec![Due { id, destination, due_ms, bytes, is_in_memory, content }]);
             }
         }
     }
 }
 
-/// Returns how many messages of all tenants may wait for their partitions. They are unacknowledged, and a subscription
-/// that the broker has blocked continues only when it is down to half of its limit.
-fn max_waiting(shared: &Shared) -> usize {
-    let config = shared.broker.config();
-    let Some(max) = config.max_unacked_messages_per_broker else { return usize::MAX };
-    ((f64::from(max) * config.unacked_share_when_blocked) as usize / 2).max(MIN_WAITING)
-}
-
-/// Returns `None` if the partition's tenant has used up its share. `waiting` counts its messages, including this one.
-fn charge_position(shared: &Shared, partition: &TopicName, waiting: usize) -> Option<Charge> {
+/// Returns `None` if the partition's tenant has used up its share.
+fn charge_position(shared: &Shared, partition: &TopicName) -> Option<Charge> {
     let account = shared.broker.memory().account(partition.tenant(), Purpose::Deliveries);
-    let bytes = POSITION_BYTES + partition.as_str().len();
-    if waiting <= GUARANTEED_POSITIONS { Some(account.force_charge(bytes)) } else { account.try_charge(bytes).ok() }
+    account.try_charge(POSITION_BYTES + partition.as_str().len()).ok()
 }
 
 impl Partitions {
@@ -181,7 +178,7 @@ impl Schedule for Partitions {
     /// A token is an index in the batch.
     type Writer = Publisher<usize>;
 
-    /// It applies only while a tenant may keep no further messages, so that their entries crowd the releaser.
+    /// It applies only while excess messages crowd the releaser.
     const PATIENCE: Duration = Duration::from_secs(2);
 
     fn writer(&self) -> Publisher<usize> {

@@ -151,20 +151,23 @@ fn a_rocketmq_queue_that_is_far_behind_keeps_its_order_and_delays_no_other_tenan
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rocketmq_tenant_that_may_keep_no_more_due_messages_delays_no_other() {
-    script(async || {
+    // The memory of the smallest node has room for about 21 000 positions of one tenant.
+    const COUNT: usize = 24_000;
+    script_with_seeds(0..1, async || {
         // A node stops, and a topic lacks its bookie.
         announce("");
         runtime::simulation::speed_up_network();
-        let nodes: [Server; 4] = nodes("rocketmqListeners=rocketmq://HOST:9876 maxUnackedMessagesPerBroker=400").await;
+        let nodes: [Server; 4] = nodes("rocketmqListeners=rocketmq://HOST:9876 --memory-limit=128M").await;
         let (server, partition) = (&nodes[0], "public/wide/T-partition-0");
         let four = json!({"bookkeeperEnsemble": 4, "bookkeeperWriteQuorum": 4, "bookkeeperAckQuorum": 4});
         server.put("namespaces/public/wide", json!({"persistence": four})).await;
         server.put("persistent/public/wide/T/partitions", 1).await;
         server.subscribe(partition, "s").await.close().await;
-        let (mut client, due_ms) = (server.rocketmq().await, unix_ms() + 60_000);
+        let (mut client, due_ms) = (server.rocketmq().await, unix_ms() + 300_000);
         client.retries = 100;
-        for body in numbers(0..450) {
+        for body in numbers(0..COUNT) {
             client.send("public|wide%T", &body, json!({"TIMER_DELIVER_MS": due_ms})).await;
         }
         server.put("namespaces/public/wide/unload", ()).await;
@@ -174,15 +177,16 @@ fn a_rocketmq_tenant_that_may_keep_no_more_due_messages_delays_no_other() {
         let mut quiet = server.rocketmq().await;
         quiet.retries = 100;
         quiet.send("other", "first", Value::Null).await;
-        quiet.send("other", "due", json!({"TIMER_DELIVER_MS": due_ms + 3000})).await;
+        quiet.send("other", "due", json!({"TIMER_DELIVER_MS": due_ms + 700})).await;
+        assert!(unix_ms() < due_ms, "the messages are due too early");
         wait(Duration::from_millis(due_ms - unix_ms())).await;
         assert_eq!(quiet.bodies("other", 1, 1).await, ["due"]);
-        let late_ms = unix_ms().saturating_sub(due_ms + 3000);
+        let late_ms = unix_ms().saturating_sub(due_ms + 700);
         assert!(late_ms < 1000, "{late_ms} ms late");
 
         server.delete("namespaces/public/wide/persistence").await;
         wait(SECOND).await;
-        let (consumer, mut missing) = (server.subscribe(partition, "s").await, BTreeSet::from_iter(numbers(0..450)));
+        let (consumer, mut missing) = (server.subscribe(partition, "s").await, BTreeSet::from_iter(numbers(0..COUNT)));
         while !missing.is_empty() {
             missing.remove(&consumer.take(1).await[0]);
         }

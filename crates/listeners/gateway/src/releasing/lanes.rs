@@ -7,7 +7,7 @@
 //!
 //! - No copy is written before it is due.
 //! - A message is acknowledged only when each of its copies is durable, in its destination or again in the schedule.
-//! - A destination gets its copies in the order in which they become due, except those that are postponed.
+//! - A destination gets its copies in the order in which they become due, except those that are postponed or redirected.
 //! - A copy is postponed only if its destination refuses it, or is slow while more than half of the window is taken.
 //!   A slow destination then takes nothing of the window, and has only one batch in memory.
 //! - A copy whose content is not in memory takes nothing of the window, so it delays no other destination.
@@ -121,6 +121,28 @@ impl<I: Copy + Ord, D: Clone + Eq + Hash, C> Lanes<I, D, C> {
 
     pub(super) fn is_writing(&self) -> bool {
         self.destinations.values().chain([&self.postponing]).any(|lane| lane.writing.is_some())
+    }
+
+    /// Whether the batch in flight to a destination has begun at or before `begun_ms`.
+    pub(super) fn is_stalled(&self, destination: &D, begun_ms: u64) -> bool {
+        let writing = self.destinations.get(destination).and_then(|lane| lane.writing);
+        writing.is_some_and(|(since_ms, _)| since_ms <= begun_ms)
+    }
+
+    /// The moved copies join the lane of `to` with the next [`Event::Tick`], which is due at once.
+    pub(super) fn redirect_stalled(&mut self, begun_ms: u64, to: &D, is_moved: impl Fn(&C) -> bool) {
+        for (_, lane) in self.destinations.iter_mut().filter(|(name, _)| *name != to) {
+            let Some((_, load)) = lane.writing.as_mut().filter(|(since_ms, _)| *since_ms <= begun_ms) else { continue };
+            self.load.subtract(std::mem::take(load));
+            for copy in std::mem::take(&mut lane.queue) {
+                if is_moved(&copy.content) {
+                    self.arrivals += 1;
+                    self.early.insert((copy.due_ms, self.arrivals), Due { destination: to.clone(), ..copy });
+                } else {
+                    lane.queue.push_back(copy);
+                }
+            }
+        }
     }
 
     pub(super) fn missing(&self, id: I) -> Option<&[D]> {
@@ -393,6 +415,23 @@ mod tests {
             }
             assert_eq!((self.lanes.load.copies, self.lanes.load.bytes, self.lanes.open.len()), (0, 0, 0));
         }
+    }
+
+    #[test]
+    fn only_the_selected_copies_of_a_stalled_destination_are_redirected() {
+        let (random, mut world) = (&mut StdRng::seed_from_u64(0), World::new(vec![vec![1]; 1100]));
+        world.stalled_until_ms = 1000;
+        while world.lanes.has_room() {
+            world.step(random, 0.0, 0.0);
+        }
+        // The first batch has begun at 20 ms.
+        assert!(!world.lanes.is_stalled(&1, 19) && world.lanes.is_stalled(&1, 20));
+        world.lanes.redirect_stalled(19, &0, |_| true);
+        assert!(!world.lanes.has_room());
+        world.lanes.redirect_stalled(20, &0, |number| (100..900).contains(number));
+        world.finish(random);
+        assert_eq!(world.stored[&0], Vec::from_iter(100..900));
+        assert_eq!(world.stored[&1], Vec::from_iter((0..100).chain(900..1100)));
     }
 
     #[test]
