@@ -432,6 +432,7 @@ fn publishes_of_the_management_api_to_a_held_queue_leave_memory_for_bodies_to_ot
         // The client memory must not be the first limit that the tenant meets.
         let server = &standalone(&SETTINGS.replace("64M", "2048M")).await;
         let (tenant, _) = held(server, "held", Amqp, 0).await;
+        server.put("persistent/public/default/t", ()).await;
         let payload = "x".repeat(1_000_000);
         let body = &json!({"routing_key": "t", "payload": payload, "payload_encoding": "string"});
         // The memory for bodies has room for 34 of these, and a tenant's share for 30.
