@@ -1,7 +1,8 @@
 //! Charges what a connection holds to the tenant of its virtual host.
 //!
 //! No holder waits for ever. A consumer without unacknowledged messages always gets one more, and a publish that finds no
-//! memory is refused after a while, which frees the transaction of its channel.
+//! memory is refused after a while, which frees the transaction of its channel. Only a connection that holds nothing
+//! waits for as long as the publish buffer applies back-pressure to its tenant.
 
 use std::time::Duration;
 
@@ -120,13 +121,18 @@ impl Connection {
 
     async fn charge_publishes(&mut self, is_only_message: bool) -> Result<(), Stop> {
         let (needed, held) = (self.memory.buffered_bytes - OWN_BYTES, self.memory.publishes.amount());
-        let deadline = Instant::now() + if is_only_message && held == 0 { PATIENCE } else { PATIENCE_OF_HOLDERS };
+        let holds_nothing = is_only_message && held == 0;
+        let mut deadline = Instant::now() + if holds_nothing { PATIENCE } else { PATIENCE_OF_HOLDERS };
         while let Err(exceeded) = self.memory.publishes.try_resize(needed) {
             let account = self.memory.publishes.account().clone();
             // One message at a time may exceed the share, or else a large one would never pass.
             if is_only_message && account.used() == held {
                 self.memory.publishes.force_resize(needed);
                 break;
+            }
+            // The acknowledgements of a consumer wait behind the message, and may be what ends the back-pressure.
+            if holds_nothing && self.consumers.is_empty() && self.would_wait_for_buffer(needed) {
+                deadline = Instant::now() + PATIENCE;
             }
             if Instant::now() >= deadline {
                 return Err(precondition(format!("no memory for uncommitted and incomplete messages: {exceeded}")));
@@ -139,6 +145,12 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Whether a message of this size would wait for the publish buffer, as those that hold the memory then do.
+    fn would_wait_for_buffer(&mut self, bytes: usize) -> bool {
+        let bytes = bytes.min(self.transport.network().largest_frame());
+        self.transport.account().try_acquire(bytes).is_none()
     }
 
     /// Charges the messages that are kept and parked. Returns whether consumers that have some may get more.

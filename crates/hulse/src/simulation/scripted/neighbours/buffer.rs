@@ -451,3 +451,24 @@ fn publishes_of_the_management_api_to_a_held_queue_leave_memory_for_bodies_to_ot
         assert_eq!(answers.iter().filter(|(status, _)| *status == 200).count(), 30, "{answers:?}");
     });
 }
+
+#[test]
+fn amqp_messages_that_wait_for_memory_behind_a_rate_limit_are_not_refused() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let servers = small_nodes::<3>().await;
+        let tenant = Tenant::create(&servers[0], "held", Amqp).await;
+        let server = &servers[(tenant.owner(&servers).await + 1) % servers.len()];
+        let mut publishers = tenant.publishers(server, 24).await;
+        tenant.flood(&mut publishers, 10).await;
+        server.post(&tenant.policy("publishRate"), json!({"publishThrottlingRateInByte": 100_000})).await;
+        wait(2 * SECOND).await;
+        // The publish buffer and the client memory have room for about half of these messages.
+        let sending = join_all(publishers.iter_mut().map(|publisher| tenant.send(publisher, 1_500_000)));
+        let lifting = async {
+            wait(MINUTE).await;
+            tenant.lift(server, Rate).await;
+        };
+        assert_eq!(tokio::join!(sending, lifting).0, [true; 24]);
+    });
+}
