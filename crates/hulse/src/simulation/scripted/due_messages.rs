@@ -180,7 +180,8 @@ fn a_rocketmq_tenant_that_may_keep_no_more_due_messages_delays_no_other() {
         quiet.send("other", "due", json!({"TIMER_DELIVER_MS": due_ms + 700})).await;
         assert!(unix_ms() < due_ms, "the messages are due too early");
         wait(Duration::from_millis(due_ms - unix_ms())).await;
-        assert_eq!(quiet.bodies("other", 1, 1).await, ["due"]);
+        // The earlier connection has been closed as idle.
+        assert_eq!(server.rocketmq().await.bodies("other", 1, 1).await, ["due"]);
         let late_ms = unix_ms().saturating_sub(due_ms + 700);
         assert!(late_ms < 1000, "{late_ms} ms late");
 
