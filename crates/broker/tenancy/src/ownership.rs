@@ -291,6 +291,8 @@ pub struct OwnershipDriver {
     is_store_unreachable: AtomicBool,
     /// See [`Self::keep_bundles_without_session`].
     keeps_bundles: AtomicBool,
+    /// Set by [`Self::release_all`].
+    is_stopped: AtomicBool,
     /// The generation of the session in which each bundle's node was last acquired.
     node_generations: Mutex<FxHashMap<Bundle, u64>>,
     /// The threads that serve topics, and close them when a bundle is given up.
@@ -314,6 +316,7 @@ impl OwnershipDriver {
             transfers: Mutex::default(),
             is_store_unreachable: AtomicBool::new(false),
             keeps_bundles: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
             node_generations: Mutex::default(),
             shards,
         }
@@ -554,8 +557,9 @@ impl OwnershipDriver {
     }
 
     /// Releases all bundles, so that other brokers need not wait for the session to end. Their topics must already be
-    /// closed.
+    /// closed. No bundle is acquired afterwards.
     pub async fn release_all(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
         let bundles = self.state_machine.lock().release_all();
         for bundle in bundles {
             // A node that is not deleted here disappears with the session.
@@ -637,6 +641,10 @@ impl OwnershipDriver {
     /// A broker that has not yet seen a split finds the parent bundle unowned while other brokers own its parts. The
     /// new boundaries are stored before the parent is released, so checking them after creating the node detects this.
     async fn acquire(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
+        // A background task could otherwise adopt a node that `release_all` is about to delete.
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping"));
+        }
         let generation = self.store.session().current().generation;
         let node_owner = self.take_node(bundle).await?;
         if matches!(node_owner, NodeOwner::Us) && self.is_split(bundle).await? {
