@@ -233,6 +233,15 @@ impl PublishAccount {
         has_taken.then(|| self.lease_message(bytes, first))
     }
 
+    /// Whether [`Self::try_acquire`] would succeed for a message of this size, or of that of the largest frame if that is
+    /// less. It takes nothing.
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        let Account { budget, share, .. } = &*self.0;
+        let (level, bytes) = (share.level(), bytes.min(budget.largest_frame()));
+        level.own + bytes <= level.bulk_share(budget.open_limit())
+            && (bytes <= SMALL_FRAME || !self.is_next_first() || FirstMessage::would_begin(self, bytes))
+    }
+
     /// Waits for room for a message that does not come straight from a frame. One above
     /// [`Network::largest_frame`](crate::Network::largest_frame) waits only for the room of such a frame, and may exceed
     /// the buffer by the rest.
@@ -300,17 +309,21 @@ impl PublishAccount {
     }
 
     /// Whether a large message may begin to take room. If it is a first message, `first` counts it from now on.
-    ///
-    /// What another broker forwards has been counted there, and two brokers must not wait for each other. The frames
-    /// without a tenant are not counted either, because they would keep those of all tenants waiting.
     fn may_begin(&self, bytes: usize, first: &mut Option<Box<FirstMessage>>) -> bool {
-        let Account { budget, overdraft, .. } = &*self.0;
-        let is_limited = budget.first_messages.are_limited() && overdraft.is_none() && self.tenant() != NO_TENANT;
-        if !is_limited || first.is_some() || !self.holds_nothing() {
+        if first.is_some() || !self.is_next_first() {
             return true;
         }
         *first = FirstMessage::try_begin(self, bytes);
         first.is_some()
+    }
+
+    /// Whether the next large message counts as a first message.
+    ///
+    /// What another broker forwards has been counted there, and two brokers must not wait for each other. The frames
+    /// without a tenant are not counted either, because they would keep those of all tenants waiting.
+    fn is_next_first(&self) -> bool {
+        let Account { budget, overdraft, .. } = &*self.0;
+        budget.first_messages.are_limited() && overdraft.is_none() && self.tenant() != NO_TENANT && self.holds_nothing()
     }
 
     #[inline]

@@ -130,8 +130,9 @@ impl Connection {
                 self.memory.publishes.force_resize(needed);
                 break;
             }
-            // The acknowledgements of a consumer wait behind the message, and may be what ends the back-pressure.
-            if holds_nothing && self.consumers.is_empty() && self.would_wait_for_buffer(needed) {
+            // Without room in the publish buffer, those who hold the memory wait for that. The acknowledgements of a
+            // consumer wait behind its message, and may be what frees it.
+            if holds_nothing && self.consumers.is_empty() && !self.transport.account().has_room_for(needed) {
                 deadline = Instant::now() + PATIENCE;
             }
             if Instant::now() >= deadline {
@@ -145,12 +146,6 @@ impl Connection {
             }
         }
         Ok(())
-    }
-
-    /// Whether a message of this size would wait for the publish buffer, as those that hold the memory then do.
-    fn would_wait_for_buffer(&mut self, bytes: usize) -> bool {
-        let bytes = bytes.min(self.transport.network().largest_frame());
-        self.transport.account().try_acquire(bytes).is_none()
     }
 
     /// Charges the messages that are kept and parked. Returns whether consumers that have some may get more.

@@ -89,6 +89,13 @@ impl FirstMessage {
         Some(Box::new(FirstMessage { account: account.clone(), bytes, read_at: None, answered_bytes: 0 }))
     }
 
+    /// Whether [`Self::try_begin`] would succeed.
+    pub(super) fn would_begin(account: &PublishAccount, bytes: usize) -> bool {
+        let Account { budget, share, .. } = &*account.0;
+        let counts = budget.first_messages.counts.lock();
+        counts.get(&Key::of(account, bytes)).is_none_or(|count| count.admits(bytes, share.level(), budget))
+    }
+
     pub(super) fn note_read(&mut self) {
         self.read_at = Some(since_start());
     }

@@ -99,6 +99,7 @@ fn first_messages_take_a_third_of_what_others_leave_and_at_least_one_passes() {
     assert_eq!(frames.len(), 5);
     assert!(begin("a", 3 * MB).is_some() && begin("a", 4 * MB).is_none());
     let task = budget.account("a", None);
+    assert!(task.has_room_for(3 * MB) && !task.has_room_for(4 * MB));
     assert!(task.try_acquire(4 * MB).is_none() && try_finish(pin!(task.acquire(4 * MB))).is_none());
     assert!(frames.iter_mut().all(|room| grows(room, 5 * MB, 5 * MB)));
     assert!(grows(&mut budget.account("b", None).begin_frame(2), 56 * MB, 56 * MB));
