@@ -643,7 +643,7 @@ impl OwnershipDriver {
     async fn acquire(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
         // A background task could otherwise adopt a node that `release_all` is about to delete.
         if self.is_stopped.load(Ordering::SeqCst) {
-            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping"));
+            return Err(BrokerError::stopping());
         }
         let generation = self.store.session().current().generation;
         let node_owner = self.take_node(bundle).await?;

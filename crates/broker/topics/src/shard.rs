@@ -293,7 +293,7 @@ impl<G: ShardRuntime> Shard<G> {
         loop {
             let mut posted = pin!(mailbox.posted());
             let mut has_waited = false;
-            // Each source only wakes the loop; the iteration below checks all of them. Both waits are cancel-safe.
+            // Each source only wakes the loop; the iteration below checks all of them. The wait is cancel-safe.
             poll_fn(|cx| {
                 if posted.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());

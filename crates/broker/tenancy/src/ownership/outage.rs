@@ -59,6 +59,7 @@ impl OwnershipDriver {
                 tracing::debug!(%bundle, %error, "cannot acquire a bundle again yet");
                 return false;
             }
+            Err(error) if error.is_stopping() => {}
             Ok(NodeOwner::Other(_)) | Err(_) => {
                 tracing::warn!(%bundle, "bundle was taken over while this broker had no metadata session: closing its topics");
                 self.feed(Event::Unload { bundle: bundle.clone(), done: oneshot::channel().0 });
