@@ -384,6 +384,16 @@ groups:
             These topics grow until a compaction succeeds. The broker's log has their names and the cause under
             `cannot compact the topic`. Remove the cause, and run `hulse admin topics compact`.
 
+      # A loaded topic counts for a day after its possible loss was noticed.
+      - alert: HulseMessagesPossiblyLost
+        expr: hulse_topics_with_possible_loss > 0
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $value }} topics on {{ $labels.instance }} may have lost messages that were confirmed from memory.'
+          description: >-
+            Several bookies crashed while these topics had a write cache. The console names them, and
+            `hulse admin topics stats` gives the last message that was kept under `writeCache`. Send the later ones again.
+
       - alert: HulseGarbageCollectionStopped
         expr: hulse_garbage_stopped == 1
         for: 30m

@@ -228,6 +228,10 @@ CASES = {
         ([series("hulse_topics_with_failed_compaction", 1)], WARNING),
         ([series("hulse_topics_with_failed_compaction", 0)], QUIET),
     ],
+    "HulseMessagesPossiblyLost": [
+        ([series("hulse_topics_with_possible_loss", 1)], CRITICAL),
+        ([series("hulse_topics_with_possible_loss", 0)], QUIET),
+    ],
     "HulseGarbageCollectionStopped": [
         ([series("hulse_garbage_stopped", 1)], WARNING),
         ([series("hulse_garbage_stopped", 0)], QUIET),

@@ -149,14 +149,13 @@ impl StatsCollector {
         self.inspect_batch(batch, |inspector, key| inspector.load(key)).await
     }
 
-    /// Returns the main figures of each topic in a batch, and the metrics of those that have a backlog or a failed
-    /// compaction.
+    /// Returns the main figures of each topic in a batch, and the metrics of those that have a backlog or a fault.
     pub async fn summaries_of(&self, batch: TopicBatch) -> Vec<(TopicFigures, Option<Box<TopicMetrics>>)> {
         self.inspect_batch(batch, |inspector, key| {
             let figures = TopicFigures::of(inspector, key)?;
             let summary = &figures.summary;
             let detail = MetricsDetail { replication: summary.replicators > 0, ..MetricsDetail::default() };
-            let is_behind = summary.msg_backlog > 0 || summary.replication_backlog > 0 || summary.has_failed_compaction;
+            let is_behind = summary.msg_backlog > 0 || summary.replication_backlog > 0 || summary.has_fault;
             Some((figures, if is_behind { inspector.metrics(key, detail).map(Box::new) } else { None }))
         })
         .await

@@ -402,6 +402,8 @@ pub struct TopicMetrics {
     pub cached_bytes: u64,
     /// The number of topics whose last compaction has failed.
     pub failed_compactions: u64,
+    /// The number of topics that have noticed in the last day that messages of their write cache may be lost.
+    pub recent_losses: u64,
     /// Present if the topic has been written or read since it was opened.
     pub storage: Option<Box<StorageMetrics>>,
     /// Present if the topic has seen transactions.
@@ -434,6 +436,7 @@ impl TopicMetrics {
         self.backlog_size += other.backlog_size;
         self.cached_bytes += other.cached_bytes;
         self.failed_compactions += other.failed_compactions;
+        self.recent_losses += other.recent_losses;
         self.average_msg_size = if self.rate_in > 0.0 { self.throughput_in / self.rate_in } else { 0.0 };
         self.backlog_quota.add(&other.backlog_quota);
         if let Some(storage) = &other.storage {

@@ -347,6 +347,7 @@ impl Page {
             // The logical size equals the storage size, as for a single copy on one bookie.
             ("pulsar_broker_storage_logical_size", sum.storage_size.into()),
             ("hulse_topics_with_failed_compaction", sum.failed_compactions.into()),
+            ("hulse_topics_with_possible_loss", sum.recent_losses.into()),
         ] {
             self.family(name, "gauge");
             self.value(name, &[], value);

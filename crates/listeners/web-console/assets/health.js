@@ -31,6 +31,7 @@ const SUMMARIES = {
   HulseSubscriptionBlocked: () => "Blocked by unacknowledged messages",
   HulseRedeliveryHigh: (share) => `${percent(share)} of the deliveries are redeliveries`,
   HulseTopicCompactionFailed: () => "The last compaction has failed",
+  HulseMessagesPossiblyLost: () => "Messages that were confirmed from memory may be lost",
   HulseBookieAddLatencyHigh: (ms) => `1 % of the writes take over ${count(ms)} ms`,
   HulseBookieReadLatencyHigh: (ms) => `1 % of the reads take over ${count(ms)} ms`,
   HulseJournalSyncSlow: (ms) => `1 % of the fsyncs take over ${count(ms)} ms`,

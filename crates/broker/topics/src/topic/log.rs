@@ -103,6 +103,12 @@ impl TopicLog {
         }
     }
 
+    /// Whether it was noticed lately that messages of the write cache may be lost.
+    pub(super) fn has_recent_loss(&self, now: Now) -> bool {
+        let lost = self.managed().and_then(ManagedLedger::write_cache_stats).and_then(|stats| stats.lost_tails);
+        lost.is_some_and(|lost| lost.is_recent(now))
+    }
+
     pub(super) fn add(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.add(now, entry, out),

@@ -400,6 +400,7 @@ impl Topic {
             backlog_quota: self.maintenance.quota.metrics(self.backlogs(), &storage, now),
             cached_bytes: storage.cached_bytes as u64,
             failed_compactions: self.followers.compaction.has_failed().into(),
+            recent_losses: self.ledger.has_recent_loss(now).into(),
             storage: self.meters.storage.last().map(Box::new),
             transactions: self.followers.transactions.counts(),
             replication: match detail.replication {

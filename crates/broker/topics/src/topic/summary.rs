@@ -31,9 +31,9 @@ pub struct TopicSummary {
     pub consumers: u64,
     pub replicators: u64,
     pub replication_backlog: u64,
-    /// Only for the alerts of a single topic; sums leave it out.
+    /// Whether a compaction has failed or messages may be lost. It is for the alerts of a single topic; sums leave it out.
     #[serde(skip)]
-    pub has_failed_compaction: bool,
+    pub has_fault: bool,
 }
 
 impl TopicSummary {
@@ -92,7 +92,7 @@ impl Topic {
             consumers: self.consuming.consumers.len() as u64,
             replicators: replicators.len() as u64,
             replication_backlog: replicators.values().map(|one| one.replication_backlog).sum(),
-            has_failed_compaction: self.followers.compaction.has_failed(),
+            has_fault: self.followers.compaction.has_failed() || self.ledger.has_recent_loss(now),
             ..TopicSummary::default()
         }
     }

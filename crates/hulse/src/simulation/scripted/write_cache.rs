@@ -286,6 +286,10 @@ fn a_power_loss_of_all_takes_only_the_stated_tail_and_says_so() {
         let shown = stats(server, "t").await;
         assert!(is_logged(LOSS) && shown["possibleLosses"] == 1, "{shown}");
         assert!(shown["lastPossibleLossAfter"].as_str().unwrap().ends_with(&format!(":{}", kept.len() - 1)), "{shown}");
+        let counts = join_all(servers.iter().map(|server| server.metric("hulse_topics_with_possible_loss", &[]))).await;
+        let alert = server.get("alerts").await["alerts"]["HulseMessagesPossiblyLost"].take();
+        assert!(counts.iter().sum::<f64>() == 1.0 && alert["count"] == 1, "{counts:?} {alert}");
+        assert_eq!(alert["worst"][0]["topic"], "persistent://public/default/t");
 
         // Deduplication has forgotten the lost messages, so they can be sent again.
         let producer = server.pulsar().producer("t", options).await.unwrap();

@@ -52,6 +52,7 @@ rules! {
     BLOCKED "HulseSubscriptionBlocked" NEVER, 0.0;
     REDELIVERY "HulseRedeliveryHigh" 0.05, 0.25;
     COMPACTION "HulseTopicCompactionFailed" 0.0, NEVER;
+    POSSIBLE_LOSS "HulseMessagesPossiblyLost" NEVER, 0.0;
     BOOKIE_ADD "HulseBookieAddLatencyHigh" 100.0, 500.0;
     BOOKIE_READ "HulseBookieReadLatencyHigh" 1000.0, NEVER;
     JOURNAL_SYNC "HulseJournalSyncSlow" 20.0, 100.0;
@@ -150,7 +151,7 @@ impl OpenAlerts {
         }
     }
 
-    /// Judges a topic with its subscriptions and replicators. Without a backlog, only its compaction can fail.
+    /// Judges a topic with its subscriptions and replicators. Without a backlog, only a fault opens an alert.
     pub(crate) fn judge_topic(&mut self, metrics: &TopicMetrics) {
         let (topic, quota) = (("topic", metrics.topic.as_str()), &metrics.backlog_quota);
         let share = |used: f64, limit: i64| if limit > 0 { used / limit as f64 } else { 0.0 };
@@ -158,6 +159,7 @@ impl OpenAlerts {
         self.judge(&SIZE_QUOTA, share(metrics.backlog_size as f64, quota.limit_bytes), &[topic]);
         self.judge(&TIME_QUOTA, share(quota.age_seconds as f64, quota.limit_seconds), &[topic]);
         self.judge(&COMPACTION, metrics.failed_compactions as f64, &[topic]);
+        self.judge(&POSSIBLE_LOSS, metrics.recent_losses as f64, &[topic]);
         for one in &metrics.subscription_metrics {
             let labels = [topic, ("subscription", one.subscription.as_str())];
             let default_limit = (one.consumers * 50_000).clamp(50_000, 200_000);
@@ -252,6 +254,7 @@ mod tests {
         of_subscription(|one| (one.rate_out, one.rate_redeliver) = (10.0, 1.0), &["RedeliveryHigh warning s t"]);
         check(&|topic| topic.backlog_size = 6 << 30, &["BacklogSizeHigh warning t"]);
         check(&|topic| topic.failed_compactions = 1, &["TopicCompactionFailed warning t"]);
+        check(&|topic| topic.recent_losses = 1, &["MessagesPossiblyLost critical t"]);
         check(
             &|topic| (topic.backlog_size, topic.backlog_quota.limit_bytes) = (9, 10),
             &["BacklogNearSizeQuota critical t"],

@@ -16,6 +16,9 @@ use super::*;
 /// Hulse's property with the [`LostTails`], as `count:unix_ms:ledger:entry`.
 const LOST_TAILS: &str = "hulse.lost-tails-1";
 
+/// How long a possible loss counts as recent, and so keeps its alert open.
+const RECENT_MS: u64 = 24 * 60 * 60 * 1000;
+
 /// See [`ManagedLedger::write_cache_stats`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteCacheStats {
@@ -85,6 +88,12 @@ impl ManagedLedger {
 }
 
 impl LostTails {
+    /// Whether the last case was noticed less than a day ago.
+    #[must_use]
+    pub fn is_recent(&self, now: Now) -> bool {
+        now.unix_ms.saturating_sub(self.noticed_unix_ms) < RECENT_MS
+    }
+
     fn parse(text: &str) -> Option<LostTails> {
         let numbers: Vec<i64> = text.split(':').map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let [count, noticed_ms, ledger, entry] = numbers[..] else { return None };
@@ -124,5 +133,8 @@ mod tests {
         assert_eq!(properties, [KeyValue { key: "hulse.lost-tails-1".into(), value: golden.into() }]);
         let expected = LostTails { count: 2, noticed_unix_ms: now.unix_ms, after: Position::new(9, 41) };
         assert_eq!(LostTails::parse(golden), Some(expected));
+
+        let is_recent_after = |hours: u64| expected.is_recent(Now { unix_ms: now.unix_ms + hours * 3_600_000, ..now });
+        assert_eq!([0, 23, 24].map(is_recent_after), [true, true, false]);
     }
 }
