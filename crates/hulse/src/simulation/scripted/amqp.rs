@@ -1,5 +1,6 @@
 //! The timers of AMQP: TTLs, delays, temporary queues and the retention of streams.
 
+mod dead_letters;
 mod policies;
 
 use crate::simulation::protocols::amqp::*;

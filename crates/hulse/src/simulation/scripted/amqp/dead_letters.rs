@@ -1,0 +1,93 @@
+//! What waits for a held dead letter queue is charged to its tenant, stops no other queue, and is not lost.
+
+use super::{NONE, dead_letters_to};
+use crate::simulation::protocols::amqp::*;
+use crate::simulation::script::*;
+
+const QUOTA: &str = "dead/backlogQuota";
+
+/// Returns a server whose queue `dead` has one message, and is held by its backlog quota.
+async fn with_held_queue() -> (Server, Channel) {
+    let server = standalone("--amqp --memory-limit=128M backlogQuotaCheckIntervalInSeconds=1").await;
+    let mut channel = server.amqp().await;
+    channel.declare("dead", NONE).await;
+    channel.publish("dead", ["first"]).await;
+    server.post(&topic(QUOTA), json!({"limitSize": 1, "limitTime": -1, "policy": "producer_request_hold"})).await;
+    wait(2 * SECOND).await;
+    (server, channel)
+}
+
+fn expiring(body: &str, ttl_ms: u32) -> Content {
+    Content { expiration: Some(ttl_ms.to_string()), ..Content::new(body) }
+}
+
+async fn charged_bytes(server: &Server) -> u64 {
+    server.metric_sum("hulse_client_memory_bytes", &[]).await
+}
+
+#[test]
+fn a_held_dead_letter_queue_stops_neither_the_clients_of_its_source_nor_other_dead_letters() {
+    script(async || {
+        let (server, mut channel) = with_held_queue().await;
+        channel.declare("free", NONE).await;
+        for (queue, target) in [("q", "dead"), ("other", "free")] {
+            channel.declare(queue, dead_letters_to(target)).await;
+        }
+        channel.try_publish("", "q", &expiring("expired", 1000)).await.unwrap();
+        channel.publish("q", ["alive"]).await;
+        wait(3 * SECOND).await;
+        let began = Instant::now();
+        assert_eq!(channel.ready("q").await, 1);
+        assert_eq!(channel.get("q").await.unwrap().content.body, "alive");
+        channel.consume("q").await;
+        channel.try_publish("", "other", &expiring("beside", 1)).await.unwrap();
+        channel.consume("free").await;
+        assert_eq!(channel.bodies(1).await, ["beside"]);
+        assert!(began.elapsed() < 4 * SECOND, "{:?}", began.elapsed());
+        server.delete(&topic(QUOTA)).await;
+        channel.consume("dead").await;
+        assert_eq!(channel.bodies(2).await, ["first", "expired"]);
+    });
+}
+
+#[test]
+fn expired_messages_that_wait_for_their_dead_letter_queue_leave_their_tenant_memory_for_deliveries() {
+    script(async || {
+        announce("cannot enforce the limits of an AMQP queue");
+        let (server, mut channel) = with_held_queue().await;
+        let content = expiring(&"x".repeat(100_000), 10_000);
+        for queue in numbers(0..8) {
+            channel.declare(&queue, dead_letters_to("dead")).await;
+            for _ in 0..20 {
+                channel.try_publish("", &queue, &content).await.unwrap();
+            }
+        }
+        // Each sweep has given up once. The messages and their dead letters would take 32 MB, and the share is 17 MB.
+        wait(55 * SECOND).await;
+        let charged = charged_bytes(&server).await;
+        assert!((1_000_000..13_000_000).contains(&charged), "{charged}");
+        server.delete(&topic(QUOTA)).await;
+        until_equal(async || channel.ready("dead").await, 161).await;
+        until(async || charged_bytes(&server).await < 100_000).await;
+    });
+}
+
+#[test]
+fn rejected_messages_stay_charged_until_their_dead_letters_are_stored() {
+    script(async || {
+        let (server, mut channel) = with_held_queue().await;
+        channel.declare("q", dead_letters_to("dead")).await;
+        channel.publish("q", vec!["x".repeat(100_000); 10]).await;
+        channel.consume("q").await;
+        channel.bodies(10).await;
+        for tag in 1..=10 {
+            channel.reject(tag).await;
+        }
+        wait(5 * SECOND).await;
+        let charged = charged_bytes(&server).await;
+        assert!(charged > 900_000, "{charged}");
+        server.delete(&topic(QUOTA)).await;
+        until_equal(async || channel.ready("dead").await, 11).await;
+        until(async || charged_bytes(&server).await < 100_000).await;
+    });
+}
