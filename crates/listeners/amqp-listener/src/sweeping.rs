@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
@@ -49,6 +49,9 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a sweep follows a topic that has moved, to acknowledge what it has removed.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a client waits for a sweep that may itself wait for a dead letter queue.
+const CLIENT_PATIENCE: Duration = Duration::from_secs(1);
+
 /// The most bytes and rounds that one sweep takes, so that it ends although producers keep up with it.
 const MAX_TAKEN_BYTES: usize = 4 << 20;
 const MAX_ROUNDS: usize = 64;
@@ -58,6 +61,8 @@ const MAX_ROUNDS: usize = 64;
 pub(crate) struct Sweeper {
     is_started: AtomicBool,
     wake: Notify,
+    /// The number of sweeps that go on although their clients have stopped waiting.
+    detached: AtomicUsize,
     /// Held during a sweep: two at once would each drop the overflow.
     sizes: Mutex<Sizes>,
     /// The same for a stream.
@@ -121,6 +126,27 @@ pub(crate) fn start(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
 pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
     if queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local(vhost, queue).await {
         let _ = Box::pin(sweep(vhost, queue)).await;
+    }
+}
+
+/// Like [`bring_up_to_date`], but a held dead letter queue does not stop the caller, who may then see what is overdue.
+pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
+    if queue.current().arguments.dead_letter_exchange.is_none() {
+        return bring_up_to_date(vhost, queue).await;
+    }
+    if queue.sweeper.detached.load(Relaxed) > 0 {
+        return;
+    }
+    let (vhost, swept) = (vhost.clone(), queue.clone());
+    let mut sweeping = Box::pin(async move { bring_up_to_date(&vhost, &swept).await });
+    if timeout(CLIENT_PATIENCE, &mut sweeping).await.is_err() {
+        let queue = queue.clone();
+        queue.sweeper.detached.fetch_add(1, Relaxed);
+        // If this sweep were dropped, the next one would repeat the dead letters that it has sent.
+        runtime::spawn(TaskKind::Job("AMQP queue sweep"), async move {
+            sweeping.await;
+            queue.sweeper.detached.fetch_sub(1, Relaxed);
+        });
     }
 }
 

@@ -96,7 +96,7 @@ impl Connection {
         } else {
             let queue = self.readable_queue(number, &queue).await?;
             self.flush().await?;
-            sweeping::bring_up_to_date(self.vhost(), &queue).await;
+            sweeping::bring_up_to_date_briefly(self.vhost(), &queue).await;
             let purpose = if exclusive && !queue.is_stream() { CONSUME_EXCLUSIVELY } else { CONSUME };
             let shown = [
                 (PEER, self.transport.remote().to_string()),
@@ -191,7 +191,7 @@ impl Connection {
         }
         self.flush().await?;
         self.vhost().touch(&queue).await?;
-        sweeping::bring_up_to_date(self.vhost(), &queue).await;
+        sweeping::bring_up_to_date_briefly(self.vhost(), &queue).await;
         let found = self.get(number, &queue, get.no_ack).await;
         if let Some(id) = self.getter(number, &queue) {
             self.set_asking(id, false);

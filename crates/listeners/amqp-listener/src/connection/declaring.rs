@@ -151,7 +151,7 @@ impl Connection {
             (queue, is_new)
         };
         vhost.touch(&queue).await?;
-        sweeping::bring_up_to_date(&vhost, &queue).await;
+        sweeping::bring_up_to_date_briefly(&vhost, &queue).await;
         let depth = match unless_missing(queue.depth(vhost.broker()).await.map_err(Exception::from))? {
             Some(depth) => depth,
             // Another broker may own the topic, and expire the queue without knowing of this declaration.
