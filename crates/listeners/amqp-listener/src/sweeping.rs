@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
-use broker::api::{Ack, AckId, AckIds, NewConsumer, Peer, Position, StoredMessage};
+use broker::api::{Ack, AckId, AckIds, Charge, NewConsumer, Peer, Position, Purpose, StoredMessage};
 use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
 use pulsar_proto::EntryFacts;
 use runtime::TaskKind;
@@ -55,6 +55,12 @@ const CLIENT_PATIENCE: Duration = Duration::from_secs(1);
 /// The most bytes and rounds that one sweep takes, so that it ends although producers keep up with it.
 const MAX_TAKEN_BYTES: usize = 4 << 20;
 const MAX_ROUNDS: usize = 64;
+
+/// What a round may take whatever its tenant has left. It always takes one message.
+const MIN_TAKEN_BYTES: usize = 64 << 10;
+
+/// A message is in memory together with its dead letter, which gives up its room in the publish buffer if it is held.
+const COPIES_IN_MEMORY: usize = 2;
 
 /// The sweeping state of one queue.
 #[derive(Default)]
@@ -102,6 +108,13 @@ struct Allowed {
     entries: u64,
     /// A message that ends here or later stays, even if it begins before those entries.
     from: Position,
+}
+
+/// What one round of a sweep takes from the head of the queue.
+struct Round {
+    count: u32,
+    /// Set if the messages have dead letters, for which they may wait long.
+    memory: Option<Charge>,
 }
 
 impl Sweeper {
@@ -228,7 +241,9 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
         let allowed =
             allowed_length(vhost, queue, &spec.arguments, depth, &mut sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
-        while bytes < MAX_TAKEN_BYTES && due < depth.ready().min(WINDOW.into()) {
+        let mut memory = spec.arguments.dead_letter_exchange.is_some().then(|| empty_charge(vhost));
+        let max_bytes = memory.as_ref().map_or(MAX_TAKEN_BYTES, affordable_bytes);
+        while bytes < max_bytes && due < depth.ready().min(WINDOW.into()) {
             let Some(next) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + due + 1).await? else {
                 break;
             };
@@ -243,11 +258,36 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
         }
         let first_kept = sizes.entries.front().filter(|_| depth.has_chunks);
         let allowed = Allowed { entries: allowed, from: first_kept.map_or(Position::LATEST, |first| first.position) };
-        if !remove(vhost, queue, &spec, permit, due.min(WINDOW.into()) as u32, depth, allowed).await? {
+        if let Some(memory) = &mut memory {
+            due = due.min(reserve(vhost, queue, depth, memory).await);
+        }
+        let round = Round { count: due.min(WINDOW.into()) as u32, memory };
+        if !remove(vhost, queue, &spec, permit, round, depth, allowed).await? {
             return Ok(None);
         }
     }
     Ok(Some(0))
+}
+
+fn empty_charge(vhost: &VirtualHost) -> Charge {
+    vhost.broker().memory().account(vhost.namespace.tenant(), Purpose::Deliveries).empty_charge()
+}
+
+/// Returns the bytes that a round may take. The sweeps of a tenant leave half of its memory for deliveries to consumers,
+/// and each takes a quarter of what the others leave of their half.
+fn affordable_bytes(memory: &Charge) -> usize {
+    let left_of_half = memory.account().room().saturating_sub(memory.account().used()) / 2;
+    (left_of_half / 4 / COPIES_IN_MEMORY).clamp(MIN_TAKEN_BYTES, MAX_TAKEN_BYTES)
+}
+
+/// Charges the memory of a round, and returns how many messages fit if all have the size of the first. What a round
+/// asks for and does not take would wait in its outbox, in the memory that the tenant's consumers need.
+async fn reserve(vhost: &VirtualHost, queue: &Queue, depth: Depth, memory: &mut Charge) -> u64 {
+    let bytes = affordable_bytes(memory);
+    memory.force_resize(COPIES_IN_MEMORY * bytes);
+    // A message that cannot be peeked at may still be removed.
+    let first = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + 1).await.ok().flatten();
+    (bytes / first.map_or(1, |first| first.stored_bytes.max(1))).max(1) as u64
 }
 
 fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> Option<u64> {
@@ -325,7 +365,7 @@ async fn remove(
     queue: &Queue,
     spec: &QueueSpec,
     permit: Permit,
-    count: u32,
+    Round { count, mut memory }: Round,
     before: Depth,
     allowed: Allowed,
 ) -> Result<bool, Exception> {
@@ -342,7 +382,11 @@ async fn remove(
         return Err(error.into());
     }
     let mut feed = Feed::new(max_unpacked_bytes(broker));
-    let taken = take(queue, &mut links, consumer, &mut feed, count).await;
+    let taken_bytes = take(queue, &mut links, consumer, &mut feed, count).await;
+    let taken = feed.waiting_messages();
+    if let Some(memory) = &mut memory {
+        memory.force_resize(COPIES_IN_MEMORY * taken_bytes);
+    }
     // Consumers may have shortened the queue since it was measured.
     let after = queue.depth(broker).await?;
     let ready = after.backlog.saturating_sub(after.unacked.saturating_sub(taken)).min(before.ready());
@@ -416,8 +460,8 @@ async fn acknowledge<T>(
     }
 }
 
-/// Moves up to `count` messages into `feed`, and the remaining chunks of the last. Returns how many the subscription has sent.
-async fn take(queue: &Queue, links: &mut Links<()>, consumer: ConsumerId, feed: &mut Feed, count: u32) -> u64 {
+/// Moves up to `count` messages into `feed`, and the remaining chunks of the last. Returns their bytes.
+async fn take(queue: &Queue, links: &mut Links<()>, consumer: ConsumerId, feed: &mut Feed, count: u32) -> usize {
     let (mut bytes, mut is_incomplete) = (0, false);
     links.flow(consumer, feed.permits_for(count, 0).unwrap_or_default());
     while feed.has_permits() && bytes < MAX_TAKEN_BYTES
@@ -434,7 +478,7 @@ async fn take(queue: &Queue, links: &mut Links<()>, consumer: ConsumerId, feed: 
         links.outbox().written(weight);
         feed.on_entry(entry, 0);
     }
-    feed.waiting_messages()
+    bytes
 }
 
 /// Waits for an event while the queue has a message to send, however slowly that is read, but at most for `patience`.
