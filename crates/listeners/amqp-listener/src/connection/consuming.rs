@@ -186,10 +186,11 @@ impl Connection {
         if queue.is_stream() {
             return Err(Code::NotImplemented.because("a stream has no basic.get: use basic.consume").into());
         }
+        // This comes first, because it frees the memory of rejected messages.
+        self.flush().await?;
         if !get.no_ack && queue.current().arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
             return Err(precondition("unacknowledged messages have used up the tenant's share of --memory-limit"));
         }
-        self.flush().await?;
         self.vhost().touch(&queue).await?;
         sweeping::bring_up_to_date_briefly(self.vhost(), &queue).await;
         let found = self.get(number, &queue, get.no_ack).await;

@@ -43,7 +43,7 @@ pub(super) struct Memory {
     /// The bytes of incomplete messages, at their announced size, and of uncommitted transactions.
     pub(super) buffered_bytes: usize,
     publishes: Charge,
-    /// The bytes of delivered messages that are kept until they are settled.
+    /// The bytes of delivered messages that are kept until they are settled, or until their dead letters are stored.
     pub(super) kept_bytes: usize,
     /// The sum of [`Consumer::parked_bytes`].
     pub(super) parked_bytes: usize,

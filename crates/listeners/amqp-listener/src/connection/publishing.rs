@@ -398,6 +398,7 @@ impl Connection {
         let number = self.new_number();
         let position = source.filter(|origin| origin.lacks_body).map(|origin| origin.id.position);
         let body = position.map(|position| StoredBody { topic: queue.topic.clone(), position });
+        self.memory.kept_bytes += source.map_or(0, |_| size_of_message(&message));
         let source = source.map(|origin| (origin.consumer, origin.id, message));
         self.dying.insert(number, Dying { channel, unanswered: 1, failure: None, source });
         match Steering::of(self.vhost(), queue, &letter) {
@@ -543,6 +544,7 @@ impl Connection {
             self.dying.insert(number, dying);
             return;
         }
+        self.memory.kept_bytes -= dying.source.as_ref().map_or(0, |(_, _, message)| size_of_message(message));
         if let Some((id, message_id, message)) = dying.source
             && let Some(consumer) = self.wake(id)
         {
