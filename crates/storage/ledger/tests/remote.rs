@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::wire::{
-    BookieInfo, DEFAULT_MAX_FRAME_BYTES, Envelope, FrameSplitter, Output, ReadMode, Request, RequestFrame, Response,
-    Status, decode_request, encode_response,
+    BookieInfo, DEFAULT_MAX_FRAME_BYTES, Envelope, FrameSplitter, Output, ReadAccount, ReadMode, Request, RequestFrame,
+    Response, Status, decode_request, encode_response,
 };
 use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId,
@@ -289,6 +289,20 @@ async fn adds_beyond_the_limit_are_refused_unsent() {
     for _ in 0..2 {
         assert_eq!(next(&mut ends).await.result, Err(BookieError::Gone { ledger: LEDGER }));
     }
+}
+
+#[tokio::test]
+async fn the_waiting_reads_of_one_tenant_are_not_ahead_of_another_tenant() {
+    let bookie = FakeBookie::start(|_, frame| answer(&frame)).await;
+    let client = bookie.client(RemoteConfig { max_read_bytes: 1 << 20, ..RemoteConfig::default() });
+    let order = Mutex::new(Vec::new());
+    let read = async |tenant: u8| {
+        let account = ReadAccount { tenant, ..ReadAccount::default() };
+        client.read_for(account, LEDGER, EntryId(0), EntryId(0), 1 << 20).await.unwrap();
+        order.lock().push(tenant);
+    };
+    futures_util::future::join_all([1, 1, 1, 1, 2].map(read)).await;
+    assert_eq!(*order.lock(), [1, 2, 1, 1, 1]);
 }
 
 #[tokio::test]
