@@ -78,6 +78,9 @@ pub struct RemoteBookie {
     v3: Option<Channel>,
     /// Limits the total response size of the reads in flight. One permit is one KiB.
     read_budget: Semaphore,
+    /// Each has as many permits as `read_budget`. So the further reads of one tenant wait here, and not ahead of other
+    /// tenants, whose topics accept no adds until their ledgers and cursors have been read.
+    tenant_reads: Vec<Semaphore>,
     batch_reads: Mutex<BatchReads>,
     /// The request id of the next BATCH_READ.
     next_batch: AtomicI64,
@@ -115,11 +118,13 @@ impl RemoteBookie {
         let config = config.checked();
         let health = Arc::<Health>::default();
         let open = |protocol| Channel::new(source.clone(), protocol, config.clone(), health.clone(), runtime.clone());
+        let read_permits = || Semaphore::new(kib(config.max_read_bytes) as usize);
         RemoteBookie {
             channels: (0..config.channels).map(|_| open(config.protocol)).collect(),
             of_threads: RwLock::default(),
             v3: (config.protocol == Protocol::V2).then(|| open(Protocol::V3)),
-            read_budget: Semaphore::new(kib(config.max_read_bytes) as usize),
+            read_budget: read_permits(),
+            tenant_reads: (0..ReadAccount::TENANTS).map(|_| read_permits()).collect(),
             batch_reads: Mutex::new(match config.protocol {
                 Protocol::V2 => BatchReads::Unknown,
                 Protocol::V3 => BatchReads::Unsupported,
@@ -347,9 +352,11 @@ impl RemoteBookie {
     }
 
     /// Waits until the budget for read responses has capacity for `bytes`.
-    async fn reserve_read_bytes(&self, bytes: usize) -> SemaphorePermit<'_> {
+    async fn reserve_read_bytes(&self, account: ReadAccount, bytes: usize) -> [SemaphorePermit<'_>; 2] {
         let share = kib(bytes.min(self.config.max_frame_bytes)).min(kib(self.config.max_read_bytes));
-        self.read_budget.acquire_many(share).await.expect("the semaphore is never closed")
+        let of_tenant = &self.tenant_reads[usize::from(account.tenant % ReadAccount::TENANTS)];
+        let of_tenant = of_tenant.acquire_many(share).await.expect("the semaphore is never closed");
+        [self.read_budget.acquire_many(share).await.expect("the semaphore is never closed"), of_tenant]
     }
 
     /// Builds the error for a response that violates the protocol.
@@ -402,7 +409,7 @@ impl BookieAccess for RemoteBookie {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        let _permit = self.reserve_read_bytes(max_bytes).await;
+        let _permits = self.reserve_read_bytes(account, max_bytes).await;
         let count = i32::try_from(last.0 - first.0 + 1).unwrap_or(i32::MAX);
         let before = *self.batch_reads.lock();
         if count == 1 || before == BatchReads::Unsupported {
