@@ -347,6 +347,37 @@ fn a_tenant_has_its_own_connections_to_a_remote_cluster_until_it_is_deleted() {
 }
 
 #[test]
+fn a_coordinator_closes_its_connection_for_a_tenant_a_minute_after_a_transaction() {
+    script(async || {
+        announce("connection lost");
+        let (servers, mut producers) = (nodes::<2>("transactionCoordinatorEnabled=true").await, Vec::new());
+        // Whichever node coordinates, one of the topics is on the other.
+        for (server, name) in servers.iter().zip(["a", "b"]) {
+            let (tenant, host) = (Tenant::create(server, name, Pulsar).await, server.host());
+            if servers[tenant.owner(&servers).await].host() != host {
+                let moving = format!("0x00000000_0xffffffff/unload?destinationBroker={host}:8080");
+                server.put(&tenant.policy(&moving), ()).await;
+            }
+            producers.push(server.producer(&tenant.topic()).await);
+        }
+        let connections =
+            || servers.iter().flat_map(Server::tasks).filter(|task| *task == "connection to a broker").count();
+        let mut when_idle = Vec::new();
+        for _ in 0..2 {
+            let mut transaction = servers[0].pulsar().transaction(MINUTE).await.unwrap();
+            for producer in &producers {
+                transaction.queue(producer, message("committed")).await.unwrap();
+            }
+            transaction.commit().await.unwrap();
+            wait(MINUTE + 5 * SECOND).await;
+            when_idle.push(connections());
+        }
+        assert!(when_idle[1] <= when_idle[0], "{when_idle:?}");
+        announce_the_final_stop();
+    });
+}
+
+#[test]
 fn a_queue_over_its_quota_does_not_delay_the_delayed_messages_of_another() {
     script(async || {
         announce("cannot store delayed AMQP messages in their queue");
