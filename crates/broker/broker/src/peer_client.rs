@@ -1,12 +1,13 @@
 //! The broker's client for the admin REST API and the binary protocol of other brokers.
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use pulsar_proto::TopicName;
-use runtime::Backoff;
+use runtime::{Backoff, TaskKind};
 use serde::de::DeserializeOwned;
 use tenancy::NamespaceEphemeralData;
 use tokio::time::Instant;
@@ -28,6 +29,29 @@ pub(crate) struct PeerClient {
     pub(crate) dial: OnceLock<client::Dial>,
     pub(crate) liveness: PeerLiveness,
     is_stopping: AtomicBool,
+}
+
+/// A client that closes its connections when it is dropped. A plain one keeps them open.
+pub(crate) struct ScopedClient(client::Client);
+
+impl Deref for ScopedClient {
+    type Target = client::Client;
+
+    fn deref(&self) -> &client::Client {
+        &self.0
+    }
+}
+
+impl Drop for ScopedClient {
+    fn drop(&mut self) {
+        // Without a runtime, the tasks of the connections have ended too.
+        if let Ok(thread) = tokio::runtime::Handle::try_current() {
+            let client = self.0.clone();
+            runtime::spawn_on(&thread, TaskKind::Connection("closing a client of another broker"), async move {
+                client.close().await
+            });
+        }
+    }
 }
 
 impl crate::Broker {
@@ -58,7 +82,7 @@ impl PeerClient {
     }
 
     /// Creates a client for topics that another broker serves.
-    pub(crate) fn client_of(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
+    pub(crate) fn client_of(&self, owner: &NamespaceEphemeralData) -> Result<ScopedClient, BrokerError> {
         let peers = self.get();
         let url = match peers {
             Some(peers) => peer_url(&**peers, &owner.native_url, owner.native_url_tls.as_deref())?,
@@ -68,7 +92,7 @@ impl PeerClient {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
         let ours = peers.map(|peer_brokers| peer_brokers.client_options()).unwrap_or_default();
-        Ok(self.new_client(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours }))
+        Ok(ScopedClient(self.new_client(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours })))
     }
 
     pub(crate) fn new_client(&self, url: client::ServiceUrl, options: client::ClientOptions) -> client::Client {

@@ -105,7 +105,6 @@ impl EventPublisher {
             };
             let sent = producer.send(message).await.map_err(|error| write_error(&error))?;
             producer.close().await;
-            client.close().await;
             Ok(position(sent))
         })
     }

@@ -35,7 +35,7 @@ use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
 use crate::owners::{Owners, served_elsewhere_error};
 use crate::parts::Resources;
-use crate::peer_client::PeerClient;
+use crate::peer_client::{PeerClient, ScopedClient};
 use crate::routing::TopicRouter;
 use crate::shards::Shards;
 use crate::system_events::EventPublisher;
@@ -72,7 +72,7 @@ pub struct Transactions {
     /// Topics for which this broker has written an empty transaction buffer snapshot; see `snapshot_stub`.
     announced: Mutex<HashSet<TopicName>>,
     /// Clients for the other brokers that serve participants.
-    peer_clients: Arc<Mutex<HashMap<PeerKey, client::Client>>>,
+    peer_clients: Arc<Mutex<HashMap<PeerKey, Arc<ScopedClient>>>>,
     external: OnceLock<Box<dyn ExternalCoordinator>>,
     /// A transaction belongs to no tenant, because it may use the topics of many.
     memory: Account,

@@ -19,6 +19,7 @@ use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Pee
 use super::events::{Schemas, StoredEvent};
 use super::followed::{FollowedNamespace, Progress};
 use super::{TopicPolicyStore, change_events_topic};
+use crate::peer_client::ScopedClient;
 use crate::system_events::position;
 
 /// Base delay before reading again, which gives the topic's next owner time to take it over.
@@ -81,7 +82,6 @@ impl TopicPolicyStore {
             Ok(reader) => reader.last_message_id().await.map_err(|error| cannot_read(&owner, &error)),
             Err(error) => Err(cannot_read(&owner, &error)),
         };
-        client.close().await;
         last.map(position)
     }
 
@@ -199,7 +199,7 @@ impl TopicPolicyStore {
 /// The source of the events: the topic on this broker, or a reader connected to its owner.
 enum EventSource {
     Local { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
-    Remote { reader: client::Reader, owner: Arc<NamespaceEphemeralData> },
+    Remote { reader: client::Reader, owner: Arc<NamespaceEphemeralData>, _client: ScopedClient },
 }
 
 impl EventSource {
@@ -216,16 +216,16 @@ impl EventSource {
         owner: Arc<NamespaceEphemeralData>,
     ) -> Result<Self, BrokerError> {
         let options = client::ReaderOptions { receiver_queue: PERMITS, read_compacted: true, ..Default::default() };
-        let opened =
-            store.peers.client_of(&owner)?.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
-        Ok(EventSource::Remote { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
+        let client = store.peers.client_of(&owner)?;
+        let opened = client.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
+        Ok(EventSource::Remote { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner, _client: client })
     }
 
     /// Returns the position of the topic's current last message.
     async fn end(&self) -> Result<Position, BrokerError> {
         match self {
             EventSource::Local { consumer, .. } => Ok(consumer.last_message_id().await?.position),
-            EventSource::Remote { reader, owner } => {
+            EventSource::Remote { reader, owner, .. } => {
                 let last = reader.last_message_id().await;
                 Ok(position(last.map_err(|error| cannot_read(owner, &error))?))
             }
@@ -258,7 +258,7 @@ impl EventSource {
                     }
                 }
             },
-            EventSource::Remote { reader, owner } => loop {
+            EventSource::Remote { reader, owner, .. } => loop {
                 for _ in 0..CHECKS_PER_PROBE {
                     if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
                         let message = message.map_err(|error| cannot_read(owner, &error))?;

@@ -1,6 +1,7 @@
 //! Delivers the outcome (commit or abort) of a transaction to its participants, on this broker and on others. The
 //! participants are the topics to which it published and the subscriptions on which it acknowledged messages.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
@@ -14,6 +15,7 @@ use transactions::{Outcome, TxnId};
 
 use super::Transactions;
 use crate::catalog::Creation;
+use crate::peer_client::ScopedClient;
 
 /// How long new requests use a client. Its connection closes when the last of them has ended.
 const PEER_CLIENT_LIFETIME: Duration = Duration::from_secs(60);
@@ -113,14 +115,14 @@ impl Transactions {
         false
     }
 
-    fn peer_client(&self, owner: &NamespaceEphemeralData, tenant: &str) -> Result<client::Client, BrokerError> {
+    fn peer_client(&self, owner: &NamespaceEphemeralData, tenant: &str) -> Result<Arc<ScopedClient>, BrokerError> {
         let (url, url_tls) = (owner.native_url.clone(), owner.native_url_tls.clone());
         let key = PeerKey { url, url_tls, tenant: tenant.to_owned() };
         let mut clients = self.peer_clients.lock();
         if let Some(known) = clients.get(&key) {
             return Ok(known.clone());
         }
-        let client = self.peers.client_of(owner)?;
+        let client = Arc::new(self.peers.client_of(owner)?);
         clients.insert(key.clone(), client.clone());
         drop(clients);
         let clients = self.peer_clients.clone();
