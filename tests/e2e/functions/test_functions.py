@@ -1,6 +1,7 @@
 """The functions worker from outside: the life of a function, rights, package URLs, and several workers."""
 
 import collections
+import concurrent.futures
 import http.server
 import json
 import os
@@ -95,6 +96,30 @@ def test_an_update_keeps_what_it_does_not_name(configured, tmp_path):
     assert functions.wait_running()[0]["pid"] == old[0]["pid"]
     functions.run("delete", "--name", "up")
     assert subscriptions(server) == ["public/default/up"]
+
+
+def test_a_trigger_that_a_rate_limit_holds_delays_no_other_tenant(configured, tmp_path):
+    server = configured(**PYTHON)
+    functions, rate = Functions(server, tmp_path), "/admin/v2/namespaces/held/ns/publishRate"
+    tenant = {"allowedClusters": server.get("/admin/v2/clusters")}
+    assert server.call("PUT", "/admin/v2/tenants/held", tenant)[0] == 204
+    assert server.call("PUT", "/admin/v2/namespaces/held/ns")[0] == 204
+    assert server.call("POST", rate, {"publishThrottlingRateInMsg": -1, "publishThrottlingRateInByte": 1000})[0] == 204
+    held = ["--tenant", "held", "--namespace", "ns"]
+    functions.run(*functions.up())
+    functions.run(*functions.up(*held, inputs="persistent://held/ns/in", output="persistent://held/ns/out"))
+    functions.wait_running()
+    (tmp_path / "large").write_text("x" * 300_000)
+    large = ["trigger", "--name", "up", *held, "--trigger-file", tmp_path / "large"]
+    # This message uses up the rate of five minutes.
+    functions.run(*large)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(functions.run, *large)
+        until(lambda: server.get("/admin/v2/persistent/held/ns/in/stats")["publishers"])
+        assert functions.run("trigger", "--name", "up", "--trigger-value", "hi") == "HI"
+        assert not waiting.done()
+        assert server.call("DELETE", rate)[0] == 204
+        assert waiting.result() == "X" * 300_000
 
 
 def test_a_worker_inside_a_broker(start_cluster, tmp_path):
