@@ -57,6 +57,14 @@ pub(crate) fn parse_participant(name: &str) -> Option<WorkerInfo> {
     Some(WorkerInfo { worker_id: id.to_owned(), worker_hostname: host[1..].to_owned(), port: port.parse().ok()? })
 }
 
+impl Worker {
+    /// Creates a client with the worker's credentials. The caller must close it.
+    pub(crate) async fn new_client(&self) -> Result<Client, Refusal> {
+        let options = ClientOptions { credentials: self.own_credentials().await?, ..self.settings.client.clone() };
+        Ok(Client::new(self.settings.service_url.clone(), options))
+    }
+}
+
 impl Member {
     pub(crate) async fn join(worker: Arc<Worker>) -> Result<Arc<Self>, Refusal> {
         let settings = &worker.settings;
@@ -64,8 +72,7 @@ impl Member {
         let deletions =
             Deletions::follow(settings.store.clone(), settings.metadata_topic.as_str(), DeletionsOf::Namespaces);
         let deletions = deletions.await.map_err(Refusal::failed)?.into();
-        let options = ClientOptions { credentials: worker.own_credentials().await?, ..settings.client.clone() };
-        let client = Client::new(settings.service_url.clone(), options);
+        let client = worker.new_client().await?;
         let (logs, participant) = match connect(&client, settings).await {
             Ok(connected) => connected,
             Err(refusal) => {

@@ -117,6 +117,8 @@ pub(crate) struct Call {
     pub(crate) parts: BTreeMap<&'static str, String>,
     pub(crate) query: BTreeMap<String, String>,
     pub(crate) body: Bytes,
+    /// The tenants' shares of the HTTP server. A worker in a process of its own has none.
+    pub(crate) long_requests: Option<admin::LongRequests>,
     content_type: String,
 }
 
@@ -233,6 +235,7 @@ async fn route(worker: Arc<Worker>, caller: Caller, request: Request) -> Answer 
         query: Query::try_from_uri(&head.uri).map(|Query(query)| query).unwrap_or_default(),
         // The HTTP server has already received the whole body, within its limit.
         body: axum::body::to_bytes(body, usize::MAX).await.map_err(Refusal::failed)?,
+        long_requests: head.extensions.get().cloned(),
         content_type: header_text(&head.headers, &header::CONTENT_TYPE).unwrap_or_default().to_owned(),
     };
     match right {

@@ -28,6 +28,9 @@ const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 /// How many seconds a trigger waits for an instance to start.
 const START_SECONDS: u32 = 20;
 
+/// The most that the body of a trigger is charged for. A larger one is an upload, which has memory of its own.
+const MAX_CHARGED_BYTES: usize = 5 << 20;
+
 pub(crate) async fn download(call: Call) -> Answer {
     let function = call.function_or_connector().await?;
     if call.query.get("transform-function").is_some_and(|asked| asked == "true") {
@@ -121,25 +124,38 @@ pub(crate) async fn trigger(call: Call) -> Answer {
         return Err(Refusal::invalid("Function in trigger function has unidentified topic"));
     }
     call.worker.require(&call.caller, Permission::Topic(TopicOperation::Produce), Resource::Topic(&input)).await?;
-    let mut reader = None;
-    if let Some(output) = function.details.output().map(rights::topic).transpose()? {
-        call.worker.require(&call.caller, Permission::Topic(TopicOperation::Consume), Resource::Topic(&output)).await?;
-        let options = ReaderOptions { receiver_queue: 10, ..ReaderOptions::default() };
-        reader =
-            Some(member.client.reader(output.as_str(), StartPosition::Latest, options).await.map_err(Refusal::failed)?);
+    let output = function.details.output().map(rights::topic).transpose()?;
+    if let Some(output) = &output {
+        call.worker.require(&call.caller, Permission::Topic(TopicOperation::Consume), Resource::Topic(output)).await?;
     }
-    let options = ProducerOptions { batching: None, ..ProducerOptions::default() };
-    let producer = member.client.producer(input.as_str(), options).await.map_err(Refusal::failed)?;
-    let id = producer.send(call.body.slice_ref(data)).await.map_err(Refusal::failed)?;
-    producer.close().await;
-    let Some(reader) = reader else { return no_content() };
-    // Dropping either branch loses nothing.
-    let answer = runtime::select! {
-        output = output_of(&reader, &input, id) => output.map(|output| String::from_utf8_lossy(&output.payload).into_owned()),
-        refusal = time_out(&call, &member, &function) => Err(refusal),
-    };
-    reader.close().await;
-    Ok(answer?.into_response())
+    let (tenant, bytes) = (function.name.tenant(), call.body.len().min(MAX_CHARGED_BYTES));
+    let charges = call.long_requests.as_ref().map(|requests| requests.admit(tenant, bytes));
+    let _held_until_answered = charges.transpose().map_err(Refusal::failed)?;
+    // A broker may stop reading the connection of a held producer, so that must not be the one of the worker's logs.
+    let client = call.worker.new_client().await?;
+    let answer: Answer = async {
+        let mut reader = None;
+        if let Some(output) = &output {
+            let options = ReaderOptions { receiver_queue: 10, ..ReaderOptions::default() };
+            reader = Some(client.reader(output.as_str(), StartPosition::Latest, options).await.map_err(Refusal::failed)?);
+        }
+        let options = ProducerOptions { batching: None, ..ProducerOptions::default() };
+        let producer = client.producer(input.as_str(), options).await.map_err(Refusal::failed)?;
+        let id = producer.send(call.body.slice_ref(data)).await.map_err(Refusal::failed)?;
+        producer.close().await;
+        let Some(reader) = reader else { return no_content() };
+        // Dropping either branch loses nothing.
+        let answer = runtime::select! {
+            output = output_of(&reader, &input, id) => output.map(|output| String::from_utf8_lossy(&output.payload).into_owned()),
+            refusal = time_out(&call, &member, &function) => Err(refusal),
+        };
+        reader.close().await;
+        Ok(answer?.into_response())
+    }
+    .await;
+    // This is always reached, because a POST request runs to its end even if its caller disconnects.
+    client.close().await;
+    answer
 }
 
 async fn output_of(reader: &Reader, input: &TopicName, id: MessageId) -> Result<Message, Refusal> {
