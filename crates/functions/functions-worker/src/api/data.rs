@@ -137,7 +137,8 @@ pub(crate) async fn trigger(call: Call) -> Answer {
         let mut reader = None;
         if let Some(output) = &output {
             let options = ReaderOptions { receiver_queue: 10, ..ReaderOptions::default() };
-            reader = Some(client.reader(output.as_str(), StartPosition::Latest, options).await.map_err(Refusal::failed)?);
+            reader =
+                Some(client.reader(output.as_str(), StartPosition::Latest, options).await.map_err(Refusal::failed)?);
         }
         let options = ProducerOptions { batching: None, ..ProducerOptions::default() };
         let producer = client.producer(input.as_str(), options).await.map_err(Refusal::failed)?;
