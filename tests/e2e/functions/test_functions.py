@@ -122,6 +122,37 @@ def test_a_trigger_that_a_rate_limit_holds_delays_no_other_tenant(configured, tm
         assert waiting.result() == "X" * 300_000
 
 
+def test_packages_that_do_not_arrive_delay_no_other_tenant(configured, tmp_path):
+    asked, released = [], threading.Event()
+
+    class Silent(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            asked.append(self.path)
+            released.wait()
+            self.send_error(404)
+
+    files = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Silent)
+    threading.Thread(target=files.serve_forever, daemon=True).start()
+    base = f"http://127.0.0.1:{files.server_port}"
+    server = configured(**PYTHON, additionalEnabledFunctionsUrlPatterns=base + "/.*")
+    functions = Functions(server, tmp_path)
+    tenant = {"allowedClusters": server.get("/admin/v2/clusters")}
+    assert server.call("PUT", "/admin/v2/tenants/held", tenant)[0] == 204
+    assert server.call("PUT", "/admin/v2/namespaces/held/ns")[0] == 204
+    held = [functions.up("--tenant", "held", "--namespace", "ns", py=f"{base}/up.py", name=f"f{n}") for n in range(5)]
+    with concurrent.futures.ThreadPoolExecutor(len(held)) as pool:
+        waiting = [pool.submit(functions.refused, *arguments) for arguments in held]
+        try:
+            until(lambda: len(asked) == 4)
+            functions.run(*functions.up())
+            assert functions.run("trigger", "--name", "up", "--trigger-value", "hi") == "HI"
+            assert len(asked) == 4 and not any(one.done() for one in waiting)
+        finally:
+            released.set()
+        assert all("HTTP 404" in one.result() for one in waiting)
+    files.shutdown()
+
+
 def test_a_worker_inside_a_broker(start_cluster, tmp_path):
     cluster = start_cluster()
     broker = cluster.broker(functionsWorkerEnabled="true", downloadDirectory=tmp_path / "download", **PYTHON)

@@ -312,6 +312,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "broker",
             "admin",
             "metadata",
+            "tenant-budget",
             "function-model",
             "function-scheduler",
             "function-runtime",

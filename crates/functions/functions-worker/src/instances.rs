@@ -162,17 +162,17 @@ impl Slot {
         id: u32,
         size_limits: mpsc::Sender<SizeLimitRequest>,
     ) -> Result<(FunctionScope, bool), Refusal> {
-        let Function { details, stored, .. } = &*code.function;
+        let Function { name, details, stored, .. } = &*code.function;
         let scope = rights::scope(details, &Needs::of(details).await.map_err(Refusal::failed)?)?;
         worker.require_creator(&code.function, &scope).await?;
         worker.keep_dead_letters(&code.function).await?;
         let (location, mut files) = (code.function.package(), function_runtime::Code::default());
         if details.native_connector().is_none() {
-            let fetch = || worker.fetch_to_file(details.kind(), &location.package_path);
+            let fetch = || worker.fetch_to_file(name.tenant(), details.kind(), &location.package_path);
             files.package = Some(code.package.get_or_try_init(fetch).await?.0.clone());
         }
         if let Some(transform) = code.function.transform() {
-            let fetch = || worker.fetch_to_file(Kind::Function, &transform.package_path);
+            let fetch = || worker.fetch_to_file(name.tenant(), Kind::Function, &transform.package_path);
             files.transform = Some(code.transform.get_or_try_init(fetch).await?.0.clone());
         }
         let authentication = worker.instance_token(&scope).await?.map_or(Authentication::None, Authentication::Token);

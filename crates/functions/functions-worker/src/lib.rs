@@ -54,7 +54,8 @@ use metadata::MetadataStore;
 use pulsar_proto::{NamespaceName, TopicName};
 use regex::Regex;
 use runtime::{TaskKind, clock};
-use tokio::sync::{OnceCell, Semaphore};
+use tenant_budget::TenantPermits;
+use tokio::sync::OnceCell;
 
 use crate::member::Member;
 use crate::refusal::Refusal;
@@ -115,9 +116,9 @@ pub struct Worker {
     key: OnceCell<authentication::InternalKey>,
     member: OnceCell<Arc<Member>>,
     /// Bounds the packages that are downloaded or examined at once.
-    package_permits: Semaphore,
+    package_permits: TenantPermits,
     /// Bounds the packages that are being sent to callers. A slow caller must not hold up the start of instances.
-    download_permits: Arc<Semaphore>,
+    download_permits: TenantPermits,
     /// The task that keeps trying to join, if [`Worker::start`] was called.
     joining: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
@@ -133,8 +134,8 @@ impl Worker {
             state,
             key: OnceCell::new(),
             member: OnceCell::new(),
-            package_permits: Semaphore::new(4),
-            download_permits: Arc::new(Semaphore::new(4)),
+            package_permits: TenantPermits::new(4),
+            download_permits: TenantPermits::new(4),
             joining: Default::default(),
         })
     }

@@ -166,13 +166,18 @@ impl Worker {
         Ok(content.into())
     }
 
-    pub(crate) async fn fetch_to_file(&self, kind: Kind, stored_url: &str) -> Result<LocalPackage, Refusal> {
+    pub(crate) async fn fetch_to_file(
+        &self,
+        tenant: &str,
+        kind: Kind,
+        stored_url: &str,
+    ) -> Result<LocalPackage, Refusal> {
         let url = PackageUrl::parse(stored_url).map_err(|_| {
             Refusal::invalid(
                 "the package is in Pulsar's DistributedLog, which cannot be read: update the function with its file",
             )
         })?;
-        let _permit = self.package_permits.acquire().await;
+        let _permit = self.package_permits.acquire(tenant).await;
         self.write_file(&self.fetch(kind, &url).await?).await
     }
 
