@@ -5,14 +5,15 @@ use crate::simulation::protocols::amqp::*;
 use crate::simulation::script::*;
 
 const QUOTA: &str = "dead/backlogQuota";
+const HOLD: &str = "producer_request_hold";
 
 /// Returns a server whose queue `dead` has one message, and is held by its backlog quota.
-async fn with_held_queue() -> (Server, Channel) {
+async fn with_held_queue(policy: &str) -> (Server, Channel) {
     let server = standalone("--amqp --memory-limit=128M backlogQuotaCheckIntervalInSeconds=1").await;
     let mut channel = server.amqp().await;
     channel.declare("dead", NONE).await;
     channel.publish("dead", ["first"]).await;
-    server.post(&topic(QUOTA), json!({"limitSize": 1, "limitTime": -1, "policy": "producer_request_hold"})).await;
+    server.post(&topic(QUOTA), json!({"limitSize": 1, "limitTime": -1, "policy": policy})).await;
     wait(2 * SECOND).await;
     (server, channel)
 }
@@ -28,7 +29,7 @@ async fn charged_bytes(server: &Server) -> u64 {
 #[test]
 fn a_held_dead_letter_queue_stops_neither_the_clients_of_its_source_nor_other_dead_letters() {
     script(async || {
-        let (server, mut channel) = with_held_queue().await;
+        let (server, mut channel) = with_held_queue(HOLD).await;
         channel.declare("free", NONE).await;
         for (queue, target) in [("q", "dead"), ("other", "free")] {
             channel.declare(queue, dead_letters_to(target)).await;
@@ -54,7 +55,7 @@ fn a_held_dead_letter_queue_stops_neither_the_clients_of_its_source_nor_other_de
 fn expired_messages_that_wait_for_their_dead_letter_queue_leave_their_tenant_memory_for_deliveries() {
     script(async || {
         announce("cannot enforce the limits of an AMQP queue");
-        let (server, mut channel) = with_held_queue().await;
+        let (server, mut channel) = with_held_queue(HOLD).await;
         let content = expiring(&"x".repeat(100_000), 10_000);
         for queue in numbers(0..8) {
             channel.declare(&queue, dead_letters_to("dead")).await;
@@ -75,7 +76,7 @@ fn expired_messages_that_wait_for_their_dead_letter_queue_leave_their_tenant_mem
 #[test]
 fn rejected_messages_stay_charged_until_their_dead_letters_are_stored() {
     script(async || {
-        let (server, mut channel) = with_held_queue().await;
+        let (server, mut channel) = with_held_queue(HOLD).await;
         channel.declare("q", dead_letters_to("dead")).await;
         channel.publish("q", vec!["x".repeat(100_000); 10]).await;
         channel.consume("q").await;
@@ -90,4 +91,30 @@ fn rejected_messages_stay_charged_until_their_dead_letters_are_stored() {
         until_equal(async || channel.ready("dead").await, 11).await;
         until(async || charged_bytes(&server).await < 100_000).await;
     });
+}
+
+#[test]
+fn dead_letters_that_wait_for_a_held_queue_are_not_repeated_in_the_others() {
+    for policy in ["producer_exception", HOLD] {
+        script(async move || {
+            announce("cannot enforce the limits of an AMQP queue");
+            let (server, mut channel) = with_held_queue(policy).await;
+            channel.declare("free", NONE).await;
+            channel.declare("q", json!({"x-dead-letter-exchange": "amq.direct"})).await;
+            channel.bind("q", "amq.fanout", "").await;
+            for (queue, key) in [("dead", "both"), ("free", "both"), ("free", "one")] {
+                channel.bind(queue, "amq.direct", key).await;
+            }
+            for key in ["one", "both", "one"] {
+                channel.try_publish("amq.fanout", key, &expiring(key, 1000)).await.unwrap();
+            }
+            // With either policy, the sweep has failed and begun again.
+            wait(45 * SECOND).await;
+            assert_eq!([channel.ready("dead").await, channel.ready("free").await], [1, 3], "{policy}");
+            server.delete(&topic(QUOTA)).await;
+            until_equal(async || channel.ready("dead").await, 2).await;
+            until_equal(async || channel.ready("q").await, 0).await;
+            assert_eq!(channel.ready("free").await, 3, "{policy}");
+        });
+    }
 }
