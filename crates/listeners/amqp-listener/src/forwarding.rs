@@ -110,7 +110,7 @@ impl<T: Clone> Forwarder<T> {
         std::mem::take(&mut self.failures)
     }
 
-    async fn send_to(&mut self, queue: &Arc<Queue>, message: &Message, token: T) {
+    pub(crate) async fn send_to(&mut self, queue: &Arc<Queue>, message: &Message, token: T) {
         if let Some(prepared) = queue::prepare(std::slice::from_ref(queue), self.vhost.broker(), message) {
             prepared.await;
         }

@@ -4,7 +4,7 @@
 //! a consumer of the highest priority. So no message is both delivered and dead-lettered, and what it has taken by
 //! mistake goes back when it leaves.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -22,8 +22,8 @@ use tracing::{debug, warn};
 use crate::admission::stored_caller;
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::exception::{Code, Exception};
-use crate::feed::{Feed, Item, WINDOW};
-use crate::forwarding::{Forwarder, route_dead_letter};
+use crate::feed::{Feed, Item, MessageId, WINDOW};
+use crate::forwarding::{Copies, Forwarder, route_dead_letter};
 use crate::listener::max_unpacked_bytes;
 use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
 use crate::records::{Overflow, QueueArguments, QueueSpec};
@@ -73,6 +73,9 @@ pub(crate) struct Sweeper {
     sizes: Mutex<Sizes>,
     /// The same for a stream.
     removed: Mutex<Removed>,
+    /// The dead letters that failed rounds have stored, each as its message and the id of the queue that has it. Later
+    /// rounds send only the others. A round forgets those up to its last message, so this stays about as large as one round.
+    stored: Mutex<BTreeSet<(MessageId, u64)>>,
 }
 
 /// The body sizes of the newest entries, oldest first, as far as they fit into the queue's limits.
@@ -396,6 +399,7 @@ async fn remove(
     let (mut overflow, now) = (ready.saturating_sub(allowed.entries), now_ms());
     let mut forwarder = Forwarder::new(vhost, session.clone()).for_copies();
     let (mut removed, mut bytes, mut refusal) = (0, 0, None);
+    let (mut stored, mut routed, mut last) = (queue.sweeper.stored.lock().await, BTreeSet::new(), None);
     while bytes < MAX_TAKEN_BYTES
         && let Some(Item { id, message, .. }) = feed.next()
     {
@@ -413,7 +417,17 @@ async fn remove(
                 vhost.catch_up().await?;
             }
             match route_dead_letter(vhost, &session, queue, &letter).await {
-                Ok(copies) => forwarder.send(copies, ()).await,
+                Ok(all) => {
+                    for Copies { message, queues } in all {
+                        for target in &queues {
+                            let copy = (id, target.spec.id);
+                            routed.insert(copy);
+                            if !stored.contains(&copy) {
+                                forwarder.send_to(target, &message, copy).await;
+                            }
+                        }
+                    }
+                }
                 // The messages before this one must still be acknowledged, or each sweep would repeat their dead letters.
                 Err(error) => {
                     refusal = Some(error);
@@ -422,10 +436,14 @@ async fn remove(
             }
             bytes += message.body.len();
         }
-        (overflow, removed) = (overflow.saturating_sub(1), removed + 1);
+        (overflow, removed, last) = (overflow.saturating_sub(1), removed + 1, Some(id));
         feed.settle(id);
     }
-    if let Some(((), error)) = forwarder.flush().await.pop() {
+    let mut failures = BTreeMap::from_iter(forwarder.flush().await);
+    stored.retain(|(id, _)| Some(*id) > last);
+    routed.retain(|copy| !failures.contains_key(copy));
+    if let Some((_, error)) = failures.pop_last() {
+        stored.append(&mut routed);
         return Err(error.into());
     }
     broker.discards().add(permit, Unit::Entries, removed);
