@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
@@ -67,8 +67,8 @@ const COPIES_IN_MEMORY: usize = 2;
 pub(crate) struct Sweeper {
     is_started: AtomicBool,
     wake: Notify,
-    /// The number of sweeps that go on although their clients have stopped waiting.
-    detached: AtomicUsize,
+    /// Each sweep that goes on although its client has stopped waiting holds a clone, until it ends or panics.
+    detached: Arc<()>,
     /// Held during a sweep: two at once would each drop the overflow.
     sizes: Mutex<Sizes>,
     /// The same for a stream.
@@ -150,18 +150,17 @@ pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &A
     if queue.current().arguments.dead_letter_exchange.is_none() {
         return bring_up_to_date(vhost, queue).await;
     }
-    if queue.sweeper.detached.load(Relaxed) > 0 {
+    if Arc::strong_count(&queue.sweeper.detached) > 1 {
         return;
     }
     let (vhost, swept) = (vhost.clone(), queue.clone());
     let mut sweeping = Box::pin(async move { bring_up_to_date(&vhost, &swept).await });
     if timeout(CLIENT_PATIENCE, &mut sweeping).await.is_err() {
-        let queue = queue.clone();
-        queue.sweeper.detached.fetch_add(1, Relaxed);
+        let detached = queue.sweeper.detached.clone();
         // If this sweep were dropped, the next one would repeat the dead letters that it has sent.
         runtime::spawn(TaskKind::Job("AMQP queue sweep"), async move {
             sweeping.await;
-            queue.sweeper.detached.fetch_sub(1, Relaxed);
+            drop(detached);
         });
     }
 }
