@@ -2,10 +2,15 @@
 
 use std::net::SocketAddr;
 
+use futures_util::future::join;
 use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
 
 use crate::simulation::script::*;
+
+const STALLED: &str = "persistent://stalled/ns/t";
+const QUIET: &str = "persistent://quiet/ns/t";
 
 /// The types of Pulsar's commands. Each is also the number of the field that holds the command.
 const CONNECT: u8 = 2;
@@ -58,29 +63,60 @@ fn stalled_consumers_of_a_scalable_topic_do_not_delay_a_new_consumer_of_another_
     check_neighbour_of_stalled_consumers(Some("scalable/stalled/ns/t"));
 }
 
+#[test]
+fn stalled_consumers_of_rocketmq_do_not_delay_a_new_consumer_of_another_tenant() {
+    const TOPIC: &str = "stalled|ns%t";
+    script(async || {
+        let (server, large) = with_quiet_backlog("--rocketmq").await;
+        let mut producer = server.rocketmq().await;
+        producer.send(TOPIC, "first", Value::Null).await;
+        // Each consumer leaves a pull waiting, and does not read the response.
+        let mut stalled = join_all((0..30).map(|_| server.rocketmq())).await;
+        join_all(stalled.iter_mut().map(|consumer| timeout(SECOND, consumer.receive(TOPIC, 1, 1)))).await;
+        producer.send(TOPIC, &large, Value::Null).await;
+        expect_prompt_delivery(&server, &large).await;
+
+        // A consumer of the same tenant gets the message when memory is free again.
+        let leaving = async move {
+            wait(2 * SECOND).await;
+            drop(stalled);
+        };
+        let (bodies, ()) = join(producer.bodies(TOPIC, 1, 1), leaving).await;
+        assert!(bodies == [large]);
+    });
+}
+
 /// A PUT on `creating` creates the topic of the stalled consumers.
 fn check_neighbour_of_stalled_consumers(creating: Option<&'static str>) {
-    const STALLED: &str = "persistent://stalled/ns/t";
-    const QUIET: &str = "persistent://quiet/ns/t";
     script(async move || {
-        // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
-        let (server, large) = (standalone("--memory-limit=64M").await, "x".repeat(500_000));
-        let clusters = server.get("clusters").await;
-        for tenant in ["stalled", "quiet"] {
-            server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;
-            server.put(&format!("namespaces/{tenant}/ns"), ()).await;
-        }
+        let (server, large) = with_quiet_backlog("").await;
         if let Some(path) = creating {
             server.put(path, ()).await;
         }
-        server.subscribe(QUIET, "s").await.close().await;
-        server.publish(QUIET, [&large]).await;
         let _sockets = join_all((0..30).map(|number| stalled_consumer(&server, STALLED, number))).await;
         server.publish(STALLED, [&large, &large]).await;
-        wait(SECOND).await;
-
-        let began = Instant::now();
-        assert_eq!(server.subscribe(QUIET, "s").await.take(1).await[0].len(), large.len());
-        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        expect_prompt_delivery(&server, &large).await;
     });
+}
+
+/// Returns a server with both tenants, and the large message that waits in the quiet one's subscription.
+async fn with_quiet_backlog(settings: &str) -> (Server, String) {
+    // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
+    let (server, large) = (standalone(&format!("--memory-limit=64M {settings}")).await, "x".repeat(500_000));
+    let clusters = server.get("clusters").await;
+    for tenant in ["stalled", "quiet"] {
+        server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;
+        server.put(&format!("namespaces/{tenant}/ns"), ()).await;
+    }
+    server.subscribe(QUIET, "s").await.close().await;
+    server.publish(QUIET, [&large]).await;
+    (server, large)
+}
+
+/// Lets the stalled consumers take their memory, and requires that the quiet tenant then gets its message in a second.
+async fn expect_prompt_delivery(server: &Server, large: &str) {
+    wait(SECOND).await;
+    let began = Instant::now();
+    assert_eq!(server.subscribe(QUIET, "s").await.take(1).await[0].len(), large.len());
+    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
 }
