@@ -6,7 +6,7 @@ use broker::api::discarding::{Gate, Permit, Reason, Unit};
 use broker::api::{Access, FetchError, LogOffsets};
 use gateway::{names::TAGS, now_ms};
 use serde::Deserialize;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
 use crate::groups::Subscription;
@@ -29,6 +29,10 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 /// A response ends with the message that exceeds its size, or the size that the client asks for.
 const DEFAULT_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// How often and for how long a pull looks for memory before its client is told to pull again.
+const MEMORY_RETRY: Duration = Duration::from_millis(20);
+const MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// The most fetches of a pull, and the most messages that it looks at. The client then gets a later offset to go on from.
 const MAX_FETCHES: usize = 16;
@@ -60,10 +64,11 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
         let relay = Box::pin(client.relay_to(&owner)).await?;
         let response = relay.send(request).await?;
         // A pull changes nothing that its client would miss.
-        return runtime::select! {
-            response = response => response,
-            refusal = client.closing() => Err(refusal),
+        let response = runtime::select! {
+            response = response => response?,
+            refusal = client.closing() => return Err(refusal),
         };
+        return within_share(client, partition.tenant(), request, response).await;
     }
     let flags: i32 = request.number("sysFlag")?;
     let pull = Pull {
@@ -106,7 +111,32 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
         }
     };
     queue.keep_reader(reader, client.shared.broker.memory());
-    Ok(response)
+    within_share(client, partition.tenant(), request, response).await
+}
+
+/// Returns the response to a pull if its tenant has memory for outgoing messages. Otherwise it drops the messages,
+/// waits for memory, and tells the client to pull from the same offset again.
+///
+/// Nothing may be awaited between this and the write that charges the response, or other pulls would see the same room.
+async fn within_share(client: &Client, tenant: &str, request: &Command, response: Command) -> Result<Command, Refusal> {
+    let (outbox, bytes) = (&client.origin.outbox, response.body.len());
+    if bytes == 0 {
+        return Ok(response);
+    }
+    outbox.set_tenant(tenant);
+    if outbox.room_for(false, bytes).is_some() {
+        return Ok(response);
+    }
+    let mut retry = Command::new(code::PULL_RETRY_IMMEDIATELY).with("nextBeginOffset", request.text("queueOffset")?);
+    for (name, value) in response.fields.iter().filter(|(name, _)| *name != "nextBeginOffset") {
+        retry = retry.with(name, value);
+    }
+    drop(response);
+    let deadline = Instant::now() + MEMORY_WAIT;
+    while Instant::now() < deadline && outbox.room_for(false, bytes).is_none() {
+        sleep(MEMORY_RETRY).await;
+    }
+    Ok(retry)
 }
 
 /// Answers the requests for the first and the next offset of a queue, the offset of a time, and the time of the first.
