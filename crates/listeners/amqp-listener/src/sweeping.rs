@@ -158,7 +158,7 @@ pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &A
     if timeout(CLIENT_PATIENCE, &mut sweeping).await.is_err() {
         let detached = queue.sweeper.detached.clone();
         // If this sweep were dropped, the next one would repeat the dead letters that it has sent.
-        runtime::spawn(TaskKind::Job("AMQP queue sweep"), async move {
+        runtime::spawn_local(TaskKind::Job("AMQP queue sweep"), async move {
             sweeping.await;
             drop(detached);
         });
