@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicIsize, AtomicU64, AtomicUsize};
 
 use parking_lot::Mutex;
 use runtime::HashMap;
@@ -18,11 +18,18 @@ use crate::mailbox::{Command, Mailbox};
 /// A tenant may fill three quarters of what the other tenants leave, and nine tenths through connections whose peers
 /// have acknowledged a message. So clients that never read cannot starve those that do, and a tenant whose clients read
 /// slowly leaves room for the next one.
+///
+/// Some messages cannot be refused, such as those that another broker has sent. What a tenant so holds beyond the largest
+/// share comes on top of the limit, and takes no room from other tenants.
 pub struct OutboundBudget {
     /// The memory limit in bytes.
     limit: usize,
     /// The bytes currently queued for all connections.
     used: AtomicUsize,
+    /// The most that one tenant is admitted to hold, in bytes.
+    largest_share: usize,
+    /// The part of `used` that tenants hold beyond `largest_share`. A release may be counted just before its charge.
+    excess: AtomicIsize,
     /// The part of `used` that each tenant holds. It is locked only when an outbox is given its tenant.
     tenants: Mutex<HashMap<Box<str>, Arc<AtomicUsize>>>,
     /// Bit n is set if shard n was denied memory and waits for a notification.
@@ -51,6 +58,8 @@ impl OutboundBudget {
         Self {
             limit: limit_bytes,
             used: AtomicUsize::new(0),
+            largest_share: Level { own: 0, others: 0 }.share(limit_bytes),
+            excess: AtomicIsize::new(0),
             tenants: Mutex::default(),
             waiting: AtomicU64::new(0),
             notify_at: AtomicUsize::new(0),
@@ -81,14 +90,31 @@ impl OutboundBudget {
 
     #[cold]
     fn free_for_tenant(&self, peer_reads: bool, used: usize, own: usize) -> usize {
-        let level = Level { own, others: used.saturating_sub(own) };
+        // A tenant with an excess of its own gets nothing, whatever the others hold.
+        let excess = self.excess.load(SeqCst).max(0).cast_unsigned();
+        let level = Level { own, others: used.saturating_sub(own + excess) };
         let share = match (own, peer_reads) {
             // The first message of a tenant may be as large as all that the others leave.
-            (0, _) => self.limit.saturating_sub(used),
+            (0, _) => self.limit.saturating_sub(level.others),
             (_, true) => level.share(self.limit),
             (_, false) => level.bulk_share(self.limit),
         };
         share.saturating_sub(own)
+    }
+
+    /// Whether a tenant that holds these bytes has more than it could have been admitted.
+    #[inline]
+    pub(super) fn is_excessive(&self, own: usize) -> bool {
+        own > self.largest_share
+    }
+
+    /// Records that the bytes which a tenant holds have changed.
+    #[inline]
+    pub(super) fn note_held(&self, before: usize, after: usize) {
+        if self.is_excessive(before.max(after)) {
+            let excess = |own: usize| own.saturating_sub(self.largest_share).cast_signed();
+            self.excess.fetch_add(excess(after) - excess(before), SeqCst);
+        }
     }
 
     /// Returns the counter of the bytes that a tenant holds.
@@ -321,6 +347,28 @@ mod tests {
             assert_eq!(fill(&other, 5 * MIB), 5 * MIB);
             assert!(fixture.budget.used_bytes() <= 72 * MIB);
         }
+    }
+
+    #[test]
+    fn what_a_tenant_holds_beyond_the_largest_share_is_contended_and_takes_no_room_from_others() {
+        let mut fixture = Fixture::with_limit(1000);
+        let [stalled, idle, other] = ["a", "a", "b"].map(|tenant| fixture.connection_of(tenant));
+        // The bytes of the stalled connection, whether they are contended, and the room of its tenant and of the other.
+        let mut held = 0;
+        for (bytes, expected) in [(800, (false, 100, 200)), (5000, (true, 0, 100)), (850, (false, 50, 150))] {
+            if bytes > held {
+                stalled.charge(bytes - held)
+            } else {
+                stalled.written(held - bytes)
+            }
+            held = bytes;
+            assert_eq!((stalled.holds_contended_memory(), idle.room(true), other.room(true)), expected);
+        }
+        stalled.charge(5000);
+        other.charge(10);
+        assert!(!other.holds_contended_memory() && !idle.holds_contended_memory());
+        stalled.close();
+        assert_eq!(fixture.budget.excess.load(SeqCst), 0);
     }
 
     #[test]

@@ -262,7 +262,8 @@ impl Outbox {
         // `bytes` comes last: a concurrent `close` releases whatever it finds there.
         self.budget.charge(weight);
         if let Some(tenant) = self.tenant.get() {
-            tenant.fetch_add(weight, Ordering::SeqCst);
+            let before = tenant.fetch_add(weight, Ordering::SeqCst);
+            self.budget.note_held(before, before + weight);
             self.tenant_bytes.fetch_add(weight, Ordering::SeqCst);
         }
         self.bytes.fetch_add(weight, Ordering::SeqCst);
@@ -274,7 +275,9 @@ impl Outbox {
         if let Some(tenant) = self.tenant.get() {
             let less = |counted: usize| Some(counted.saturating_sub(weight));
             let (Ok(counted) | Err(counted)) = self.tenant_bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
-            tenant.fetch_sub(counted.min(weight), Ordering::SeqCst);
+            let released = counted.min(weight);
+            let before = tenant.fetch_sub(released, Ordering::SeqCst);
+            self.budget.note_held(before, before - released);
         }
         self.budget.release(weight);
     }
@@ -374,9 +377,11 @@ impl Outbox {
         self.budget.is_contended()
     }
 
-    /// Whether this connection holds memory while topics or fetches are waiting for the budget.
+    /// Whether this connection holds memory while topics or fetches are waiting for the budget, or while its tenant has
+    /// more than the largest share.
     pub fn holds_contended_memory(&self) -> bool {
-        self.bytes() > 0 && self.budget.is_contended()
+        let is_excessive = |tenant: &Arc<AtomicUsize>| self.budget.is_excessive(tenant.load(Ordering::SeqCst));
+        self.bytes() > 0 && (self.budget.is_contended() || self.tenant.get().is_some_and(is_excessive))
     }
 
     /// Marks the connection as gone. Queued items and all later items are dropped.

@@ -150,6 +150,7 @@ impl RemoteConsumer {
         let access = Access::Consume { topic: request.topic.clone(), subscription: Some(request.subscription.clone()) };
         let grant = context.session.grant(access).await?;
         let client = client_for(context, &request.topic, Traffic::Consuming).await?;
+        context.inbox.outbox.set_tenant(request.topic.tenant());
         let (inbox, consumer_id) = (Arc::downgrade(&context.inbox), request.consumer_id);
         let gets_indexes = request.options.gets_indexes;
         let closed = move || Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None };
