@@ -7,6 +7,7 @@ use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use crate::simulation::protocols::mqtt::{Device, Login};
 use crate::simulation::script::*;
 
 const STALLED: &str = "persistent://stalled/ns/t";
@@ -86,6 +87,53 @@ fn stalled_consumers_of_rocketmq_do_not_delay_a_new_consumer_of_another_tenant()
     });
 }
 
+#[test]
+fn stalled_routed_sessions_of_mqtt_do_not_delay_a_new_consumer_of_another_tenant() {
+    // All devices get one message, or each has its own.
+    for names in [1, 30] {
+        script(async move || {
+            let (server, large) = with_quiet_backlog("--mqtt mqttTopicMappings=persistent://stalled/ns/d/#=t").await;
+            let name = |device: usize| format!("persistent://stalled/ns/d/{}", device % names);
+            let mut stalled = join_all((0..30).map(|device| subscribed_device(&server, name(device)))).await;
+            let mut publisher = server.mqtt(Login::clean("")).await;
+            for device in 0..names {
+                publisher.publish(&name(device), &large).await;
+            }
+            expect_prompt_delivery(&server, &large).await;
+            assert!(join_all(stalled.iter_mut().map(Device::receive)).await == [large.as_str(); 30]);
+        });
+    }
+}
+
+#[test]
+fn stalled_consumers_of_a_topic_of_another_broker_do_not_delay_a_new_consumer_of_another_tenant() {
+    script(async || {
+        announce("connection lost");
+        let [owner, server] = nodes("--mqtt --memory-limit=128M").await;
+        let large = add_quiet_backlog(&server).await;
+        for (tenant, node) in [("stalled", &owner), ("quiet", &server)] {
+            let found = server.get(&format!("/lookup/v2/topic/persistent/{tenant}/ns/t")).await;
+            if !found["brokerUrl"].as_str().unwrap().contains(&format!("{}:", node.host())) {
+                let moving = format!("0x00000000_0xffffffff/unload?destinationBroker={}:8080", node.host());
+                server.put(&format!("namespaces/{tenant}/ns/{moving}"), ()).await;
+            }
+        }
+        let mut stalled = join_all((0..60).map(|_| subscribed_device(&server, STALLED.to_owned()))).await;
+        owner.publish(STALLED, [&large]).await;
+        // The copies take this long to arrive over one connection.
+        wait(2 * SECOND).await;
+        expect_prompt_delivery(&server, &large).await;
+        assert!(join_all(stalled.iter_mut().map(Device::receive)).await == [large.as_str(); 60]);
+        announce_the_final_stop();
+    });
+}
+
+async fn subscribed_device(server: &Server, filter: String) -> Device {
+    let mut device = server.mqtt(Login::clean("")).await;
+    device.subscribe(&filter).await;
+    device
+}
+
 /// A PUT on `creating` creates the topic of the stalled consumers.
 fn check_neighbour_of_stalled_consumers(creating: Option<&'static str>) {
     script(async move || {
@@ -102,15 +150,21 @@ fn check_neighbour_of_stalled_consumers(creating: Option<&'static str>) {
 /// Returns a server with both tenants, and the large message that waits in the quiet one's subscription.
 async fn with_quiet_backlog(settings: &str) -> (Server, String) {
     // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
-    let (server, large) = (standalone(&format!("--memory-limit=64M {settings}")).await, "x".repeat(500_000));
-    let clusters = server.get("clusters").await;
+    let server = standalone(&format!("--memory-limit=64M {settings}")).await;
+    let large = add_quiet_backlog(&server).await;
+    (server, large)
+}
+
+async fn add_quiet_backlog(server: &Server) -> String {
+    let (clusters, large) = (server.get("clusters").await, "x".repeat(500_000));
+    let one_bundle = json!({"bundles": {"boundaries": ["0x00000000", "0xffffffff"], "numBundles": 1}});
     for tenant in ["stalled", "quiet"] {
         server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;
-        server.put(&format!("namespaces/{tenant}/ns"), ()).await;
+        server.put(&format!("namespaces/{tenant}/ns"), one_bundle.clone()).await;
     }
     server.subscribe(QUIET, "s").await.close().await;
     server.publish(QUIET, [&large]).await;
-    (server, large)
+    large
 }
 
 /// Lets the stalled consumers take their memory, and requires that the quiet tenant then gets its message in a second.

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker::api::{Outbox, Position, TopicName};
+use broker::api::{Outbox, Position, TopicName, unpinned};
 use bytes::Bytes;
 use runtime::HashMap;
 
@@ -27,6 +27,8 @@ pub(crate) struct Inbox {
     /// The number of items that have been taken.
     taken: usize,
     lags: HashMap<TopicName, Lag>,
+    /// Whether a span waits or is being read. The entries behind it must leave the memory that its reading needs.
+    has_spans: bool,
     /// The topics whose stored backlog reaches further than the router has read, and how far.
     ahead: HashMap<TopicName, Position>,
     /// The topics in which a span has begun, and where.
@@ -40,6 +42,14 @@ pub(crate) struct Item {
     pub(crate) entry: Option<(Bytes, usize)>,
 }
 
+/// An entry that is being handed to inboxes.
+pub(super) struct SharedEntry<'a> {
+    entry: &'a Bytes,
+    weight: usize,
+    /// What the inboxes hold, once one has taken the entry. They may hold it for long, so it is outside its block.
+    copy: Option<Bytes>,
+}
+
 /// What a topic has added since the client fell behind.
 #[derive(Default)]
 struct Lag {
@@ -49,18 +59,32 @@ struct Lag {
     last: Option<usize>,
 }
 
+impl<'a> SharedEntry<'a> {
+    pub(super) fn new(entry: &'a Bytes, weight: usize) -> Self {
+        SharedEntry { entry, weight, copy: None }
+    }
+
+    fn share(&mut self) -> Bytes {
+        self.copy.get_or_insert_with(|| unpinned(self.entry.clone())).clone()
+    }
+}
+
 impl Inbox {
     pub(super) fn new(roles: Option<Arc<str>>, outbox: Arc<Outbox>) -> Inbox {
         let (items, lags, ahead, fallen_behind) = Default::default();
-        Inbox { roles, outbox, items, taken: 0, lags, ahead, fallen_behind }
+        Inbox { roles, outbox, items, taken: 0, lags, has_spans: false, ahead, fallen_behind }
     }
 
-    pub(super) fn push(&mut self, topic: &TopicName, span: Span, entry: &Bytes, weight: usize) {
+    pub(super) fn push(&mut self, topic: &TopicName, span: Span, entry: &mut SharedEntry<'_>) {
         if self.ahead.get(topic).is_some_and(|through| span.last <= *through) {
             return;
         }
-        let is_contended = self.outbox.holds_contended_memory();
-        let is_behind = is_contended || self.outbox.bytes() > MAX_BYTES;
+        self.outbox.set_tenant(topic.tenant());
+        // An entry that another inbox holds already takes no more memory, although each is charged for it.
+        let (weight, is_free) = (entry.weight, entry.copy.is_some() && !self.has_spans);
+        let lacks_room = !is_free && self.outbox.room(false) < weight;
+        let is_contended = self.outbox.holds_contended_memory() || lacks_room && self.has_spans;
+        let is_behind = is_contended || lacks_room || self.outbox.bytes() > MAX_BYTES;
         let mut is_span = false;
         if is_behind || self.lags.contains_key(topic) {
             let lag = self.lags.entry(topic.clone()).or_default();
@@ -78,6 +102,7 @@ impl Inbox {
                 self.fallen_behind.push((topic.clone(), span.after));
             }
         }
+        self.has_spans |= is_span;
         if !is_span {
             self.outbox.charge(weight);
         }
@@ -85,10 +110,12 @@ impl Inbox {
             self.outbox.wake();
         }
         self.items.reserve_exact(usize::from(self.items.is_empty()));
-        self.items.push_back(Item { topic: topic.clone(), span, entry: (!is_span).then(|| (entry.clone(), weight)) });
+        self.items.push_back(Item { topic: topic.clone(), span, entry: (!is_span).then(|| (entry.share(), weight)) });
     }
 
+    /// Takes the next item. The span of the previous one must have been read.
     pub(crate) fn pop(&mut self) -> Option<Item> {
+        self.has_spans &= !self.items.is_empty();
         let item = self.items.pop_front()?;
         self.taken += 1;
         if self.items.is_empty() && !self.lags.is_empty() {
@@ -124,6 +151,7 @@ impl Inbox {
                 None => self.outbox.written(item.entry.map_or(0, |(_, weight)| weight)),
             }
         }
+        self.has_spans = items.iter().any(|item| item.entry.is_none());
         (self.items, self.lags) = (items.into(), HashMap::default());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker::api::discarding::{DiscardCounts, Gate, Reason, Unit};
-use broker::api::{BrokerError, Position, TenantBudget, TopicName, unpinned};
+use broker::api::{BrokerError, Position, TenantBudget, TopicName};
 use bytes::Bytes;
 use gateway::ConsumerId;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use runtime::HashMap;
 use tracing::warn;
 
 use super::backlog::{Span, Stamp};
-use super::inbox::Inbox;
+use super::inbox::{Inbox, SharedEntry};
 use super::keeper::{Keeper, Kept};
 use super::tree::Tree;
 use crate::acl::{Acl, Readable, Rights};
@@ -387,13 +387,12 @@ impl Table {
         let is_next = |tap: &&mut Tap| {
             tap.permission == Permission::Granted && tap.through.is_some_and(|at| (read..position).contains(&at))
         };
-        let mut copy = None;
+        let mut entry = SharedEntry::new(entry, weight);
         for (id, member) in members.iter().filter_map(|id| Some((*id, self.members.get(id)?))) {
             let Some(tap) = source.tap(member.audience).filter(is_next) else { continue };
             let span = Span::of_entry(position, Stamp { epoch: self.epoch, generation: member.generation() });
             if let Some(inbox) = &member.inbox {
-                // A connection may hold the entry for long.
-                inbox.lock().push(topic, span, copy.get_or_insert_with(|| unpinned(entry.clone())), weight);
+                inbox.lock().push(topic, span, &mut entry);
             } else if let Some(kept) = &mut tap.kept {
                 kept.push(id, span);
             }
