@@ -14,6 +14,7 @@ pub use crate::moves::{BundleMoves, SplitPoint};
 pub use crate::orphans::{LedgerOwner, OrphanLedger, OrphanRemoval};
 pub use crate::owners::{BundleOwners, Owners};
 pub use crate::peer_brokers::{ForwardedRequest, LeaderAnswer, PeerBrokers, peer_url};
+pub use crate::peer_client::ScopedClient;
 pub use crate::permission_checks::{AuthorizationError, Resource};
 pub use crate::placement::{Isolation, Placement};
 pub use crate::publishing::{Producer, PublishHeader, PublishRefusal, ValidPublish, shared_producer};

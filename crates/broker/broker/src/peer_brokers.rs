@@ -15,6 +15,7 @@ use topics::stats::StatsDetail;
 use crate::liveness::PeerLiveness;
 use crate::migration::MigratingTopic;
 use crate::owners::not_ready;
+use crate::peer_client::ScopedClient;
 use crate::serving::{Broker, Lookup};
 
 /// An operation that another broker is asked to perform on a topic that it owns.
@@ -143,7 +144,7 @@ impl Broker {
 
     /// Returns a new client for the broker that a lookup has found. It has this broker's permissions, so the caller
     /// must check the permissions of whoever it acts for.
-    pub fn client_of_owner(&self, owner: &Lookup) -> Result<client::Client, BrokerError> {
+    pub fn client_of_owner(&self, owner: &Lookup) -> Result<ScopedClient, BrokerError> {
         let peers = self.inner().peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
         let url = peer_url(&**peers, &owner.service_url, owner.service_url_tls.as_deref())?;
         let url = url.parse().map_err(|error: client::UrlError| {

@@ -32,7 +32,7 @@ pub(crate) struct PeerClient {
 }
 
 /// A client that closes its connections when it is dropped. A plain one keeps them open.
-pub(crate) struct ScopedClient(client::Client);
+pub struct ScopedClient(client::Client);
 
 impl Deref for ScopedClient {
     type Target = client::Client;
@@ -92,14 +92,14 @@ impl PeerClient {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
         let ours = peers.map(|peer_brokers| peer_brokers.client_options()).unwrap_or_default();
-        Ok(ScopedClient(self.new_client(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours })))
+        Ok(self.new_client(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours }))
     }
 
-    pub(crate) fn new_client(&self, url: client::ServiceUrl, options: client::ClientOptions) -> client::Client {
-        match self.dial.get() {
+    pub(crate) fn new_client(&self, url: client::ServiceUrl, options: client::ClientOptions) -> ScopedClient {
+        ScopedClient(match self.dial.get() {
             Some(dial) => client::Client::dialing(url, options, Arc::clone(dial)),
             None => client::Client::new(url, options),
-        }
+        })
     }
 
     /// Fails a call to another broker as soon as that broker is taken for dead.

@@ -7,10 +7,10 @@ use std::sync::{Arc, Weak};
 use broker::api::{
     Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, KeySharedMode,
     NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishHeader, PublishRefusal, ReconnectHint,
-    Redeliver, SubscriptionType, TopicName, wire,
+    Redeliver, ScopedClient, SubscriptionType, TopicName, wire,
 };
 use bytes::BytesMut;
-use client::{Client, RawConsumer, RawConsumerEvent, RawEvent, RequestError};
+use client::{RawConsumer, RawConsumerEvent, RawEvent, RequestError};
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::frame::{FRAME_OVERHEAD_BYTES, encode_payload_command};
@@ -45,7 +45,7 @@ enum Traffic {
 
 /// A client that closes its connections when its last link is dropped.
 pub(super) struct OwnerClient {
-    client: Client,
+    client: ScopedClient,
     windows: Windows,
 }
 
@@ -228,18 +228,6 @@ impl RemoteConsumer {
     pub(super) fn redeliver(&self, what: Redeliver, epoch: Option<u64>) {
         if let Some(ids) = what.into_wire() {
             self.raw.redeliver(ids.into_iter().map(message_id).collect(), epoch);
-        }
-    }
-}
-
-impl Drop for OwnerClient {
-    fn drop(&mut self) {
-        // Without a runtime, the tasks of the connections have ended too.
-        if let Ok(thread) = tokio::runtime::Handle::try_current() {
-            let client = self.client.clone();
-            runtime::spawn_on(&thread, TaskKind::Connection("closing a client of another broker"), async move {
-                client.close().await
-            });
         }
     }
 }
