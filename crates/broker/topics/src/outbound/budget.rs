@@ -48,6 +48,8 @@ const SHARE: usize = 16;
 /// 1/`RESERVE` of the limit is reserved for connections that are known to read. While no more than that is in use, the
 /// shares of tenants are not computed.
 const RESERVE: usize = 4;
+/// While more than the limit is in use, each tenant may still hold 1/`FLOOR_DIVISOR` of it.
+const FLOOR_DIVISOR: usize = 1024;
 /// Waiting shards are notified when 1/`NOTIFY_DIVISOR` of the limit has been freed.
 const NOTIFY_DIVISOR: usize = 16;
 
@@ -99,7 +101,9 @@ impl OutboundBudget {
             (_, true) => level.share(self.limit),
             (_, false) => level.bulk_share(self.limit),
         };
-        share.saturating_sub(own)
+        // Messages that several tenants could not refuse must not stop the small ones of all others.
+        let floor = if used > self.limit { self.limit / FLOOR_DIVISOR } else { 0 };
+        share.max(floor).saturating_sub(own)
     }
 
     /// Whether a tenant that holds these bytes has more than it could have been admitted.
@@ -369,6 +373,16 @@ mod tests {
         assert!(!other.holds_contended_memory() && !idle.holds_contended_memory());
         stalled.close();
         assert_eq!(fixture.budget.excess.load(SeqCst), 0);
+    }
+
+    #[test]
+    fn small_messages_pass_while_other_tenants_exceed_the_limit_together() {
+        let mut fixture = Fixture::new();
+        let [a, b, quiet] = ["a", "b", "c"].map(|tenant| fixture.connection_of(tenant));
+        a.charge(LIMIT);
+        b.charge(LIMIT / 2);
+        assert_eq!([&a, &b, &quiet].map(|outbox| outbox.room(true)), [0, 0, 32 << 10]);
+        assert_eq!(fill(&quiet, 10_000), 10_000);
     }
 
     #[test]
