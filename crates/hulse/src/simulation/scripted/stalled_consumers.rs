@@ -7,7 +7,7 @@ use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::simulation::protocols::mqtt::{Device, Login};
+use crate::simulation::protocols::mqtt::{Device, Login, Message};
 use crate::simulation::script::*;
 
 const STALLED: &str = "persistent://stalled/ns/t";
@@ -103,6 +103,21 @@ fn stalled_routed_sessions_of_mqtt_do_not_delay_a_new_consumer_of_another_tenant
             assert!(join_all(stalled.iter_mut().map(Device::receive)).await == [large.as_str(); 30]);
         });
     }
+}
+
+#[test]
+fn broadcasts_that_count_for_more_than_the_memory_are_not_read_again_by_each_device() {
+    const NAME: &str = "persistent://stalled/ns/d/all";
+    script(async || {
+        let (server, _) = with_quiet_backlog("--mqtt mqttTopicMappings=persistent://stalled/ns/d/#=t").await;
+        let mut devices = join_all((0..100).map(|_| subscribed_device(&server, NAME.to_owned()))).await;
+        let (mut publisher, payload) = (server.mqtt(Login::clean("")).await, "x".repeat(100_000));
+        publisher.publish_all((0..3).map(|_| Message::new(NAME, &payload))).await;
+        wait(SECOND).await;
+        let stats = server.get("persistent/stalled/ns/t/stats").await;
+        assert!(stats["subscriptions"].as_object().unwrap().len() == 1 && stats["msgOutCounter"] == 3, "{stats}");
+        assert!(join_all(devices.iter_mut().map(|device| device.take(3))).await == vec![vec![payload; 3]; 100]);
+    });
 }
 
 #[test]

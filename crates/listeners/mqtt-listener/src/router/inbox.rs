@@ -46,6 +46,8 @@ pub(crate) struct Item {
 pub(super) struct SharedEntry<'a> {
     entry: &'a Bytes,
     weight: usize,
+    /// Returns the number of inboxes that want the entry.
+    receivers: &'a dyn Fn() -> usize,
     /// What the inboxes hold, once one has taken the entry. They may hold it for long, so it is outside its block.
     copy: Option<Bytes>,
 }
@@ -60,8 +62,8 @@ struct Lag {
 }
 
 impl<'a> SharedEntry<'a> {
-    pub(super) fn new(entry: &'a Bytes, weight: usize) -> Self {
-        SharedEntry { entry, weight, copy: None }
+    pub(super) fn new(entry: &'a Bytes, weight: usize, receivers: &'a dyn Fn() -> usize) -> Self {
+        SharedEntry { entry, weight, receivers, copy: None }
     }
 
     fn share(&mut self) -> Bytes {
@@ -80,11 +82,12 @@ impl Inbox {
             return;
         }
         self.outbox.set_tenant(topic.tenant());
-        // An entry that another inbox holds already takes no more memory, although each is charged for it.
-        let (weight, is_free) = (entry.weight, entry.copy.is_some() && !self.has_spans);
-        let lacks_room = !is_free && self.outbox.room(false) < weight;
-        let is_contended = self.outbox.holds_contended_memory() || lacks_room && self.has_spans;
-        let is_behind = is_contended || lacks_room || self.outbox.bytes() > MAX_BYTES;
+        let (weight, held) = (entry.weight, self.outbox.bytes());
+        // Each inbox is charged in full, but those that share their entries take less memory than consumers would.
+        let is_shared = || !self.has_spans && (held + weight) / (entry.receivers)().max(1) <= CONSUMER_BYTES;
+        let lacks_room = self.outbox.room(false) < weight && !is_shared();
+        let is_contended = held > 0 && self.outbox.is_budget_contended() || lacks_room;
+        let is_behind = is_contended || held > MAX_BYTES;
         let mut is_span = false;
         if is_behind || self.lags.contains_key(topic) {
             let lag = self.lags.entry(topic.clone()).or_default();

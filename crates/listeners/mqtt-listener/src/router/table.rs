@@ -1,5 +1,6 @@
 //! Who wants what, and how far each topic has been routed. No I/O: `driver` opens the consumers that this asks for.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -387,7 +388,10 @@ impl Table {
         let is_next = |tap: &&mut Tap| {
             tap.permission == Permission::Granted && tap.through.is_some_and(|at| (read..position).contains(&at))
         };
-        let mut entry = SharedEntry::new(entry, weight);
+        let is_connected = |id: &&u64| self.members.get(*id).is_some_and(|member| member.inbox.is_some());
+        let receivers = LazyCell::new(|| members.iter().filter(is_connected).count());
+        let receivers = || *receivers;
+        let mut entry = SharedEntry::new(entry, weight, &receivers);
         for (id, member) in members.iter().filter_map(|id| Some((*id, self.members.get(id)?))) {
             let Some(tap) = source.tap(member.audience).filter(is_next) else { continue };
             let span = Span::of_entry(position, Stamp { epoch: self.epoch, generation: member.generation() });
