@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use broker::api::discarding::{Permit, Unit};
@@ -16,7 +16,7 @@ use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
 use pulsar_proto::EntryFacts;
 use runtime::TaskKind;
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, warn};
 
 use crate::admission::stored_caller;
@@ -67,10 +67,10 @@ const COPIES_IN_MEMORY: usize = 2;
 pub(crate) struct Sweeper {
     is_started: AtomicBool,
     wake: Notify,
-    /// Each sweep that goes on although its client has stopped waiting holds a clone, until it ends or panics.
-    detached: Arc<()>,
+    /// When the latest sweep began, in Unix milliseconds.
+    began_ms: AtomicU64,
     /// Held during a sweep: two at once would each drop the overflow.
-    sizes: Mutex<Sizes>,
+    sizes: Arc<Mutex<Sizes>>,
     /// The same for a stream.
     removed: Mutex<Removed>,
     /// The dead letters that failed rounds have stored, each as its message and the id of the queue that has it. Later
@@ -140,8 +140,8 @@ pub(crate) fn start(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
 
 /// Sweeps now, so that a client does not see what is overdue. A failure is left for the task to report.
 pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
-    if queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local(vhost, queue).await {
-        let _ = Box::pin(sweep(vhost, queue)).await;
+    if is_swept_here(vhost, queue).await {
+        let _ = Box::pin(sweep(vhost, queue, &mut *queue.sweeper.sizes.lock().await)).await;
     }
 }
 
@@ -150,19 +150,23 @@ pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &A
     if queue.current().arguments.dead_letter_exchange.is_none() {
         return bring_up_to_date(vhost, queue).await;
     }
-    if Arc::strong_count(&queue.sweeper.detached) > 1 {
+    if !is_swept_here(vhost, queue).await {
         return;
     }
-    let (vhost, swept) = (vhost.clone(), queue.clone());
-    let mut sweeping = Box::pin(async move { bring_up_to_date(&vhost, &swept).await });
-    if timeout(CLIENT_PATIENCE, &mut sweeping).await.is_err() {
-        let detached = queue.sweeper.detached.clone();
+    // The time that a running sweep has taken already counts, so that not every call waits for one that is held.
+    let taken = Duration::from_millis(now_ms().saturating_sub(queue.sweeper.began_ms.load(Relaxed)));
+    let (deadline, turn) = (Instant::now() + CLIENT_PATIENCE, queue.sweeper.sizes.clone().lock_owned());
+    let Ok(mut sizes) = timeout(CLIENT_PATIENCE.saturating_sub(taken), turn).await else { return };
+    let (vhost, queue) = (vhost.clone(), queue.clone());
+    let mut sweeping = Box::pin(async move { _ = sweep(&vhost, &queue, &mut sizes).await });
+    if timeout_at(deadline, &mut sweeping).await.is_err() {
         // If this sweep were dropped, the next one would repeat the dead letters that it has sent.
-        runtime::spawn_local(TaskKind::Job("AMQP queue sweep"), async move {
-            sweeping.await;
-            drop(detached);
-        });
+        runtime::spawn_local(TaskKind::Job("AMQP queue sweep"), sweeping);
     }
+}
+
+async fn is_swept_here(vhost: &VirtualHost, queue: &Queue) -> bool {
+    queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local(vhost, queue).await
 }
 
 async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
@@ -207,7 +211,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
         retention::enforce(vhost.broker(), queue, limits, &mut *queue.sweeper.removed.lock().await).await?;
         return Ok(None);
     }
-    let swept = sweep(vhost, queue).await;
+    let swept = sweep(vhost, queue, &mut *queue.sweeper.sizes.lock().await).await;
     let Some(expires_ms) = queue.current().arguments.expires_ms else { return swept };
     let is_used = !queue.depth(vhost.broker()).await?.is_unused() || queue.permit().is_none();
     let _expiry = queue.expiry.lock().await;
@@ -230,8 +234,8 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
 }
 
 /// Removes what is overdue at the head of the queue, and returns when the next message is.
-async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, Exception> {
-    let mut sizes = queue.sweeper.sizes.lock().await;
+async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Result<Option<u64>, Exception> {
+    queue.sweeper.began_ms.store(now_ms(), Relaxed);
     for _ in 0..MAX_ROUNDS {
         let depth = queue.depth(vhost.broker()).await?;
         let Some(permit) = queue.permit() else { return Ok(None) };
@@ -240,8 +244,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
             return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
         }
         let spec = queue.current();
-        let allowed =
-            allowed_length(vhost, queue, &spec.arguments, depth, &mut sizes).await?.saturating_add(depth.permits);
+        let allowed = allowed_length(vhost, queue, &spec.arguments, depth, sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
         let mut memory = spec.arguments.dead_letter_exchange.is_some().then(|| empty_charge(vhost));
         let max_bytes = memory.as_ref().map_or(MAX_TAKEN_BYTES, affordable_bytes);
