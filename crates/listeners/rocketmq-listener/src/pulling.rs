@@ -30,9 +30,9 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const DEFAULT_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// How often and for how long a pull looks for memory before its client is told to pull again.
+/// How often a pull looks for memory, and for how long at least. Each new pull reads again, which counts as dispatched.
 const MEMORY_RETRY: Duration = Duration::from_millis(20);
-const MEMORY_WAIT: Duration = Duration::from_secs(1);
+const MIN_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// The most fetches of a pull, and the most messages that it looks at. The client then gets a later offset to go on from.
 const MAX_FETCHES: usize = 16;
@@ -60,6 +60,9 @@ struct Pull<'a> {
 /// Returns messages from an offset on, waiting for the first if the client allows it.
 pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, Refusal> {
     let (group, partition) = (names::group(request.text("consumerGroup")?)?, client.partition_of(request).await?);
+    let flags: i32 = request.number("sysFlag")?;
+    let wait_ms = if flags & MAY_WAIT == 0 { 0 } else { request.number("suspendTimeoutMillis")? };
+    let deadline = Instant::now() + Duration::from_millis(wait_ms).min(MAX_WAIT);
     if let Some(owner) = client.other_owner(&partition).await? {
         let relay = Box::pin(client.relay_to(&owner)).await?;
         let response = relay.send(request).await?;
@@ -68,9 +71,8 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
             response = response => response?,
             refusal = client.closing() => return Err(refusal),
         };
-        return within_share(client, partition.tenant(), request, response).await;
+        return within_share(client, partition.tenant(), request, response, deadline).await;
     }
-    let flags: i32 = request.number("sysFlag")?;
     let pull = Pull {
         topic: request.text("topic")?,
         queue_id: request.number("queueId")?,
@@ -83,8 +85,6 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
             .clamp(1, MAX_RESPONSE_BYTES),
         filter: Filter::of_pull(client, request, flags)?,
     };
-    let wait_ms = if flags & MAY_WAIT == 0 { 0 } else { request.number("suspendTimeoutMillis")? };
-    let deadline = Instant::now() + Duration::from_millis(wait_ms).min(MAX_WAIT);
 
     let access = Access::Consume { topic: partition.clone(), subscription: Some(group.to_owned()) };
     Box::pin(client.session.authorize(&access)).await?;
@@ -111,20 +111,28 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
         }
     };
     queue.keep_reader(reader, client.shared.broker.memory());
-    within_share(client, partition.tenant(), request, response).await
+    within_share(client, partition.tenant(), request, response, deadline).await
 }
 
 /// Returns the response to a pull if its tenant has memory for outgoing messages. Otherwise it drops the messages,
-/// waits for memory, and tells the client to pull from the same offset again.
+/// waits for memory until the pull's deadline, and tells the client to pull from the same offset again.
 ///
 /// Nothing may be awaited between this and the write that charges the response, or other pulls would see the same room.
-async fn within_share(client: &Client, tenant: &str, request: &Command, response: Command) -> Result<Command, Refusal> {
+async fn within_share(
+    client: &Client,
+    tenant: &str,
+    request: &Command,
+    response: Command,
+    deadline: Instant,
+) -> Result<Command, Refusal> {
     let (outbox, bytes) = (&client.origin.outbox, response.body.len());
     if bytes == 0 {
         return Ok(response);
     }
     outbox.set_tenant(tenant);
-    if outbox.room_for(false, bytes).is_some() {
+    // A connection whose earlier responses are all written counts as one that reads.
+    let has_room = || outbox.room_for(outbox.bytes() == 0, bytes).is_some();
+    if has_room() {
         return Ok(response);
     }
     let mut retry = Command::new(code::PULL_RETRY_IMMEDIATELY).with("nextBeginOffset", request.text("queueOffset")?);
@@ -132,9 +140,13 @@ async fn within_share(client: &Client, tenant: &str, request: &Command, response
         retry = retry.with(name, value);
     }
     drop(response);
-    let deadline = Instant::now() + MEMORY_WAIT;
-    while Instant::now() < deadline && outbox.room_for(false, bytes).is_none() {
-        sleep(MEMORY_RETRY).await;
+    let deadline = deadline.max(Instant::now() + MIN_MEMORY_WAIT);
+    while Instant::now() < deadline && !has_room() {
+        // Both branches are cancel-safe.
+        runtime::select! {
+            () = sleep(MEMORY_RETRY) => {}
+            refusal = client.closing() => return Err(refusal),
+        }
     }
     Ok(retry)
 }
