@@ -9,7 +9,8 @@ use std::time::Duration;
 use authentication::Authenticator;
 use authorization::Caller;
 use broker::api::{
-    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Session, TenantBudget, TopicName,
+    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Session, TenantBudget, TenantPermits,
+    TopicName,
 };
 use gateway::Gateway;
 use metadata::MetadataStore;
@@ -18,7 +19,6 @@ use peers::{Offer, Owner, PeerPort, Peers};
 use runtime::TaskKind;
 use runtime::clock::since_start;
 use telemetry::Sample;
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::acl::{Acl, Rights};
@@ -38,7 +38,7 @@ use crate::websocket::WebSocketPort;
 
 const LOG: &str = "__system_log_sessions";
 
-/// The number of absent sessions that move to the router at once.
+/// The number of a tenant's absent sessions that move to the router at once.
 const CONCURRENT_REROUTINGS: usize = 32;
 
 /// A compressed or chunked message may be this many times larger than the broker's maximum message size.
@@ -106,7 +106,7 @@ pub(crate) struct Shared {
     pub(crate) index: TopicIndex,
     pub(crate) router: Arc<Router>,
     pub(crate) rule_store: RuleStore,
-    pub(crate) reroutings: Semaphore,
+    pub(crate) reroutings: TenantPermits,
     pub(crate) retaining: Retaining,
     /// `None` on a standalone.
     pub(crate) peers: Option<Peers>,
@@ -164,7 +164,7 @@ impl MqttListener {
             index: TopicIndex::new(&router),
             router,
             rule_store: RuleStore::new(store, settings.rules.clone()),
-            reroutings: Semaphore::new(CONCURRENT_REROUTINGS),
+            reroutings: TenantPermits::new(CONCURRENT_REROUTINGS),
             broker,
             settings,
             partitions: Partitions::new(&log, partitions),

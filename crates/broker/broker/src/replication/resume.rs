@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, Bundle, Namespace};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use metadata::Watch;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
@@ -22,7 +22,10 @@ use crate::catalog::Creation;
 /// How often ownership and the clusters' registrations are compared with what they were.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The number of topics that are opened at a time. Each waits for several writes to the disk.
+/// The number of tenants that are searched at a time, so that one whose topics cannot open does not hold up the others.
+const CONCURRENT_TENANTS: usize = 4;
+
+/// The number of a tenant's topics that are opened at a time. Each waits for several writes to the disk.
 const CONCURRENT_OPENS: usize = 64;
 
 /// The time that a closed topic is left alone, so that its deletion or its move can finish.
@@ -86,6 +89,16 @@ impl Replication {
 
     /// Searches the bundles for which `before` is out of date. Returns all bundles that are up to date.
     async fn search_bundles(
+        self: &Arc<Self>,
+        names: &[NamespaceName],
+        before: &HashMap<Bundle, Searched>,
+    ) -> Result<HashMap<Bundle, Searched>, BrokerError> {
+        let tenants = names.chunk_by(|one, next| one.tenant() == next.tenant());
+        let searches = Vec::from_iter(tenants.map(|names| self.search_tenant(names, before)));
+        stream::iter(searches).buffer_unordered(CONCURRENT_TENANTS).try_concat().await
+    }
+
+    async fn search_tenant(
         self: &Arc<Self>,
         names: &[NamespaceName],
         before: &HashMap<Bundle, Searched>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::discarding::{Gate, Permit, Reason};
-use broker::api::{BrokerError, InitialPosition, Peer, SubscriptionType};
+use broker::api::{BrokerError, InitialPosition, NO_TENANT, Peer, SubscriptionType};
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -124,7 +124,7 @@ impl Session {
             let wake_ms = wake_ms.into_iter().chain(self.acl_due_ms()).min();
             let sleep_ms = wake_ms.map_or(0, |wake_ms| wake_ms.saturating_sub(now_ms).min(LONGEST_SLEEP_MS));
             // The search may wait for the metadata store, which a returning client must not.
-            let is_routed = self.is_routed();
+            let (is_routed, tenant) = (self.is_routed(), self.tenant().cloned());
             let search = is_searching.then_some(&mut self.subscriptions).map(|all| unrouted(all, is_routed));
             let search = search.map(|all| Box::pin(find_topics(&self.shared, all, &self.handle, false)));
             // All branches are cancel-safe, and their order does not matter.
@@ -139,7 +139,8 @@ impl Session {
                         retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
                     }
                 },
-                _turn = shared.reroutings.acquire(), if must_reroute && reserving.is_empty() => {
+                _turn = shared.reroutings.acquire(tenant.as_deref().unwrap_or(NO_TENANT)),
+                    if must_reroute && reserving.is_empty() => {
                     let is_new = |(new, start): &&Reservation| {
                         *start == InitialPosition::Earliest && new.subscription.filter.is_routable()
                     };

@@ -5,19 +5,20 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Fetch, Fetched, FetchedEntry, IsolationLevel, LogHandle, Position, ReplicationHeader, TopicName};
+use broker::api::{
+    Fetch, Fetched, FetchedEntry, IsolationLevel, LogHandle, Position, ReplicationHeader, TenantPermits, TopicName,
+};
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
 use runtime::clock::{since_start, unix_ms};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::translation::{self, Item, Log, Mark, Origin, Prefix, Progress};
 use super::{Outcome, unavailable};
 use crate::{Refusal, Shared};
 
-/// The reads of one broker that are in progress at the same time.
+/// The reads of one tenant on one broker that are in progress at the same time.
 const MAX_READING: usize = 8;
 
 /// The reads of a search grow between these sizes, because most searches end with their first entry.
@@ -36,7 +37,7 @@ const MIN_REMEMBERED_OFFSETS: u64 = 1024;
 
 /// What the searches of one broker share. The keys begin with the partition and its incarnation.
 pub(crate) struct Searches {
-    reading: Semaphore,
+    reading: TenantPermits,
     prefixes: Mutex<BTreeMap<(String, String), Prefix>>,
     gaps: Mutex<BTreeMap<GapKey, Range<u64>>>,
 }
@@ -53,6 +54,7 @@ pub(super) struct Description {
 
 struct Reader<'a> {
     log: LogHandle,
+    tenant: &'a str,
     searches: &'a Searches,
     offsets: Range<u64>,
     /// Whether the log goes on after an open transaction.
@@ -65,7 +67,7 @@ struct Reader<'a> {
 
 impl Default for Searches {
     fn default() -> Self {
-        Self { reading: Semaphore::new(MAX_READING), prefixes: Mutex::default(), gaps: Mutex::default() }
+        Self { reading: TenantPermits::new(MAX_READING), prefixes: Mutex::default(), gaps: Mutex::default() }
     }
 }
 
@@ -149,12 +151,13 @@ fn mark(position: Position, messages: u64) -> Mark {
 }
 
 impl<'a> Reader<'a> {
-    async fn open(shared: &'a Shared, partition: &TopicName) -> Result<Self, Refusal> {
+    async fn open(shared: &'a Shared, partition: &'a TopicName) -> Result<Self, Refusal> {
         let mut log = shared.broker.internal_session().open_log(partition).await?.uncounted();
         let (start, offsets) = (log.earliest().await.map_err(unavailable)?, log.offsets().map_err(unavailable)?);
         let epoch = log.replication().await.map_err(unavailable)?.epoch;
         Ok(Reader {
             log,
+            tenant: partition.tenant(),
             searches: &shared.areas.groups.searches,
             offsets: start..offsets.stable,
             is_held: offsets.stable < offsets.end,
@@ -170,7 +173,7 @@ impl<'a> Reader<'a> {
         self.read_bytes = (4 * self.read_bytes).min(READ_BYTES.end);
         loop {
             self.log.wait_beyond(offset, isolation).await;
-            let _permit = self.searches.reading.acquire().await;
+            let _permit = self.searches.reading.acquire(self.tenant).await;
             let fetched = self.log.fetch(fetch).await.map_err(unavailable)?;
             if fetched.next_offset > offset {
                 return Ok(fetched);
