@@ -406,8 +406,9 @@ mod tests {
     #[test]
     fn a_tenant_with_a_small_share_is_notified_of_its_own_releases() {
         let mut fixture = Fixture::new();
-        let (stalled, busy) = (fixture.connection_of("a"), fixture.connection_of("b"));
-        stalled.charge(LIMIT - (1 << 20));
+        let [first, second, busy] = ["a", "c", "b"].map(|tenant| fixture.connection_of(tenant));
+        first.charge(LIMIT / 2);
+        second.charge(LIMIT / 2 - (1 << 20));
         busy.charge(768 << 10);
         let mut out = Outboxes::new(0, fixture.budget.clone());
         let slot = out.register(&Arc::new(fixture.connection_of("b")));
