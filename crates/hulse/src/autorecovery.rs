@@ -78,7 +78,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     };
     let web = ports.serve(http::auto_recovery_router(pages.clone()), http::auto_recovery_metrics(pages))?;
 
-    cli_tools::print_line(process::READY);
+    cli_tools::print_line(&process::ready_line());
     cli_tools::print_line(&format!("  recovery  {}", identity.id));
     cli_tools::print_line(&format!("  metadata  {}", cluster_settings.metadata));
     if let Some(address) = web.address {

@@ -391,7 +391,7 @@ pub(crate) async fn serve(
     lifecycle.is_ready.store(true, Ordering::Relaxed);
 
     if machine.has_output() && setup.node.is_none() {
-        cli_tools::print_line(process::READY);
+        cli_tools::print_line(&process::ready_line());
         cli_tools::print_line(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
         cli_tools::print_line(&format!("  metadata  {}", cluster_settings.metadata));
         if let Some(address) = web.address {

@@ -11,7 +11,7 @@ use crate::{
 
 /// Apache Pulsar and Apache BookKeeper in one small, fast binary, which also serves Kafka, MQTT, AMQP and RocketMQ clients.
 #[derive(Debug, Parser)]
-#[command(name = "hulse", version = version(), arg_required_else_help = true)]
+#[command(name = "hulse", version = crate::release::name(), arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -87,8 +87,9 @@ pub(crate) struct AdminArgs {
     arguments: Vec<String>,
 }
 
-/// Runs the command that the arguments of the process name.
-pub fn main() -> ExitCode {
+/// Runs the command that the arguments of the process name. `release` is the version with the commit.
+pub fn main(release: &'static str) -> ExitCode {
+    crate::release::set_name(release);
     let words = cli_tools::long_options(cli_tools::expand_program_name(process_list::take_arguments()));
     match Cli::parse_from(&words).command {
         Command::Standalone(args) => exit_code(standalone::run(args)),
@@ -161,11 +162,6 @@ pub fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
     }
-}
-
-/// Returns the version. Only packaged builds include the commit; otherwise every commit would force a rebuild.
-fn version() -> &'static str {
-    option_env!("HULSE_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
 }
 
 /// Converts a command's result into an exit code, and prints the error chain if it failed.

@@ -451,7 +451,7 @@ impl Frontend {
         let (url, web) = (&config.service_url, &config.web_service_url);
         let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
-        print_line(process::READY);
+        print_line(&process::ready_line());
         print_line(&format!("  clients   {url}{secured}\n  REST      {web}"));
         if let Some(secured) = config.web_service_url_tls.as_ref().filter(|secured| *secured != web) {
             print_line(&format!("            {secured}"));

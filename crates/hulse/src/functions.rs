@@ -259,6 +259,7 @@ impl FunctionsConfig {
         Ok(Settings {
             own,
             uses_https: web_service_url.starts_with("https:"),
+            process_metrics: crate::samples::process_page,
             service_url: service_url.parse::<ServiceUrl>()?,
             instance_access: BrokerAccess {
                 service_url,
@@ -412,8 +413,8 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         (sockets[usize::from(uses_https)].0.local_addr()?.port(), keys.host.before_port().unwrap_or_default());
     let worker_id = if keys.id.is_empty() { default_id(&keys.cluster, &host, port) } else { keys.id.clone() };
     let ready = format!(
-        "hulse {} is ready\n  worker    {worker_id}\n  REST      http://{}",
-        env!("CARGO_PKG_VERSION"),
+        "{}\n  worker    {worker_id}\n  REST      http://{}",
+        process::ready_line(),
         sockets[0].0.local_addr()?
     );
     let store =

@@ -109,6 +109,7 @@ mod proxy;
 #[cfg(feature = "cli")]
 mod recovery_daemon;
 mod recovery_report;
+mod release;
 mod samples;
 #[cfg(feature = "cli")]
 mod shell;

@@ -21,15 +21,14 @@ use crate::machine::{Machine, RealMachine};
 /// The error with which a process fails to start or shuts itself down.
 pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The first line that a server prints.
-pub(crate) const READY: &str = match cfg!(debug_assertions) {
-    true => concat!(
-        "hulse ",
-        env!("CARGO_PKG_VERSION"),
-        " is ready (not optimised: build with --release for production or benchmarks)"
-    ),
-    false => concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"),
-};
+/// Returns the first line that a server prints.
+pub(crate) fn ready_line() -> String {
+    let remark = match cfg!(debug_assertions) {
+        true => " (not optimised: build with --release for production or benchmarks)",
+        false => "",
+    };
+    format!("hulse {} is ready{remark}", crate::release::name())
+}
 
 /// The `--memory-limit` option of the processes that hold messages.
 #[derive(Debug, Args)]

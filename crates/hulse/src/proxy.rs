@@ -80,7 +80,7 @@ async fn serve(
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
     debug!(keys = ?keys.runtime, "starting");
-    let mut ready = process::READY.to_owned();
+    let mut ready = process::ready_line();
     let mut listeners = Vec::new();
     for (protocol, key, port, tls) in ports {
         let socket = listeners::listen_at(keys.bind_address.0, port, key)?;

@@ -145,11 +145,21 @@ pub(crate) fn process() -> Vec<Sample> {
         ("gauge", "process_start_time_seconds", start_time().map(|time| time.as_secs_f64())),
         ("gauge", "process_open_fds", open_files().map(|count| count as f64)),
     ];
-    let mut all = vec![Sample::counter("hulse_dropped_log_lines_total", crate::logging::dropped_lines())];
+    let mut all = vec![
+        crate::release::build_info(),
+        Sample::counter("hulse_dropped_log_lines_total", crate::logging::dropped_lines()),
+    ];
     for (kind, name, value) in measured {
         all.extend(value.map(|value| Sample { name, kind, labels: Vec::new(), value }));
     }
     all
+}
+
+/// Returns [`process`] in Prometheus's text format.
+pub(crate) fn process_page() -> String {
+    let mut page = telemetry::Page::new(&[]);
+    page.samples(&process());
+    page.into_text()
 }
 
 #[cfg(test)]

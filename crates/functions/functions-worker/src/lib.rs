@@ -74,6 +74,8 @@ pub struct Settings {
     pub own: WorkerInfo,
     /// Whether workers reach each other over HTTPS.
     pub uses_https: bool,
+    /// Returns the lines with which `/metrics` begins if the worker has a process of its own.
+    pub process_metrics: fn() -> String,
     pub service_url: ServiceUrl,
     pub web_service_url: String,
     /// The worker's own access to brokers. Without credentials in it, an internal token is used where one is needed.

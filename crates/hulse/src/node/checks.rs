@@ -213,7 +213,7 @@ impl Answerer {
         let (results, disk) =
             tokio::join!(join_all(targets.iter().map(|it| self.reach(it))), disk_of(&self.bookies, &self.id));
         let report = Report {
-            release: env!("CARGO_PKG_VERSION").to_owned(),
+            release: crate::release::name().to_owned(),
             clock_ms,
             disk_used_percent: disk.ok().flatten(),
             disk_seconds_left: self.disks.time_left().map(|left| left.as_secs()),

@@ -158,7 +158,7 @@ impl Status {
         let members = Member::all(catalog).await?;
         let (reports, found) = self.diagnose(catalog, &members).await?;
         let width = self.nodes.keys().map(|id| id.0.len()).fold(4, usize::max);
-        cli_tools::print_line(&format!("{:width$}  STATE      LEDGERS  DISK  RELEASE  ADDRESS", "NODE"));
+        cli_tools::print_line(&format!("{:width$}  STATE      LEDGERS  DISK  RELEASE           ADDRESS", "NODE"));
         for (id, (presence, ledgers)) in &self.nodes {
             let state = match presence {
                 Presence::Writable => "up",
@@ -169,7 +169,7 @@ impl Status {
             let disk = report.and_then(|it| it.disk_used_percent).map_or("-".to_owned(), |used| format!("{used}%"));
             let release = report.map_or("-", |report| &report.release);
             let address = member.and_then(|member| member.address.as_deref()).unwrap_or("-");
-            let row = format!("{:width$}  {state:9}  {ledgers:<7}  {disk:4}  {release:7}  {address}", id.0);
+            let row = format!("{:width$}  {state:9}  {ledgers:<7}  {disk:4}  {release:16}  {address}", id.0);
             cli_tools::print_line(&cli_tools::escape_value(&row));
         }
         cli_tools::print_line(&self.summary());

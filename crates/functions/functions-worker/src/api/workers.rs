@@ -20,7 +20,7 @@ use crate::routes::Call;
 pub(crate) fn process_page(worker: &Worker, path: &str) -> Option<String> {
     match path {
         "/metrics" => {
-            let mut page = String::new();
+            let mut page = (worker.settings.process_metrics)();
             worker.write_metrics(&mut page);
             Some(page)
         }
