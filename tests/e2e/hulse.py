@@ -78,6 +78,8 @@ class Server:
     # The path of the health check, and its answer.
     HEALTH = "/admin/v2/brokers/health", "ok"
     OUTPUT = {"stdout": subprocess.PIPE, "text": True}
+    # The `ssl.SSLContext` of requests, if `web` is an HTTPS URL.
+    tls = None
 
     def __init__(self, folder, *arguments, settings=None, host=HERE, binary=BINARY, headers=None):
         self.folder, self.binary = str(folder), binary
@@ -135,7 +137,7 @@ class Server:
 
     def get(self, path, raw=False):
         request = urllib.request.Request(self.web + path, headers=self.headers)
-        with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer:
+        with urllib.request.urlopen(request, timeout=ANSWER_SECONDS, context=self.tls) as answer:
             body = answer.read().decode()
             return body if raw else json.loads(body)
 
@@ -153,7 +155,7 @@ class Server:
         if data is not None:
             request.add_header("Content-Type", "application/json")
         try:
-            with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer:
+            with urllib.request.urlopen(request, timeout=ANSWER_SECONDS, context=self.tls) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()

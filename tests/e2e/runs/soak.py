@@ -143,18 +143,14 @@ class Soak:
         self.failures += ["ledgers were orphaned"] * (len(orphans) > self.kills)
 
     def finish(self) -> list[str]:
-        for stream in self.all_streams:
-            stream.is_finishing.set()
-            stream.publisher.join(120)
-        with contextlib.suppress(AssertionError):
-            until(lambda: all(stream.confirmed.issubset(stream.seen) for stream in self.all_streams), 60)
+        violations = protocol_load.finish(self.all_streams)
         for kind, streams in self.streams.items():
             confirmed = sum(len(stream.confirmed) for stream in streams)
             repeated = sum(len(stream.seen) - len(set(stream.seen)) for stream in streams)
             errors = sum(stream.errors.total() for stream in streams)
             print(f"{kind}: {confirmed} confirmed, {repeated} delivered again, {errors} errors at the clients")
         self.check_orphans()
-        failures = self.failures + [violation for stream in self.all_streams for violation in stream.violations()]
+        failures = self.failures + violations
         return failures + [f"a log says `{text}`" for text in ("panicked", "a task failed") if self.logged(text)]
 
 

@@ -4,7 +4,6 @@ import collections
 import contextlib
 import itertools
 import logging
-import os
 import queue
 import subprocess
 import threading
@@ -13,14 +12,13 @@ import time
 import amqp_support
 import confluent_kafka.admin
 import paho.mqtt.client as paho
-import pika
 import pulsar
 import rocketmq_support
 from hulse import until
-from kafka_support import client_options, result
+from kafka_support import result
+from logins import ANONYMOUS, PORTS, Login
 from long_runs import Deliveries
 
-PORTS = {"kafka": 9092, "mqtt": 1883, "amqp": 5672, "rocketmq": 9876}
 MESSAGES_PER_SECOND = 20
 # The time after which an application gives a silent broker up.
 KEEP_ALIVE_SECONDS = 5
@@ -41,12 +39,10 @@ class Stream:
     A subclass has `publish`, which calls `send_all`, and `consume`, which sets `is_subscribed` and calls `received`.
     """
 
-    # For a server with authentication, whose ports for Pulsar and Kafka have TLS.
-    token: str | None = None
-    trusted_certificates: str | None = None
-
-    def __init__(self, topic: str, addresses: list[str]) -> None:
-        self.topic, self.addresses = topic, addresses
+    def __init__(
+        self, topic: str, addresses: list[str], login: Login = ANONYMOUS, rate: float = MESSAGES_PER_SECOND
+    ) -> None:
+        self.topic, self.addresses, self.login, self.rate = topic, addresses, login, rate
         self.sent, self.confirmed, self.seen, self.altered = 0, set(), [], []
         self.errors = collections.Counter()
         self.last_confirmed, self.longest_pause = time.monotonic(), 0.0
@@ -72,7 +68,7 @@ class Stream:
 
     def send_all(self, send) -> None:
         """`send` returns when its message is confirmed. If it raises, the message may or may not be stored."""
-        while not self.is_finishing.wait(1 / MESSAGES_PER_SECOND):
+        while not self.is_finishing.wait(1 / self.rate):
             self.sent += 1
             send(self.payload(self.sent))
             self.confirmed.add(self.sent)
@@ -103,9 +99,7 @@ class Stream:
 
 class Pulsar(Stream):
     def client(self, url: str):
-        logger = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
-        login, trusted = self.token and pulsar.AuthenticationToken(self.token), self.trusted_certificates
-        return contextlib.closing(pulsar.Client(url, login, tls_trust_certs_file_path=trusted, logger=logger))
+        return contextlib.closing(self.login.pulsar(url))
 
     def publish(self, url: str) -> None:
         with self.client(url) as client:
@@ -123,8 +117,11 @@ class Pulsar(Stream):
 
 
 class Kafka(Stream):
-    def __init__(self, topic: str, addresses: list[str], retention_minutes: int = 5) -> None:
-        super().__init__(topic, addresses)
+    def __init__(
+        self, topic: str, addresses: list[str], retention_minutes: int = 5, creator: Login = ANONYMOUS, **common
+    ) -> None:
+        super().__init__(topic, addresses, **common)
+        self.creator = creator
         self.config = {"retention.ms": str(retention_minutes * 60_000)}
         self.outdated_clients: set[str] = set()
 
@@ -141,14 +138,10 @@ class Kafka(Stream):
             self.outdated_clients.remove(name)
 
     def options(self, **more) -> dict:
-        servers = ",".join(f"{address}:{PORTS['kafka']}" for address in self.addresses)
-        if self.token:
-            more |= {"security_protocol": "SASL_SSL", "ssl_ca_location": self.trusted_certificates}
-            more |= {"sasl_mechanism": "PLAIN", "sasl_username": "public", "sasl_password": f"token:{self.token}"}
-        return client_options(servers, socket_timeout_ms=KEEP_ALIVE_SECONDS * 1000, **more) | {"log_level": 0}
+        return self.login.kafka_options(self.addresses, socket_timeout_ms=KEEP_ALIVE_SECONDS * 1000, **more)
 
     def start(self) -> None:
-        admin = confluent_kafka.admin.AdminClient(self.options() | {"socket.timeout.ms": 60_000})
+        admin = confluent_kafka.admin.AdminClient(self.creator.kafka_options(self.addresses))
         result(admin.create_topics([confluent_kafka.admin.NewTopic(self.topic, 1, config=self.config)]))
         super().start()
 
@@ -200,12 +193,9 @@ class KafkaTransactions(Kafka):
 class Mqtt(Stream):
     @contextlib.contextmanager
     def client(self, address: str, name: str):
-        client = paho.Client(paho.CallbackAPIVersion.VERSION2, f"{self.topic}-{name}", clean_session=False)
+        client = self.login.mqtt(address, f"{self.topic}-{name}", KEEP_ALIVE_SECONDS)
         client.on_message = lambda _client, _data, message: self.received(message.payload)
         client.on_subscribe = lambda *_: self.is_subscribed.set()
-        if self.token:
-            client.username_pw_set("any", self.token)
-        client.connect(address, PORTS["mqtt"], KEEP_ALIVE_SECONDS)
         with contextlib.closing(client.socket()):
             self.serve(client, client.is_connected)
             yield client
@@ -228,8 +218,7 @@ class Mqtt(Stream):
 
 class Amqp(Stream):
     def connection(self, address: str):
-        login = {"credentials": pika.PlainCredentials("any", self.token)} if self.token else {}
-        return pika.BlockingConnection(pika.ConnectionParameters(address, heartbeat=KEEP_ALIVE_SECONDS, **login))
+        return self.login.amqp(address, heartbeat=KEEP_ALIVE_SECONDS)
 
     def publish(self, address: str) -> None:
         with self.connection(address) as connection:
@@ -251,11 +240,35 @@ class Amqp(Stream):
                     channel.basic_ack(method.delivery_tag)
 
 
+class RocketMqWire(Stream):
+    """Speaks the protocol itself, so it needs no Java. Each connection resumes at the offset of the group."""
+
+    def publish(self, address: str) -> None:
+        with contextlib.closing(self.login.rocketmq(address)) as client:
+            self.send_all(lambda body: rocketmq_support.succeeded(client.send(self.topic, body)))
+
+    def consume(self, address: str) -> None:
+        with contextlib.closing(self.login.rocketmq(address)) as client:
+            client.must(rocketmq_support.ROUTE, topic=self.topic)
+            offset = client.committed(self.topic) or 0
+            self.is_subscribed.set()
+            while not self.is_closed.is_set():
+                pulled = client.pull(self.topic, offset, wait_ms=500)
+                offset = int(pulled.fields["nextBeginOffset"])
+                for message in rocketmq_support.decode_messages(pulled.body):
+                    self.received(message.body)
+                if pulled.body:
+                    client.commit(self.topic, offset)
+
+
 class RocketMq(Stream):
-    def __init__(self, topic: str, addresses: list[str], folder) -> None:
-        super().__init__(topic, addresses)
-        servers = ";".join(f"{address}:{PORTS['rocketmq']}" for address in addresses)
-        command = [*rocketmq_support.java(folder, servers, "Pipe"), servers, topic, *filter(None, [self.token])]
+    """RocketMQ's Java client."""
+
+    def __init__(self, topic: str, addresses: list[str], folder, **common) -> None:
+        super().__init__(topic, addresses, **common)
+        servers = ";".join(f"{address}:{self.login.port('rocketmq')}" for address in addresses)
+        java = rocketmq_support.java(folder, servers, "Pipe", self.login.trusted)
+        command = [*java, servers, topic, *filter(None, [self.login.token])]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.outcomes = queue.Queue()
 
@@ -292,6 +305,16 @@ def wait_for_traffic(streams: list[Stream]) -> None:
             raise
 
 
+def finish(streams: list[Stream]) -> list[str]:
+    """Stops the publishers, lets the consumers catch up, and returns the violations."""
+    for stream in streams:
+        stream.is_finishing.set()
+        stream.publisher.join(120)
+    with contextlib.suppress(AssertionError):
+        until(lambda: all(stream.confirmed.issubset(stream.seen) for stream in streams), 60)
+    return [line for stream in streams for line in stream.violations()]
+
+
 @contextlib.contextmanager
 def judged(streams: list[Stream]):
     """Runs the streams, and fails at the end unless every confirmed message has arrived in order."""
@@ -301,11 +324,6 @@ def judged(streams: list[Stream]):
         for stream in streams:
             stream.start()
         wait_for_traffic(streams)
-        yield
+        yield streams
         wait_for_traffic(streams)
-        for stream in streams:
-            stream.is_finishing.set()
-            stream.publisher.join(120)
-        with contextlib.suppress(AssertionError):
-            until(lambda: not any(stream.violations() for stream in streams), 60)
-        assert not (found := [line for stream in streams for line in stream.violations()]), found
+        assert not (found := finish(streams)), found

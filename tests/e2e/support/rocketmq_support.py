@@ -29,7 +29,7 @@ NOT_FOUND, SKIPPED, OFFSET_MOVED, NO_OFFSET = 19, 20, 21, 22
 COMMIT, ROLLBACK = 8, 12
 
 
-def java(folder: pathlib.Path, name_server: str, main: str) -> list[str]:
+def java(folder: pathlib.Path, name_server: str, main: str, trusted: str | None = None) -> list[str]:
     """Builds the programs in `rocketmq_java`, and returns how to start one. The client writes only to `folder`."""
     properties = {
         "rocketmq.namesrv.addr": name_server,
@@ -40,6 +40,9 @@ def java(folder: pathlib.Path, name_server: str, main: str) -> list[str]:
         "rocketmq.client.rebalance.lockMaxLiveTime": 4000,
         "user.home": folder,
     }
+    if trusted:
+        properties |= {"tls.test.mode.enable": "false", "tls.client.authServer": "true"}
+        properties["tls.client.trustCertPath"] = trusted
     options = [f"-D{name}={value}" for name, value in properties.items()]
     command: list[str] = languages.jvm("rocketmq_java", *options, f"hulse.rocketmq.{main}")
     return command
@@ -96,8 +99,15 @@ def decode_messages(data: bytes) -> list[Message]:
 class Client:
     """One connection. With an access key it signs its requests."""
 
-    def __init__(self, port: int, key: str | None = None, secret: str = "", tls: ssl.SSLContext | None = None) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=SECONDS)
+    def __init__(
+        self,
+        port: int,
+        key: str | None = None,
+        secret: str = "",
+        tls: ssl.SSLContext | None = None,
+        address: str = "127.0.0.1",
+    ) -> None:
+        self.socket = socket.create_connection((address, port), timeout=SECONDS)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname="localhost")

@@ -14,7 +14,9 @@ public final class Pipe {
     private static final int POLL_MS = 200;
 
     public static void main(String[] arguments) throws Exception {
-        var clients = new Clients(arguments[0], false, arguments.length > 2 ? arguments[2] : null, "unused");
+        // A token is only sent over TLS.
+        var token = arguments.length > 2 ? arguments[2] : null;
+        var clients = new Clients(arguments[0], token != null, token, "unused");
         var topic = arguments[1];
         var producer = clients.configured(new DefaultMQProducer("producers", clients.hook()));
         producer.setSendMsgTimeout(3000);
