@@ -152,7 +152,7 @@ def play(reference: Reference, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = Options("soak upgrade", __doc__)
+    parser = Options("soak rolling-upgrade", __doc__)
     parser.add("old", about="the `hulse` of the previous release, if you have it", metavar="PROGRAM", nargs="?")
     parser.add("--cases", ["nodes", "standalone"], "`brokers` has separate bookies", nargs="+", choices=DEPLOYMENTS)
     parser.add("--minutes", 5.0, "for which the new release is used before going back")
