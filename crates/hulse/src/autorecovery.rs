@@ -51,6 +51,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
         metadata_remote::connect_server(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
     let checking = Starting::default();
     let store = checking.wrap(store);
+    cluster_version::stored(&*store).await?;
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
     let checked = CheckedStore::for_client(store, cluster.root.clone()).await?;
     drop(checking);
@@ -85,7 +86,11 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
         cli_tools::print_line(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
     }
 
-    let result = shutdown.wait_unless(checked.until_older()).await;
+    // Either branch shuts the process down, so nothing is lost when the other one is dropped.
+    let result = runtime::select! {
+        result = shutdown.wait_unless(checked.until_older()) => result,
+        too_new = cluster_version::until_unsupported(&*store) => Err(too_new.into()),
+    };
     daemon.stop().await;
     web.stop().await;
     store.close().await;

@@ -232,6 +232,7 @@ pub(crate) async fn serve(
     let store = machine.connect_store(&url, &options).await?;
     let checking = Starting::default();
     let store = checking.wrap(store);
+    cluster_version::stored(&*store).await?;
     if matches!(cluster_settings.metadata.store, Address::Memory { .. }) {
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
         cluster::initialize(&*store, &cluster_settings.root, &random::uuid().to_string()).await?;
@@ -404,6 +405,7 @@ pub(crate) async fn serve(
         result = serving(running) => result.err(),
         reason = track_health(&mut states, &registrar) => Some(ReadOnlyDisabledError { reason }.into()),
         older = checked.until_older() => Some(older.into()),
+        too_new = cluster_version::until_unsupported(&*checked) => Some(too_new.into()),
     };
     lifecycle.is_stopping.store(true, Ordering::Relaxed);
     // Stop auto-recovery first: a process that is shutting down must not copy entries.

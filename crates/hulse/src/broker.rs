@@ -203,6 +203,7 @@ pub(crate) async fn serve(
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let starting = Starting::default();
     let stores = Stores::connect(&cluster_settings, keys, machine, &starting, node.is_some()).await?;
+    cluster_version::stored(&*stores.all).await?;
     stores.check_cluster(&cluster_settings).await?;
 
     let bookies = bookies::connect(&stores, &cluster_settings, &host, config, node, tls_to_bookies, &budget).await?;
@@ -271,10 +272,11 @@ pub(crate) async fn serve(
 
     let (session, peers) = (stores.all.session(), running.peers.as_ref());
     let outages = outages::follow(keys.session_expired_policy, session, &running.broker, peers, &bookies.ledgers);
-    // Either branch shuts the process down, so nothing is lost when the other one is dropped.
+    // Each branch shuts the process down, so nothing is lost when the others are dropped.
     let result = runtime::select! {
         result = shutdown.wait_unless(stores.checked.until_older()) => result,
         expired = outages => Err(expired.into()),
+        too_new = cluster_version::until_unsupported(&*stores.all) => Err(too_new.into()),
     };
     if let Some(node) = node.filter(|node| node.announces_restarts && result.is_ok()) {
         let path = format!("{}/{}", auto_recovery::RESTARTING, node.bookie.id);

@@ -17,6 +17,7 @@ use bookie::{Bookie, BookieConfig, LogEnd, Storage};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId, LedgerState, LedgersRoot};
 use bytes::Bytes;
 use disk::{Disk, OpenMode};
+use futures_util::FutureExt as _;
 use ledger::{LedgerError, Ledgers};
 use metadata::{EmbeddedStore, Expected, MetadataError, MetadataStore, Mode, Witness};
 use parking_lot::Mutex;
@@ -57,6 +58,8 @@ pub(crate) enum OpenError {
     Mismatch { folder: PathBuf, source: Box<MismatchError> },
     #[error(transparent)]
     Metadata(#[from] metadata::OpenError),
+    #[error(transparent)]
+    Version(#[from] cluster_version::VersionError),
     #[error(transparent)]
     Log(#[from] bookie::OpenError),
     #[error(transparent)]
@@ -122,8 +125,7 @@ pub(crate) async fn open(
         // If no thread can be spawned, the log is opened after the store.
         let log_thread =
             should_open_in_parallel(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
-        let metadata =
-            EmbeddedStore::open(Arc::clone(&disk), Path::new(STORE_FOLDER), Arc::new(now_ms), Mode::Threaded);
+        let metadata = open_store(Arc::clone(&disk));
         *is_open = metadata.is_ok();
         drop(is_open);
         (metadata, log_thread.flatten().map(|log| log.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
@@ -148,6 +150,13 @@ pub(crate) async fn open(
     })?;
     check_logs_were_not_replaced(root, added, &log_ends(&bookie), &metadata, &ledger_client).await.map_err(mismatch)?;
     Ok((metadata, Arc::new(bookie)))
+}
+
+/// Opens the metadata store, unless its cluster version is too new for this program.
+fn open_store(disk: Arc<dyn Disk>) -> Result<EmbeddedStore, OpenError> {
+    let store = EmbeddedStore::open(disk, Path::new(STORE_FOLDER), Arc::new(now_ms), Mode::Threaded)?;
+    cluster_version::stored(&store).now_or_never().expect("the embedded store reads without waiting")?;
+    Ok(store)
 }
 
 /// Returns whether there is a log and the store is large enough that opening both in parallel pays off.

@@ -419,6 +419,10 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     );
     let store =
         metadata_remote::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
+    // A worker has no credentials for the store, so it may not be allowed to read the brokers' nodes.
+    if let Err(too_new @ cluster_version::VersionError::TooNew { .. }) = cluster_version::stored(&*store).await {
+        return Err(too_new.into());
+    }
     if let Some(authentication) = &authentication {
         authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
     }
@@ -450,11 +454,10 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         admin::serve_extension(listeners, limits, authentication, worker.clone(), Box::pin(std::future::pending())),
     );
 
-    let signal = shutdown.wait().await;
-    info!(signal, "stopping the server");
+    let result = shutdown.wait_unless(cluster_version::until_unsupported(&*store)).await;
     worker.stop().await;
     web.abort();
     store.close().await;
     info!("server stopped");
-    Ok(())
+    result
 }

@@ -184,6 +184,7 @@ async fn restore(store: &Store, args: &Restore, values: &Values, progress: Progr
     let file = &args.common.file;
     let content = fs::read(file).map_err(|error| format!("cannot read `{}`: {error}", file.display()))?;
     let backup = Backup::decode(content.into())?;
+    cluster_version::decode(backup.nodes.get(cluster_version::NODE).map(|value| &value[..]))?;
     if args.yes {
         metadata_backup::check_target(&*store.nodes).await?;
     }

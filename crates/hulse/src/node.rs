@@ -156,6 +156,7 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
     let cluster = bookie::ClusterSettings::from_keys(&keys)?;
     let store = metadata_remote::connect(&cluster.metadata.store, &cluster.connect_options).await?;
     let working = async {
+        cluster_version::stored(&*store).await?;
         match command {
             Command::Grow { .. } if !has_one_store => Err(AnyError::from(growth::GrowthError::SeveralStores)),
             Command::Grow { data_dir, .. } => growth::grow(data_dir, &values, &store).await,

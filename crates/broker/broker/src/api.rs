@@ -32,6 +32,7 @@ pub use crate::topic_policies::TopicPolicyStore;
 pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
+pub use crate::upgrades::Upgrades;
 pub use crate::usage::{ResourceUsage, TenantUsage, UsageSharing, UsageTransport};
 pub use broker_types::{
     AMQP_DELAYED, BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, HOLDING_CURSOR, HOLDING_PROPERTY,
@@ -40,6 +41,7 @@ pub use broker_types::{
     iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
+pub use cluster_version::{ClusterVersion, FinalizeError, NotInForce};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};

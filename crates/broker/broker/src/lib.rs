@@ -88,7 +88,6 @@ mod placement;
 mod probing;
 mod publishing;
 mod registration;
-mod remainder_readers;
 mod replication;
 mod routing;
 mod schema_checks;
@@ -106,6 +105,7 @@ mod topic_counts;
 mod topic_list;
 mod topic_policies;
 mod transactions;
+mod upgrades;
 mod upkeep;
 mod usage;
 
@@ -117,8 +117,6 @@ pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,
     Listener, RatesConfig, ReplicationConfig, TopicCompaction, TopicType, TransactionsConfig,
 };
-pub use managed_ledger::remainder::FORMAT as REMAINDERS_FORMAT;
-pub use tenancy::pages::FORMAT as PAGES_FORMAT;
 pub use tenancy::{ACL_PAGES, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use topics::stats;
 

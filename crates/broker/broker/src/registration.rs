@@ -16,7 +16,7 @@ use policies::LeaderBroker;
 use runtime::clock;
 
 /// The parent of the nodes of all brokers.
-pub(crate) const REGISTRATIONS: &str = "/loadbalance/brokers";
+pub(crate) const REGISTRATIONS: &str = cluster_version::PULSAR_BROKERS;
 
 /// The node of the leader broker.
 const LEADER: &str = "/loadbalance/leader";

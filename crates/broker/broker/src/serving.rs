@@ -12,6 +12,7 @@ use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Listener, SharedLimits, is_coordinator, topic_not_found,
 };
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use futures_util::future::BoxFuture;
 use ledger::{ErrorChain, LedgerError, Ledgers};
 use managed_ledger::discarding::DiscardCounts;
@@ -23,7 +24,9 @@ use policies::{PartitionedTopicMetadata, PersistencePolicies};
 use pulsar_proto::TopicName;
 use rate_limit::{AttemptLimiter, Rate};
 use runtime::TaskKind;
-use tenancy::{ClusterUrls, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits, metadata_error};
+use tenancy::{
+    ClusterUrls, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits, metadata_error, version_error,
+};
 use tenant_budget::{TenantBudget, TenantPermits};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::{
@@ -49,7 +52,6 @@ use crate::peer_brokers::PeerBrokers;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
 use crate::registration::{Registration, announced_listeners};
-use crate::remainder_readers;
 use crate::replication::Replication;
 use crate::routing::TopicRouter;
 use crate::scalable::{ScalableTopics, SegmentHost};
@@ -61,6 +63,7 @@ use crate::system_events::EventPublisher;
 use crate::tiered_storage::TieredStorage;
 use crate::topic_policies::{FollowedNamespaces, PolicyRequests, TopicPolicyStore};
 use crate::transactions::Transactions;
+use crate::upgrades::Upgrades;
 use crate::upkeep::Upkeep;
 use crate::usage::UsageSharing;
 
@@ -195,6 +198,7 @@ pub(crate) struct Inner {
     pub(crate) backlog_quotas: Arc<BacklogQuotaChecker>,
     pub(crate) bookie_cluster: Arc<BookieCluster>,
     pub(crate) usage_sharing: Arc<UsageSharing>,
+    upgrades: Upgrades,
 }
 
 impl Broker {
@@ -202,6 +206,8 @@ impl Broker {
     /// store, and closes them after [`Broker::shutdown`].
     pub async fn start(config: BrokerConfig, storage: Context) -> Result<Broker, BrokerError> {
         let store = storage.metadata.clone();
+        let (upgrades, version_follower) =
+            Upgrades::open(storage.clone(), config.initializes_cluster).await.map_err(version_error)?;
         if !config.initializes_cluster {
             check_load_managers(&*store, &config.broker_id).await?;
         }
@@ -379,10 +385,14 @@ impl Broker {
             backlog_quotas,
             bookie_cluster,
             usage_sharing,
+            upgrades,
         };
         let broker = Broker { inner: Arc::new(inner), listener: None };
         weak.0.get_or_init(|| Arc::downgrade(&broker.inner));
         // All background tasks below end with their shards. Those that follow a watch also end with the metadata store.
+        if let Some(follower) = version_follower {
+            broker.spawn(TaskKind::Critical("following the cluster version"), move || follower.run());
+        }
         let cleaner = broker.clone();
         broker.spawn(TaskKind::Duty("deleting inactive topics"), move || cleaner.delete_inactive_topics(deletions_rx));
         let context = storage.clone();
@@ -417,17 +427,12 @@ impl Broker {
 
     /// Runs the load manager until the future is dropped. Call this once, after [`Self::set_peer_brokers`]. `probe`
     /// measures the resources of this process and machine. For a standalone broker it returns at once.
-    ///
-    /// Meanwhile no ledger is thinned while a topic could move to a broker that cannot read it.
     pub async fn manage_load(self, probe: impl Fn() -> HostSample + Send + Sync) {
-        let storage = &self.inner.storage;
-        let allow_thinning = |all_read| storage.ledgers.allow_thinning(all_read);
-        // The other branches last as long as the metadata store, and are cancel-safe.
+        // The second branch lasts as long as the metadata store, and is cancel-safe.
         runtime::select! {
             biased;
             () = self.inner.load_manager.run(&self.inner.rebalancer, probe) => {}
             () = self.inner.owners.watch_for_pauses() => {}
-            () = remainder_readers::follow(&*storage.metadata, allow_thinning) => {}
         }
     }
 
@@ -547,6 +552,21 @@ impl Broker {
     #[inline]
     pub fn config(&self) -> &BrokerConfig {
         &self.inner.config
+    }
+
+    /// Returns the cluster version that decides what may be written now.
+    #[inline]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.inner.ledgers.compatibility().in_force()
+    }
+
+    /// Returns the version that the operator has finalized, as last read from the metadata store.
+    pub fn stored_cluster_version(&self) -> ClusterVersion {
+        self.inner.ledgers.compatibility().stored()
+    }
+
+    pub fn upgrades(&self) -> &Upgrades {
+        &self.inner.upgrades
     }
 
     /// Returns the budget, in bytes, for the state that clients make this broker hold outside its caches and buffers.

@@ -1,12 +1,12 @@
 //! Deletes the persistent nodes in which earlier releases stored a secret for their MQTT and RocketMQ ports. Each is
 //! named after a URL of its broker's admin REST API.
 
+use cluster_version::PULSAR_BROKERS;
 use metadata::{Expected, MetadataError, MetadataStore};
 use pulsar_proto::topic_name::encode_form;
 use serde_json::Value;
 
 use crate::member::Record;
-use crate::registry::PULSAR_ROOT;
 
 const ROOTS: [&str; 2] = ["/mqtt/brokers", "/rocketmq/brokers"];
 
@@ -37,8 +37,8 @@ pub(crate) async fn delete_secrets(store: &dyn MetadataStore, own: &Record) -> R
 
 async fn names_of_running_brokers(store: &dyn MetadataStore) -> Result<Vec<String>, MetadataError> {
     let mut names = Vec::new();
-    for id in store.children(PULSAR_ROOT).await? {
-        let Some(node) = store.get(&format!("{PULSAR_ROOT}/{id}")).await? else { continue };
+    for id in store.children(PULSAR_BROKERS).await? {
+        let Some(node) = store.get(&format!("{PULSAR_BROKERS}/{id}")).await? else { continue };
         let report: Value = serde_json::from_slice(&node.value).unwrap_or_default();
         names.extend(
             ["webServiceUrl", "webServiceUrlTls"].iter().filter_map(|key| report[*key].as_str().map(encode_form)),

@@ -30,6 +30,7 @@ mod wire;
 use std::sync::Arc;
 
 use broker::{BrokerConfig, PeerLiveness};
+use cluster_version::Announcement;
 use metadata::MetadataStore;
 use parking_lot::Mutex;
 use tls::ClientTls;
@@ -94,7 +95,7 @@ impl Peers {
     ) -> Peers {
         let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
         let mut own = Record::new(config, identity.public_key());
-        own.formats.extend([broker::PAGES_FORMAT, broker::REMAINDERS_FORMAT].map(str::to_owned));
+        own.supports = Announcement::of_this_release();
         let urls = [Some(&config.service_url), config.service_url_tls.as_ref()];
         let mut pulsar_ports: Vec<_> = urls.into_iter().flatten().filter_map(|url| PeerPort::of_url(url)).collect();
         pulsar_ports.dedup();
@@ -117,11 +118,6 @@ impl Peers {
             offer.ports.clone_from(&self.0.pulsar_ports);
         }
         self.0.own.lock().services.insert(service.name.to_owned(), Offered { version: service.version, offer });
-    }
-
-    /// Adds a stored format that this broker reads to what [`Self::register`] stores.
-    pub fn add_format(&self, format: &str) {
-        self.0.own.lock().formats.push(format.to_owned());
     }
 
     /// Stores this broker's key and offers, and keeps them stored. Call it once, when all listeners have started. A

@@ -7,6 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use broker::BrokerConfig;
 use broker::api::Lookup;
 use bytes::Bytes;
+use cluster_version::Announcement;
 use serde::{Deserialize, Serialize};
 
 use crate::{Problem, Service};
@@ -64,9 +65,8 @@ pub(crate) struct Record {
     /// An Ed25519 key in Base64.
     pub(crate) public_key: String,
     pub(crate) services: BTreeMap<String, Offered>,
-    /// The stored formats that it reads, of those that are written only when all brokers do.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) formats: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) supports: Announcement,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -90,11 +90,6 @@ impl Member {
 
     pub fn offer(&self, service: &Service) -> Option<&Offer> {
         self.record.services.get(service.name).map(|offered| &offered.offer)
-    }
-
-    /// Whether it reads a stored format that is written only when all brokers do.
-    pub fn reads(&self, format: &str) -> bool {
-        self.record.formats.iter().any(|one| one == format)
     }
 
     /// Chooses the port for a caller that has, or lacks, the settings for TLS.
@@ -140,7 +135,7 @@ impl Record {
             web_service_url_tls: config.web_service_url_tls.clone(),
             public_key: BASE64_STANDARD.encode(public_key),
             services: BTreeMap::new(),
-            formats: Vec::new(),
+            supports: Announcement::default(),
         }
     }
 

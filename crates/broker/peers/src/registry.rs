@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
 use parking_lot::Mutex;
 use runtime::TaskKind;
@@ -14,11 +15,6 @@ use tracing::{debug, warn};
 
 use crate::legacy;
 use crate::member::{Member, Record};
-
-const ROOT: &str = "/hulse/brokers";
-
-/// The parent of the nodes by which brokers of any kind and release register for Pulsar's clients.
-pub(crate) const PULSAR_ROOT: &str = "/loadbalance/brokers";
 
 /// Delay between attempts to register after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -113,13 +109,15 @@ impl Registry {
     async fn load(&self, outdated: Option<Cache>) -> Result<Arc<[Member]>, MetadataError> {
         let (mut known, nodes, pulsar_nodes) = match outdated {
             Some(cache) => (cache.records, cache.nodes, cache.pulsar_nodes),
-            None => (BTreeMap::new(), self.store.watch(ROOT), self.store.watch(PULSAR_ROOT)),
+            None => (BTreeMap::new(), self.store.watch(HULSE_BROKERS), self.store.watch(PULSAR_BROKERS)),
         };
-        let (serving, mut members) = (self.store.children_or_last_known(PULSAR_ROOT).await?, Vec::new());
-        for id in self.store.children_or_last_known(ROOT).await?.into_iter().filter(|id| *id != self.own_id) {
+        let (serving, mut members) = (self.store.children_or_last_known(PULSAR_BROKERS).await?, Vec::new());
+        for id in self.store.children_or_last_known(HULSE_BROKERS).await?.into_iter().filter(|id| *id != self.own_id) {
             let mut record = known.remove(&id);
             if record.is_none() {
-                let Some(node) = self.store.get_or_last_known(&format!("{ROOT}/{id}")).await? else { continue };
+                let Some(node) = self.store.get_or_last_known(&format!("{HULSE_BROKERS}/{id}")).await? else {
+                    continue;
+                };
                 record = Record::decode(&node.value);
             }
             match record {
@@ -134,7 +132,7 @@ impl Registry {
     }
 
     pub(crate) async fn register(&self, own: &Record) -> Registration {
-        let (store, path, value) = (Arc::clone(&self.store), format!("{ROOT}/{}", self.own_id), own.encode());
+        let (store, path, value) = (Arc::clone(&self.store), format!("{HULSE_BROKERS}/{}", self.own_id), own.encode());
         let (node, session) = (store.watch(&path), store.session());
         // A node that an earlier run has left holds another key. If this fails, the node expires by itself.
         let _ = store.delete(&path, Expected::Any).await;

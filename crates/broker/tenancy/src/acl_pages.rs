@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::namespaces::policies_path;
-use crate::pages::{Chain, MAX_HEAD_BYTES, NewPages, Pages, all_brokers_read_pages};
+use crate::pages::{self, Chain, MAX_HEAD_BYTES, NewPages, Pages};
 use crate::{Tenancy, encode, metadata_error};
 
 /// The root of the pages. It is in the configuration store, like the policies.
@@ -140,7 +140,7 @@ impl Tenancy {
     /// Another cluster may share the configuration store, and the release of its brokers is unknown.
     async fn may_page_acls(&self) -> Result<bool, BrokerError> {
         Ok(self.clusters().await?.iter().all(|cluster| *cluster == self.cluster || cluster == "global")
-            && all_brokers_read_pages(&*self.store).await.map_err(failed)?)
+            && cluster_version::in_force(&*self.store).await.map_err(crate::version_error)? >= pages::SINCE)
     }
 
     async fn read_acl_pages(&self, name: &NamespaceName, chain: Chain) -> Result<Option<PagedAcls>, MetadataError> {

@@ -14,7 +14,7 @@ use pulsar_proto::NamespaceName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Tenancy, TenancyLimits, encode, metadata_error};
+use super::{Tenancy, TenancyLimits, encode, metadata_error, version_error};
 
 /// Default number of bundles of a new namespace: enough to spread it over the brokers of a cluster.
 const DEFAULT_BUNDLES: u32 = 16;
@@ -42,6 +42,7 @@ pub async fn initialize_cluster(
     configuration: Arc<dyn MetadataStore>,
     cluster: &NewCluster,
 ) -> Result<(), BrokerError> {
+    cluster_version::initialize(local).await.map_err(version_error)?;
     for (path, value) in [("/bookies", "{}"), ("/managed-ledgers", ""), ("/namespace", "")] {
         match local.put(path, Bytes::from_static(value.as_bytes()), Expected::Absent).await {
             Err(error) if !error.is_bad_version() => return Err(metadata_error(path, error)),

@@ -173,6 +173,11 @@ pub fn metadata_error(path: &str, error: MetadataError) -> BrokerError {
     BrokerError::new(BrokerErrorKind::Metadata, format!("metadata of `{path}`: {error}"))
 }
 
+/// Converts a failure to read or store the cluster version.
+pub fn version_error(error: cluster_version::VersionError) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::Metadata, error.to_string())
+}
+
 fn encode<T: Serialize>(value: &T) -> Bytes {
     Bytes::from(serde_json::to_vec(value).expect("plain structs with string keys always encode"))
 }

@@ -12,23 +12,19 @@
 //! **Invariant:** a change is one compare-and-set of the head. A page exists before a head names it, and is deleted only
 //! when no head can name it any more.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use futures_util::{StreamExt as _, stream};
 use metadata::{Expected, MetadataError, MetadataStore};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
-/// The entry in the `formats` of a broker's registration that says that it reads pages.
-pub const FORMAT: &str = "pages-1";
+/// Until this version is in force, a collection must stay in one node.
+pub const SINCE: ClusterVersion = ClusterVersion::V0_5;
 
 /// The changes that a head keeps, beyond which they go into a page.
 pub const MAX_HEAD_BYTES: usize = 2 << 10;
-
-/// The parent of the registrations of Hulse's brokers.
-pub const BROKERS: &str = "/hulse/brokers";
 
 const MIN_SPARE_BYTES: usize = 16 << 10;
 const CONCURRENT_DELETIONS: usize = 16;
@@ -64,37 +60,6 @@ pub struct NewPages {
     pub chain: Chain,
     written: Vec<String>,
     replaced: Vec<String>,
-}
-
-/// Returns whether all registered brokers of Hulse read pages. Until then, a collection must stay in one node.
-pub async fn all_brokers_read_pages(store: &dyn MetadataStore) -> Result<bool, MetadataError> {
-    all_brokers_read(store, FORMAT, &mut BTreeSet::new()).await
-}
-
-/// Returns whether all registered brokers of Hulse have this entry in the `formats` of their registrations.
-///
-/// `readers` collects the ids of those that have it, and their registrations are not read again. A caller that keeps
-/// it must remove each broker whose registration changes.
-pub async fn all_brokers_read(
-    store: &dyn MetadataStore,
-    wanted: &str,
-    readers: &mut BTreeSet<String>,
-) -> Result<bool, MetadataError> {
-    #[derive(Deserialize)]
-    struct Registration {
-        formats: Vec<String>,
-    }
-    let brokers = BTreeSet::from_iter(store.children_or_last_known(BROKERS).await?);
-    readers.retain(|reader| brokers.contains(reader));
-    for broker in &brokers - &*readers {
-        let node = store.get_or_last_known(&format!("{BROKERS}/{broker}")).await?;
-        let found = node.and_then(|node| serde_json::from_slice::<Registration>(&node.value).ok());
-        if !found.is_some_and(|found| found.formats.iter().any(|format| format == wanted)) {
-            return Ok(false);
-        }
-        readers.insert(broker);
-    }
-    Ok(true)
 }
 
 impl Page {

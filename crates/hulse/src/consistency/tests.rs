@@ -99,6 +99,16 @@ impl Node {
     }
 }
 
+#[test]
+fn a_directory_of_a_later_cluster_version_is_refused_whatever_loss_is_accepted() {
+    let disk = SimDisk::new(0);
+    let node = Node::start(&disk, AcceptedLoss::default()).unwrap();
+    node.put(cluster_version::NODE, "99.1");
+    node.stop();
+    let refusal = Node::start(&disk, AcceptedLoss { log: true, metadata: true }).err().unwrap().to_string();
+    assert!(refusal.contains("run Hulse 99.1.0 or later"), "{refusal}");
+}
+
 struct ChannelSink(Mutex<mpsc::Sender<Vec<AddDone>>>);
 
 impl AddSink for ChannelSink {

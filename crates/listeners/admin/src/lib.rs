@@ -44,6 +44,7 @@ mod bookie_changes;
 mod bookies;
 mod broker_stats;
 mod brokers;
+mod cluster_version;
 mod clusters;
 mod compaction;
 mod cross_site;
@@ -345,6 +346,7 @@ fn routes() -> Routes {
         .merge(packages::routes())
         .merge(scalable::routes())
         .merge(metrics::routes())
+        .merge(cluster_version::routes())
         .merge(log_filter::routes())
         .merge(allowed::routes())
         .merge(bookie_changes::routes())

@@ -23,9 +23,7 @@ use crate::connection;
 use crate::exception::Exception;
 use crate::inspection::{self, Connections};
 use crate::management::{Health, Management};
-use crate::vhost::{
-    ANNOUNCEMENTS, EXTENDED_RECORDS, OpenHosts, POLICIES, ROOT, VirtualHost, on_announcement, store_failed,
-};
+use crate::vhost::{ANNOUNCEMENTS, OpenHosts, ROOT, VirtualHost, on_announcement, store_failed};
 
 /// The release of RabbitMQ that this listener is compared with. Frameworks choose their features by it.
 pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
@@ -111,10 +109,6 @@ impl AmqpListener {
             }
         });
         network.add_inspector(inspection::NAME, &shared);
-        if let Some(peers) = network.peers() {
-            peers.add_format(EXTENDED_RECORDS);
-            peers.add_format(POLICIES);
-        }
         let callee = shared.clone();
         let answer = move |path| on_announcement(callee.clone(), path);
         let for_brokers = Listener::serve_calls(network, &ANNOUNCEMENTS, Offer::default(), answer);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
+use broker::api::{Broker, ClusterVersion, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
 use network::Network;
@@ -24,7 +24,7 @@ use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
 use self::announcing::Lease;
-pub(crate) use self::announcing::{ANNOUNCEMENTS, EXTENDED_RECORDS, POLICIES, on_announcement};
+pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use self::bindings::BindingNode;
 pub(crate) use self::registry::OpenHosts;
 use crate::delaying::Delays;
@@ -123,6 +123,12 @@ impl VirtualHost {
 
     pub(crate) fn broker(&self) -> &Broker {
         self.gateway.broker()
+    }
+
+    /// Refuses a feature until its cluster version is in force.
+    pub(crate) fn require(&self, needed: ClusterVersion, feature: &str) -> Result<(), Exception> {
+        let checked = self.broker().cluster_version().require(needed, feature);
+        checked.map_err(|error| Code::PreconditionFailed.because(error.to_string()))
     }
 
     pub(crate) fn is_clustered(&self) -> bool {

@@ -47,6 +47,9 @@ pub struct Claim {
     /// Identifies the directory until its machine restarts. A copy has another value.
     #[prost(string, tag = "4")]
     pub directory: String,
+    /// The newest cluster version that the process supports. Releases without a cluster version leave it empty.
+    #[prost(string, tag = "5")]
+    pub cluster_version: String,
 }
 
 /// What a client knows of the bookie that it wants to reach.
@@ -157,7 +160,13 @@ mod tests {
     #[test]
     fn golden_bytes() {
         assert_eq!(Greeting::parse(b"\x0a\x01c\x12\x01b\x18\x07\x22\x01\x09"), Some(greeting("c", "b", 7)));
-        let claim = Claim { cluster: "c".into(), generation: 7, address: "h:1".into(), directory: "d".into() };
+        let claim = Claim {
+            cluster: "c".into(),
+            generation: 7,
+            address: "h:1".into(),
+            directory: "d".into(),
+            cluster_version: String::new(),
+        };
         assert_eq!(Claim::parse(b"\x0a\x01c\x10\x07\x1a\x03h:1\x22\x01d"), Some(claim));
         // Test case 2 of RFC 2202.
         let proof = PortKey("Jefe".into()).prove(b"what do ya want for nothing?");

@@ -25,6 +25,7 @@ use bookkeeper_proto::{
     BookieId, DigestType, Digester, EntryId, LedgerId, LedgerMetadata, LedgerState, MasterKey, Segment,
 };
 use bytes::Bytes;
+use cluster_version::Compatibility;
 use metadata::{Expected, MetadataError, MetadataStore};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -111,8 +112,7 @@ pub struct Ledgers {
     pub(crate) unsettled_ensembles: Mutex<HashMap<LedgerId, BTreeSet<(usize, BookieId)>>>,
     /// Set by [`Self::allow_overlap`].
     may_overlap: AtomicBool,
-    /// Set by [`Self::allow_thinning`].
-    may_thin: AtomicBool,
+    compatibility: Arc<Compatibility>,
     /// The number of fenced writers, and the ledgers of the latest, so that a repeated report does not count.
     fenced_writers: Mutex<(u64, BTreeSet<LedgerId>)>,
     /// Set by [`Self::stop_waiting`].
@@ -217,7 +217,7 @@ impl Ledgers {
             layouts: Mutex::default(),
             unsettled_ensembles: Mutex::default(),
             may_overlap: AtomicBool::new(false),
-            may_thin: AtomicBool::new(true),
+            compatibility: Arc::default(),
             fenced_writers: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
@@ -239,14 +239,10 @@ impl Ledgers {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Says whether every client that may take over a log of this one reads the remainders of thinned ledgers.
-    pub fn allow_thinning(&self, is_allowed: bool) {
-        self.may_thin.store(is_allowed, Ordering::Relaxed);
-    }
-
-    /// Returns whether a log may replace a ledger by its remainder. At first it may.
-    pub fn may_thin(&self) -> bool {
-        self.may_thin.load(Ordering::Relaxed)
+    /// Returns what the clients that may take over a log of this one can read. The broker keeps it up to date.
+    #[inline]
+    pub fn compatibility(&self) -> &Arc<Compatibility> {
+        &self.compatibility
     }
 
     /// Says whether every client that may take over a log of this one recovers two open ledgers at its end.

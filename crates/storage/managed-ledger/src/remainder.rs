@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind};
 use bookkeeper_proto::{EntryId, LedgerId, LedgerMetadata, LedgerState};
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use futures_util::future::join_all;
 use ledger::{AbandonOnDrop, ErrorChain, LedgerError, OpenLedger, WriteError};
 use prost::Message;
@@ -28,9 +29,6 @@ use crate::task::{self, Context};
 
 /// The `component` in the custom metadata of a remainder's ledger. Other brokers leave such a ledger alone.
 pub const COMPONENT: &str = "hulse-remainder";
-
-/// The entry in the `formats` of a broker's registration that says that it reads thinned ledgers.
-pub const FORMAT: &str = "remainders-1";
 
 const VERSION: u32 = 1;
 
@@ -247,7 +245,7 @@ pub(crate) async fn examine(context: &Context, ledger: LedgerId) -> Result<Optio
 
 impl CopyWork {
     pub(crate) async fn run(self, context: &Context) -> Result<Copied, CopyError> {
-        if !context.ledgers.may_thin() {
+        if !context.ledgers.compatibility().allows_own_format(ClusterVersion::V0_6) {
             return Err(CopyError::OlderBroker);
         }
         if let Some(last) = self.markers_through

@@ -19,6 +19,7 @@
 mod command_line;
 mod connectors;
 mod failure;
+mod finalizing;
 mod functions;
 mod help;
 mod hints;

@@ -44,6 +44,7 @@ pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>)
         "search" => scanning::list(context, scanning::SEARCH).await,
         "dead-letters" => scanning::list(context, scanning::DEAD_LETTERS).await,
         "replay" => scanning::replay(context).await,
+        "finalize" => crate::finalizing::finalize(context).await,
         "terminate" => context.terminate().await,
         "partitioned-terminate" => context.partitioned_terminate().await,
         "compaction-status" => context.status("compaction", "Compaction", "compacting").await,
@@ -71,7 +72,7 @@ pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>)
 }
 
 impl<S: Server> VerbContext<'_, S> {
-    async fn get(&mut self, path: &str) -> Result<Value, Failure> {
+    pub(crate) async fn get(&mut self, path: &str) -> Result<Value, Failure> {
         self.server.request(Request::get(self.invocation.path(path))).await?.json()
     }
 
@@ -79,7 +80,12 @@ impl<S: Server> VerbContext<'_, S> {
         self.server.request(Request::get(self.invocation.path(path))).await?.strings()
     }
 
-    async fn send(&mut self, method: &'static str, path: String, body: Option<Value>) -> Result<Value, Failure> {
+    pub(crate) async fn send(
+        &mut self,
+        method: &'static str,
+        path: String,
+        body: Option<Value>,
+    ) -> Result<Value, Failure> {
         self.server.request(Request::new(method, path, body)).await?.json()
     }
 
@@ -88,7 +94,7 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     /// Prints a computed value in the requested format. `text` prints it in the format of `pulsar-admin`.
-    fn show(&mut self, value: &Value, text: impl FnOnce(&mut String)) {
+    pub(crate) fn show(&mut self, value: &Value, text: impl FnOnce(&mut String)) {
         match self.format {
             Format::Text => text(self.out),
             format => self.out.push_str(&print::formatted(&value.to_string(), format)),

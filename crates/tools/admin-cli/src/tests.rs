@@ -161,6 +161,8 @@ fn every_verb_is_compared() {
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
     // Pulsar does not have these groups. They run in `tests/e2e/console/test_console_protocols.py`.
     missing.retain(|verb| !matches!(verb.split_once(' '), Some(("messages" | "kafka" | "mqtt" | "amqp", _))));
+    // This group runs in `tests/e2e/operations/test_cluster_version.py`.
+    missing.retain(|verb| !verb.starts_with("cluster-version "));
     // Nor has it these verbs, which the next tests check.
     missing
         .retain(|verb| !verb.strip_prefix("tenants ").is_some_and(|verb| verb.ends_with("-limits") || verb == "usage"));

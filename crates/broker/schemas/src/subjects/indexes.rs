@@ -16,7 +16,7 @@ use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use runtime::HashMap;
 use tenancy::metadata_error;
-use tenancy::pages::{Chain, MAX_HEAD_BYTES, NewPages, Pages, all_brokers_read_pages};
+use tenancy::pages::{self, Chain, MAX_HEAD_BYTES, NewPages, Pages};
 
 use super::changes::{Changes, PAGED, WHOLE};
 use super::{Index, SubjectError};
@@ -138,7 +138,8 @@ impl Indexes {
     /// Decides whether a changed index is stored with pages, and checks its size.
     pub(super) async fn format_for(&self, before: &Snapshot, index: &Index) -> Result<u32, SubjectError> {
         let is_paged = before.page != 0
-            || index.bytes > MAX_UNPAGED_BYTES && all_brokers_read_pages(&*self.store).await.map_err(failed)?;
+            || index.bytes > MAX_UNPAGED_BYTES
+                && cluster_version::in_force(&*self.store).await.map_err(tenancy::version_error)? >= pages::SINCE;
         let format = if is_paged { PAGED } else { WHOLE };
         check_size(&before.index, index, format).map(|()| format)
     }

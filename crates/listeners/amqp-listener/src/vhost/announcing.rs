@@ -29,12 +29,6 @@ use crate::routing::Name;
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
 
-/// A broker lists this among its formats if it reads records of version 2.
-pub(crate) const EXTENDED_RECORDS: &str = "amqp-records-2";
-
-/// A broker lists this if it applies policies, and follows changes of a queue's arguments.
-pub(crate) const POLICIES: &str = "amqp-policies-1";
-
 /// This is shorter than the silence after which a broker is taken for dead, and is no longer called.
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -58,18 +52,6 @@ pub(super) struct Lease {
 }
 
 impl VirtualHost {
-    /// Returns a broker that serves AMQP, and would stop serving this virtual host at a record of version 2.
-    pub(super) async fn outdated_broker(&self) -> Result<Option<String>, Exception> {
-        self.broker_without(EXTENDED_RECORDS).await
-    }
-
-    pub(super) async fn broker_without(&self, format: &str) -> Result<Option<String>, Exception> {
-        let Some(peers) = self.network.peers() else { return Ok(None) };
-        let members = peers.members().await.map_err(store_failed)?;
-        let mut serving = members.iter().filter(|one| one.offer(&ANNOUNCEMENTS).is_some());
-        Ok(serving.find(|one| !one.reads(format)).map(|one| one.id.clone()))
-    }
-
     /// Returns when every broker of the cluster routes by the record as it is now.
     pub(crate) async fn announce(&self, name: &Name) -> Result<(), Exception> {
         self.announce_node(name, &self.path_of(name)).await

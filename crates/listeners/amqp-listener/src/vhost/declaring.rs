@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Position, SubscriptionFlag, SubscriptionStart, TopicName};
+use broker::api::{
+    BrokerError, BrokerErrorKind, ClusterVersion, Position, SubscriptionFlag, SubscriptionStart, TopicName,
+};
 use gateway::now_ms;
 use metadata::Expected;
 use tokio::time::sleep;
@@ -64,7 +66,7 @@ impl VirtualHost {
                 }
                 Some(_) => None,
                 None => {
-                    self.check_brokers_serve(&Declared::Queue(spec.clone())).await?;
+                    self.check_brokers_serve(&Declared::Queue(spec.clone()))?;
                     Some(self.create_subscription(&topic).await?)
                 }
             };
@@ -88,15 +90,8 @@ impl VirtualHost {
         Err(Code::InternalError.because(format!("{} is still being deleted", self.describe(&key))))
     }
 
-    async fn check_brokers_serve(&self, declared: &Declared) -> Result<(), Exception> {
-        if declared.is_extended()
-            && let Some(broker) = self.outdated_broker().await?
-        {
-            return Err(
-                Code::PreconditionFailed.because(format!("upgrade broker {broker} before you declare this type"))
-            );
-        }
-        Ok(())
+    fn check_brokers_serve(&self, declared: &Declared) -> Result<(), Exception> {
+        if declared.is_extended() { self.require(ClusterVersion::V0_5, "this type") } else { Ok(()) }
     }
 
     /// Creates a queue's subscription and topic, unless they exist. Returns whether the topic is new.
@@ -252,7 +247,7 @@ impl VirtualHost {
         name: &str,
         spec: &ExchangeSpec,
     ) -> Result<Option<ExchangeSpec>, Exception> {
-        self.check_brokers_serve(&Declared::Exchange(spec.clone())).await?;
+        self.check_brokers_serve(&Declared::Exchange(spec.clone()))?;
         self.update(&Name::Exchange(name.to_owned()), |record| {
             if record.is_none() && self.counts().1 >= MAX_EXCHANGES {
                 return Err(Code::PreconditionFailed.because(format!("a vhost has at most {MAX_EXCHANGES} exchanges")));

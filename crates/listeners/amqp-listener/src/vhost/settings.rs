@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use broker::api::ClusterVersion;
 use metadata::{Expected, Node};
 
-use super::announcing::POLICIES;
 use super::{MAX_RECORD_BYTES, VirtualHost, store_failed, unreadable};
 use crate::exception::{Code, Exception};
 use crate::policies::{HostSettings, MAX_POLICIES, Policies};
@@ -38,7 +38,7 @@ impl VirtualHost {
                 break outcome;
             }
             if (&new.policies, new.default_queue_type) != (&old.policies, old.default_queue_type) {
-                self.check_brokers_follow().await?;
+                self.check_brokers_follow()?;
             }
             let value = new.encode();
             if new.policies.len() > MAX_POLICIES || value.len() > MAX_RECORD_BYTES {
@@ -60,7 +60,7 @@ impl VirtualHost {
 
     /// Gives a queue the arguments of `wanted`, which must be [of its kind](QueueSpec::is_of_kind).
     pub(crate) async fn change_arguments(self: &Arc<Self>, queue: &Queue, wanted: &QueueSpec) -> Result<(), Exception> {
-        self.check_brokers_follow().await?;
+        self.check_brokers_follow()?;
         self.update(&Name::Queue(queue.name.clone()), |record| {
             if let Some(Declared::Queue(spec)) = record.as_mut().map(|record| &mut record.declared)
                 && spec.id == queue.spec.id
@@ -118,9 +118,7 @@ impl VirtualHost {
         Ok(decoded.map_err(|why| unreadable(&self.path_of_settings(), &why))?.unwrap_or_default())
     }
 
-    async fn check_brokers_follow(&self) -> Result<(), Exception> {
-        let Some(broker) = self.broker_without(POLICIES).await? else { return Ok(()) };
-        let text = format!("upgrade broker {broker} before you change policies, arguments or the default queue type");
-        Err(Code::PreconditionFailed.because(text))
+    fn check_brokers_follow(&self) -> Result<(), Exception> {
+        self.require(ClusterVersion::V0_6, "changes of policies, arguments or the default queue type")
     }
 }

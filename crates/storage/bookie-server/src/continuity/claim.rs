@@ -9,6 +9,7 @@ use std::time::Duration;
 use bookkeeper_proto::BookieId;
 use bookkeeper_proto::identity::Claim;
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use metadata::{Expected, MetadataError, MetadataStore};
 use tokio::time::{Instant, sleep};
 
@@ -45,6 +46,7 @@ impl Vacancy {
             generation: former.generation.saturating_add(1),
             address: String::new(),
             directory,
+            cluster_version: ClusterVersion::NEWEST.to_string(),
         };
         let expected = node.map_or(Expected::Absent, |node| Expected::Version(node.stat.version));
         Ok(Vacancy { bookie: bookie.clone(), path, next, expected })

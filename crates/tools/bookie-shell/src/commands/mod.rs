@@ -59,6 +59,7 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
     }
     let (uri, store) = (uri.to_string(), metadata_remote::connect(&uri.store, &call.settings.connect_options).await?);
     let (uri, store) = (uri.as_str(), &store);
+    cluster_version::stored(&**store).await.map_err(|error| Failure::Refused(error.to_string()))?;
     let under_replication = &UnderReplication::new(store.clone(), &LedgersRoot::default());
     if act.needs_hierarchical_layout() {
         cluster::check_layout(&**store).await?;
