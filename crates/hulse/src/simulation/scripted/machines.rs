@@ -1,5 +1,7 @@
 //! Disks, metadata writes, months, and the faults of nodes.
 
+mod full_nodes;
+
 use crate::simulation::script::*;
 
 #[test]
