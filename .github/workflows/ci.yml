@@ -15,7 +15,7 @@ jobs:
   # A change passes the gate. The whole check runs nightly, one part on each runner, so that a disk holds only that part's builds.
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
@@ -31,7 +31,10 @@ jobs:
     steps:
       - name: Free the disk space of the runner's Android and .NET toolchains
         run: find /unused-toolchains -mindepth 2 -delete
+      # The upgrade run builds the previous release from the history, and the gate looks there for changes of `compute`.
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - uses: actions/setup-node@v4
         with:
           node-version: 20
@@ -50,7 +53,8 @@ jobs:
             /usr/local/cargo/registry
           key: ${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'compute/Cargo.lock', 'compute/Cargo.toml') }}
           restore-keys: ${{ matrix.part }}-
-      - run: bash .ci/run ${{ matrix.part }}
+      # The cache may hold results of this commit, but each night is to try new seeds.
+      - run: bash .ci/run --again ${{ matrix.part }}
 
   # A new advisory can fail an unchanged commit, so this check is not part of .ci/run.
   advisories:

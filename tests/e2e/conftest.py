@@ -2,6 +2,7 @@ import os
 import pathlib
 import random
 import sys
+import zlib
 
 import pytest
 
@@ -17,8 +18,14 @@ from hulse import Server  # noqa: E402
 from proxies import Proxy  # noqa: E402
 
 
+def pytest_addoption(parser):
+    parser.addoption("--shard", default="1/1", metavar="K/N", help="run only the Kth of N parts of the tests")
+
+
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    number, count = map(int, config.getoption("shard").split("/"))
+    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % count == number - 1]
     for item in items:
         if item.path.parent.name in ("functions", "connectors", "sql"):
             item.add_marker("compute")

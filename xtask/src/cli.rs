@@ -58,8 +58,8 @@ use Command::{One, OneOf};
 #[rustfmt::skip]
 const GROUPS: [(&str, &[Row<Command>]); 4] = [
     ("Everyday", &[
-        ("test", One(Action::Test), "Run the whole check, or some of its parts: [gate] [long] [release] [compute]"),
-        ("lint", One(Action::Lint), "Check formatting, clippy, crate dependencies, licences, documents and Python"),
+        ("test", One(Action::Test), "Run or resume the whole check, or some parts: [gate] [long] [release] [compute] [--missing | --again]"),
+        ("lint", One(Action::Lint), "Check formatting, clippy, dependencies, licences, documents, stored formats and Python: [quick | NAME...]"),
         ("docs", One(Action::Docs), "Build the manual as a site with search, and check its links; needs mdbook"),
         ("end-to-end", One(Action::EndToEnd), "Test the server with the official clients: [--release] [FILE[::TEST]...] [pytest options]"),
         ("cluster", One(Script("local_cluster")), "Start brokers and bookies, or nodes, and a proxy on this machine, over etcd or ZooKeeper"),

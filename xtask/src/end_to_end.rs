@@ -8,7 +8,7 @@ use xtask::{build, compute};
 
 use crate::prerequisites::{PYTHON, WASM_TARGET};
 use crate::python;
-use crate::steps::Steps;
+use crate::steps::Step;
 
 /// The tests mostly wait, so several share a core.
 const WORKERS_PER_CORE: usize = 2;
@@ -27,16 +27,26 @@ pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     pytest(&server, &arguments)
 }
 
-/// Runs the tests that the arguments in `selection` choose against `server`, and records those that were skipped.
-pub(crate) fn step(steps: &mut Steps, name: &'static str, server: &str, selection: &[&str]) -> Result<(), Failed> {
-    if steps.can_run(name, &[PYTHON])? {
-        let report = run::target().join("e2e-report.xml");
-        let report_option = format!("--junit-xml={}", report.display());
-        let arguments = with_test_directories(&[&["--durations", "10", &report_option], selection].concat());
-        steps.run(name, || pytest(server, &arguments))?;
-        steps.record_skipped(skipped_in(&std::fs::read_to_string(report).map_err(failed)?));
-    }
-    Ok(())
+/// Runs the tests that the arguments in `selection` choose against `server`, and returns those that were skipped.
+pub(crate) fn run(server: &str, selection: &[&str]) -> Result<Vec<String>, Failed> {
+    let report = run::target().join("e2e-report.xml");
+    let report_option = format!("--junit-xml={}", report.display());
+    pytest(server, &with_test_directories(&[&["--durations", "10", &report_option], selection].concat()))?;
+    Ok(skipped_in(&std::fs::read_to_string(report).map_err(failed)?))
+}
+
+/// Divides the tests that have these `markers` into `count` steps. `build` returns the path of the server.
+pub(crate) fn shards(
+    part: &str,
+    count: u32,
+    markers: &'static str,
+    build: fn() -> Result<String, Failed>,
+) -> impl Iterator<Item = Step> {
+    (1..=count).map(move |number| {
+        Step::with_skips(format!("end-to-end: {part} {number}/{count}"), &[PYTHON], move || {
+            run(&build()?, &["-m", markers, &format!("--shard={number}/{count}")])
+        })
+    })
 }
 
 /// Builds the programs and modules that the tests of functions, connectors and SQL start.

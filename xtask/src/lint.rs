@@ -4,56 +4,91 @@ mod console;
 mod core_size;
 mod crates;
 mod documents;
+mod formats;
 mod python;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use xtask::compute;
 use xtask::run::{self, Failed, cargo};
 
 use crate::prerequisites::{CARGO_DENY, CLIPPY, GIT, MDBOOK, NODE, PYTHON, RUSTFMT, WASM_TARGET};
-use crate::steps::Steps;
+use crate::steps::{Runner, Step};
 
-/// Runs the checks that compile nothing, and stops at the first that fails.
-pub(crate) fn quick(steps: &mut Steps) -> Result<(), Failed> {
-    steps.run_with("format", &[RUSTFMT], || {
-        cargo(&["fmt", "--all", "--check"])?;
-        cargo(&["fmt", compute::MANIFEST, "--all", "--check"])
-    })?;
-    steps.run("crates", || crates::check(&packages()?))?;
-    steps.run_with("licences", &[CARGO_DENY], || {
-        cargo(&["deny", "--locked", "check", "licenses"])?;
-        let advice = "If a crate that compute/ uses has new dependencies, run `cargo update --workspace` there.";
-        cargo(&["deny", compute::MANIFEST, "--locked", "check", "licenses"])
-            .map_err(|Failed(why)| Failed(format!("{why}\n{advice}")))
-    })?;
-    steps.run_with("documents", &[GIT], documents::check)?;
-    steps.run_with("manual", &[PYTHON, MDBOOK], crate::site::build)?;
-    steps.run_with("size of the core", &[GIT], core_size::check)?;
-    steps.run_with("ruff and mypy", &[GIT, PYTHON], python::check)?;
-    steps.run_with("eslint and tsc", &[NODE], console::check)
+/// Runs `cargo xtask lint`: the checks with these `names`, or all of them. It stops at the first that fails.
+pub(crate) fn run(runner: &mut Runner, names: &[&str]) -> Result<(), Failed> {
+    if names == ["quick"] {
+        return runner.run_until_failure(&quick());
+    }
+    let mut steps = Vec::from_iter([quick(), clippy(), clippy_on_compute()].into_iter().flatten());
+    let known = Vec::from_iter(steps.iter().map(|step| step.name.as_str()));
+    if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        return Err(Failed(format!("unknown lint `{name}`: use `quick` alone, or some of `{}`", known.join("`, `"))));
+    }
+    steps.retain(|step| names.is_empty() || names.contains(&step.name.as_str()));
+    runner.run_until_failure(&steps)
 }
 
-/// Runs clippy on both workspaces.
-pub(crate) fn clippy(steps: &mut Steps) -> Result<(), Failed> {
-    steps.run_with("clippy", &[CLIPPY], || {
-        cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"])
-    })?;
-    steps.run_with("clippy: no features", &[CLIPPY], || clippy_with_feature(""))?;
+/// Returns the checks that compile nothing.
+pub(crate) fn quick() -> Vec<Step> {
+    vec![
+        Step::new("format", &[RUSTFMT], || {
+            cargo(&["fmt", "--all", "--check"])?;
+            cargo(&["fmt", compute::MANIFEST, "--all", "--check"])
+        }),
+        Step::new("crates", &[], || crates::check(&packages(&[])?)),
+        Step::new("licences", &[CARGO_DENY], || {
+            cargo(&["deny", "--locked", "check", "licenses", "bans"])?;
+            let advice = "If a crate that compute/ uses has new dependencies, run `cargo update --workspace` there.";
+            cargo(&["deny", compute::MANIFEST, "--locked", "check", "--allow=unused-wrapper", "licenses", "bans"])
+                .map_err(|Failed(why)| Failed(format!("{why}\n{advice}")))
+        }),
+        Step::new("documents", &[GIT], documents::check),
+        Step::new("stored formats", &[GIT], formats::check),
+        Step::new("manual", &[PYTHON, MDBOOK], crate::site::build),
+        Step::new("size of the core", &[GIT], core_size::check),
+        Step::new("ruff and mypy", &[GIT, PYTHON], python::check),
+        Step::new("eslint and tsc", &[NODE], console::check),
+    ]
+}
+
+/// Returns the steps that run clippy on the first workspace.
+pub(crate) fn clippy() -> Vec<Step> {
+    vec![
+        Step::new("clippy", &[CLIPPY], || {
+            cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"])
+        }),
+        Step::new("clippy: no features", &[CLIPPY], || clippy_with_feature("")),
+    ]
+}
+
+/// Returns the steps that run clippy on the second workspace.
+pub(crate) fn clippy_on_compute() -> Vec<Step> {
     let clippy =
         |selection: &[&str]| compute::cargo("clippy", &[selection, &["--", "--deny", "warnings"]].concat(), &[]);
-    steps.run_with("clippy: compute", &[CLIPPY], || clippy(&["--workspace", "--all-targets"]))?;
-    // The guest crate is empty on every other target.
-    steps.run_with("clippy: WebAssembly", &[CLIPPY, WASM_TARGET], || {
-        clippy(&["--package=hulse-function", "--lib", "--examples", "--target", compute::MODULE_TARGET])
-    })
+    vec![
+        Step::new("clippy: compute", &[CLIPPY], move || clippy(&["--workspace", "--all-targets"])),
+        // The guest crate is empty on every other target.
+        Step::new("clippy: WebAssembly", &[CLIPPY, WASM_TARGET], move || {
+            clippy(&["--package=hulse-function", "--lib", "--examples", "--target", compute::MODULE_TARGET])
+        }),
+    ]
+}
+
+/// Returns the directory of the second workspace, and those of all crates and targets that it has or uses by path.
+pub(crate) fn directories_of_compute() -> Result<Vec<String>, Failed> {
+    let packages = packages(&[compute::MANIFEST])?;
+    let own = packages.iter().filter(|package| package.source.is_none());
+    let files = own.flat_map(|own| own.targets.iter().map(|target| &target.src_path).chain([&own.manifest_path]));
+    let directories = files.filter_map(|file| file.parent()).chain([Path::new("compute")]);
+    Ok(directories.map(|directory| directory.display().to_string()).collect())
 }
 
 /// Runs clippy on the library `hulse` once for each feature that a program can choose by itself.
 pub(crate) fn clippy_with_each_feature() -> Result<(), Failed> {
-    let packages = packages()?;
+    let packages = packages(&[])?;
     let features = packages.iter().filter(|package| package.name == "hulse").flat_map(|hulse| hulse.features.keys());
     features.map(String::as_str).filter(|name| !["default", "cli"].contains(name)).try_for_each(clippy_with_feature)
 }
@@ -91,14 +126,14 @@ struct Target {
     doctest: bool,
 }
 
-/// Lists the crates of the first workspace and their libraries.
-fn packages() -> Result<Vec<Package>, Failed> {
+/// Lists the crates and libraries of the first workspace, or of the one that the `options` choose.
+fn packages(options: &[&str]) -> Result<Vec<Package>, Failed> {
     #[derive(Deserialize)]
     struct Metadata {
         packages: Vec<Package>,
     }
-    let json =
-        run::output(&run::cargo_program(), &["metadata", "--format-version", "1", "--locked", "--all-features"])?;
+    let arguments = [&["metadata", "--format-version", "1", "--locked", "--all-features"], options].concat();
+    let json = run::output(&run::cargo_program(), &arguments)?;
     let metadata: Metadata =
         serde_json::from_slice(&json).map_err(|error| Failed(format!("cannot read cargo's metadata: {error}")))?;
     Ok(metadata.packages)

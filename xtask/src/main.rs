@@ -3,12 +3,16 @@
 //! This program only starts other programs. Commands that link product crates or large libraries, such as benchmarks
 //! and packaging, are in `crates/testing/devtools`. To add a command, start in [`cli`].
 
+mod changes;
 mod cli;
 mod end_to_end;
 mod fuzz;
+mod git;
+mod journal;
 mod lint;
 mod prerequisites;
 mod python;
+mod seeds;
 mod site;
 mod steps;
 mod tiers;
@@ -20,7 +24,7 @@ use xtask::build;
 use xtask::run::{self, Failed, cargo};
 
 use crate::cli::{Action, Request};
-use crate::steps::{IfMissing, Steps};
+use crate::steps::{IfMissing, Runner};
 
 fn main() -> ExitCode {
     // The variable is read at run time because one build directory may serve several checkouts.
@@ -46,8 +50,8 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         Request::Run(action, arguments) => (action, arguments),
     };
     match (action, arguments) {
-        (Action::Test, parts) => with_step_table(|steps| tiers::run(steps, parts)),
-        (Action::Lint, []) => with_step_table(|steps| lint::quick(steps).and_then(|()| lint::clippy(steps))),
+        (Action::Test, _) => with_summary(|runner| tiers::run(runner, arguments), tiers::progress),
+        (Action::Lint, _) => with_summary(|runner| lint::run(runner, arguments), |_| String::new()),
         (Action::Docs, []) => site::build(),
         (Action::SimPlatform(test), [seeds]) => {
             let test = [
@@ -63,7 +67,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
         (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Lint | Action::Docs | Action::SimPlatform(_) | Action::PlainScript(_), _) => {
+        (Action::Docs | Action::SimPlatform(_) | Action::PlainScript(_), _) => {
             let name = command_line[..command_line.len() - arguments.len()].join(" ");
             Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
         }
@@ -82,10 +86,14 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
 }
 
 /// Runs `command` and then prints how long each of its steps took and what was skipped, also if one failed.
-fn with_step_table(command: impl FnOnce(&mut Steps) -> Result<(), Failed>) -> Result<(), Failed> {
-    let mut steps = Steps::new(std::env::var_os("HULSE_TEST_ALL_SERVERS").map_or(IfMissing::Skip, |_| IfMissing::Fail));
-    let result = command(&mut steps);
-    eprint!("\n{}{}", steps.table(), steps.skipped());
+fn with_summary(
+    command: impl FnOnce(&mut Runner) -> Result<(), Failed>,
+    conclusion: fn(&Runner) -> String,
+) -> Result<(), Failed> {
+    let if_missing = std::env::var_os("HULSE_TEST_ALL_SERVERS").map_or(IfMissing::Skip, |_| IfMissing::Fail);
+    let mut runner = Runner::new(if_missing);
+    let result = command(&mut runner);
+    eprint!("\n{}{}{}", runner.table(), runner.skipped(), conclusion(&runner));
     result
 }
 

@@ -59,6 +59,11 @@ pub(crate) const ETCD: Prerequisite = Prerequisite {
     advice: "install etcd (Debian: etcd-server and etcd-client)",
 };
 
+pub(crate) const MAVEN: Prerequisite = Prerequisite {
+    provide: || succeeds("mvn", &["--version"]),
+    advice: "install Java and Maven (Debian: default-jdk-headless and maven)",
+};
+
 pub(crate) const ZOOKEEPER: Prerequisite = Prerequisite {
     provide: || Path::new("/usr/share/java/zookeeper.jar").exists() && succeeds("java", &["-version"]),
     advice: "install ZooKeeper (Debian: zookeeper)",

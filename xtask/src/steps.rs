@@ -1,82 +1,175 @@
-//! Announces the steps of a long command and records the wall and CPU time of each, and what was skipped.
+//! Runs the steps of a long command, and keeps the wall and CPU time of each and what was skipped.
+//!
+//! With a [`Journal`], it records each step that passes, and can leave out those that the commit has passed before.
 
 use std::time::{Duration, Instant};
 
 use xtask::run::Failed;
 
+use crate::journal::{Journal, Passed};
 use crate::prerequisites::Prerequisite;
 
-/// The steps that have run so far, in order.
-pub(crate) struct Steps {
+/// One check. It builds what it needs, because the steps before it may have run long ago.
+pub(crate) struct Step {
+    pub(crate) name: String,
+    needs: &'static [Prerequisite],
+    /// Returns the tests that it has skipped, with their reasons.
+    work: Box<dyn Fn() -> Result<Vec<String>, Failed>>,
+}
+
+/// Runs steps one after the other.
+pub(crate) struct Runner {
     if_missing: IfMissing,
+    /// It is dropped as soon as the files differ from its commit.
+    journal: Option<Journal>,
+    earlier_results: EarlierResults,
     finished: Vec<Finished>,
     /// What did not run, each with the reason or the remedy.
     skipped: Vec<String>,
 }
 
 /// What happens to a step that lacks a prerequisite.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfMissing {
     Skip,
     Fail,
 }
 
+/// What happens to a step that the commit has passed in an earlier run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlierResults {
+    Take,
+    RunAgain,
+}
+
 struct Finished {
-    name: &'static str,
+    name: String,
     took: Duration,
     /// The CPU time of the programs that it ran. It is zero on systems other than Linux.
     cpu: Duration,
     passed: bool,
 }
 
-impl Steps {
-    pub(crate) fn new(if_missing: IfMissing) -> Self {
-        Self { if_missing, finished: Vec::new(), skipped: Vec::new() }
+impl Step {
+    pub(crate) fn new(
+        name: impl Into<String>,
+        needs: &'static [Prerequisite],
+        work: impl Fn() -> Result<(), Failed> + 'static,
+    ) -> Self {
+        Self::with_skips(name, needs, move || work().map(|()| Vec::new()))
     }
 
-    /// Returns whether the machine has all that the checks `name` need. Otherwise they are recorded as skipped.
-    pub(crate) fn can_run(&mut self, name: &str, needs: &[Prerequisite]) -> Result<bool, Failed> {
-        let missing: Vec<&str> = needs.iter().filter(|need| !(need.provide)()).map(|need| need.advice).collect();
+    /// Makes a step whose `work` returns the tests that it has skipped.
+    pub(crate) fn with_skips(
+        name: impl Into<String>,
+        needs: &'static [Prerequisite],
+        work: impl Fn() -> Result<Vec<String>, Failed> + 'static,
+    ) -> Self {
+        Self { name: name.into(), needs, work: Box::new(work) }
+    }
+}
+
+impl Runner {
+    pub(crate) fn new(if_missing: IfMissing) -> Self {
+        let earlier_results = EarlierResults::RunAgain;
+        Self { if_missing, journal: None, earlier_results, finished: Vec::new(), skipped: Vec::new() }
+    }
+
+    pub(crate) fn use_journal(&mut self, journal: Journal, earlier_results: EarlierResults) {
+        self.journal = Some(journal);
+        self.earlier_results = earlier_results;
+    }
+
+    pub(crate) fn journal(&self) -> Option<&Journal> {
+        self.journal.as_ref()
+    }
+
+    /// Returns the result that the commit has for a step. A run that may skip nothing does not trust the skips of one
+    /// that may.
+    pub(crate) fn recorded(&self, step: &Step) -> Option<Passed> {
+        let passed = self.journal.as_ref()?.result(&step.name)?;
+        (passed.was_strict || passed.left_out.is_empty() || self.if_missing == IfMissing::Skip).then_some(passed)
+    }
+
+    /// Returns whether the step has run and passed in this run.
+    pub(crate) fn has_passed(&self, step: &Step) -> bool {
+        self.finished.iter().any(|finished| finished.name == step.name && finished.passed)
+    }
+
+    pub(crate) fn record_skipped(&mut self, line: String) {
+        self.skipped.push(line);
+    }
+
+    /// Runs the `steps` up to the first that fails.
+    pub(crate) fn run_until_failure(&mut self, steps: &[Step]) -> Result<(), Failed> {
+        steps.iter().try_for_each(|step| self.run(step))
+    }
+
+    /// Runs all `steps`, and joins their failures.
+    pub(crate) fn run_all(&mut self, steps: &[Step]) -> Result<(), Failed> {
+        let failure = |step: &Step| self.run(step).err().map(|Failed(what)| format!("{}: {what}", step.name));
+        let failures = Vec::from_iter(steps.iter().filter_map(failure));
+        if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+    }
+
+    fn run(&mut self, step: &Step) -> Result<(), Failed> {
+        let name = &step.name;
+        self.drop_outdated_journal();
+        if let Some(passed) = self.recorded(step).filter(|_| self.earlier_results == EarlierResults::Take) {
+            eprintln!("\n== {name}: this commit has passed it before");
+            self.record_left_out(step, &passed);
+            return Ok(());
+        }
+        if !self.can_run(step)? {
+            return Ok(());
+        }
+        // If the step fails now, an earlier success no longer counts.
+        self.journal.iter().try_for_each(|journal| journal.forget(name))?;
+        eprintln!("\n== {name}");
+        let cpu_before = cpu_of_children();
+        let (result, took) = timed(&step.work);
+        let cpu = cpu_of_children() - cpu_before;
+        self.finished.push(Finished { name: name.clone(), took, cpu, passed: result.is_ok() });
+        let passed = Passed { left_out: result?, was_strict: self.if_missing == IfMissing::Fail };
+        self.record_left_out(step, &passed);
+        self.drop_outdated_journal();
+        self.journal.iter().try_for_each(|journal| journal.record(name, &passed))
+    }
+
+    /// Returns whether the machine has all that the step needs. Otherwise the step is listed as skipped.
+    fn can_run(&mut self, step: &Step) -> Result<bool, Failed> {
+        let missing: Vec<&str> = step.needs.iter().filter(|need| !(need.provide)()).map(|need| need.advice).collect();
         if !missing.is_empty() {
-            let line = format!("{name}: {}", missing.join("; "));
+            let line = format!("{}: {}", step.name, missing.join("; "));
             match self.if_missing {
-                IfMissing::Skip => self.record_skipped([line]),
+                IfMissing::Skip => self.record_skipped(line),
                 IfMissing::Fail => return Err(Failed(format!("cannot run {line}"))),
             }
         }
         Ok(missing.is_empty())
     }
 
-    pub(crate) fn record_skipped(&mut self, lines: impl IntoIterator<Item = String>) {
-        self.skipped.extend(lines);
+    pub(crate) fn record_left_out(&mut self, step: &Step, passed: &Passed) {
+        self.skipped.extend(passed.left_out.iter().map(|line| format!("{}: {line}", step.name)));
     }
 
-    /// Runs `work` if the machine has all that it `needs`.
-    pub(crate) fn run_with(
-        &mut self,
-        name: &'static str,
-        needs: &[Prerequisite],
-        work: impl FnOnce() -> Result<(), Failed>,
-    ) -> Result<(), Failed> {
-        if self.can_run(name, needs)? { self.run(name, work) } else { Ok(()) }
+    fn drop_outdated_journal(&mut self) {
+        if let Some(Err(Failed(why))) = self.journal.as_ref().map(Journal::check_current) {
+            self.record_skipped(format!("the recording of later results for the whole check: {why}"));
+            self.journal = None;
+        }
     }
 
-    /// Prints `name`, runs `work` and records its duration, also if it fails.
-    pub(crate) fn run<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T, Failed>) -> Result<T, Failed> {
-        eprintln!("\n== {name}");
-        let cpu_before = cpu_of_children();
-        let (result, took) = timed(work);
-        self.finished.push(Finished { name, took, cpu: cpu_of_children() - cpu_before, passed: result.is_ok() });
-        result
-    }
-
-    /// Formats one row for each step, and their total.
+    /// Formats one row for each step that has run, and their total. It is empty if none has.
     pub(crate) fn table(&self) -> String {
+        if self.finished.is_empty() {
+            return String::new();
+        }
         let row = |name: &str, took: Duration, cpu: Duration, remark: &str| {
-            format!("{name:<24}{:>8.1} s wall{:>8.1} s CPU{remark}\n", took.as_secs_f64(), cpu.as_secs_f64())
+            format!("{name:<32}{:>8.1} s wall{:>8.1} s CPU{remark}\n", took.as_secs_f64(), cpu.as_secs_f64())
         };
         let remark = |step: &Finished| if step.passed { "" } else { "  FAILED" };
-        let rows = self.finished.iter().map(|step| row(step.name, step.took, step.cpu, remark(step)));
+        let rows = self.finished.iter().map(|step| row(&step.name, step.took, step.cpu, remark(step)));
         let sum = |time: fn(&Finished) -> Duration| self.finished.iter().map(time).sum();
         rows.chain([row("total", sum(|step| step.took), sum(|step| step.cpu), "")]).collect()
     }
@@ -106,39 +199,4 @@ fn cpu_of_children() -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PRESENT: Prerequisite = Prerequisite { provide: || true, advice: "install a" };
-    const ABSENT: Prerequisite = Prerequisite { provide: || false, advice: "install b" };
-
-    #[test]
-    fn a_step_without_its_prerequisite_is_listed_and_the_next_one_runs() {
-        let mut steps = Steps::new(IfMissing::Skip);
-        assert_eq!(steps.skipped(), "");
-        steps.run_with("first", &[PRESENT, ABSENT], || panic!("must not run")).unwrap();
-        assert_eq!(steps.run_with("second", &[PRESENT], || Err(Failed("ran".to_owned()))).unwrap_err().0, "ran");
-        assert!(steps.skipped().ends_with(":\n- first: install b\n"));
-    }
-
-    #[test]
-    fn a_missing_prerequisite_fails_a_run_that_may_skip_nothing() {
-        let failure = Steps::new(IfMissing::Fail).run_with("first", &[ABSENT], || Ok(())).unwrap_err();
-        assert_eq!(failure.0, "cannot run first: install b");
-    }
-
-    #[test]
-    fn the_table_marks_a_failed_step_and_adds_up() {
-        let ms = Duration::from_millis;
-        let step = |name, took_ms, cpu_ms, passed| Finished { name, took: ms(took_ms), cpu: ms(cpu_ms), passed };
-        let finished = vec![step("format", 1_500, 500, true), step("Rust tests", 60_000, 110_000, false)];
-        let table = Steps { finished, ..Steps::new(IfMissing::Skip) }.table();
-        let rows: Vec<String> = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        let expected = [
-            "format 1.5 s wall 0.5 s CPU",
-            "Rust tests 60.0 s wall 110.0 s CPU FAILED",
-            "total 61.5 s wall 110.5 s CPU",
-        ];
-        assert_eq!(rows, expected);
-    }
-}
+mod tests;

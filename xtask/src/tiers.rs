@@ -1,19 +1,27 @@
 //! The parts of `cargo xtask test`. The first is the gate, which `.ci/run` calls, and all together are the whole check.
 //!
 //! A test belongs to the gate unless it has a marker: `#[ignore = "long"]` in Rust, and `long`, `release` or `compute`
-//! in pytest.
+//! in pytest. An interruption loses the step that is running, so a step should take less than twenty minutes.
+
+use std::fmt::Write;
+use std::path::Path;
 
 use xtask::run::{self, Failed, cargo};
 use xtask::{build, compute};
 
-use crate::prerequisites::{CLIPPY, ETCD, PYTHON, VALGRIND, ZOOKEEPER};
-use crate::steps::Steps;
-use crate::{end_to_end, lint, python};
+use crate::changes::Changed;
+use crate::journal::{self, Journal};
+use crate::prerequisites::{CLIPPY, ETCD, GIT, MAVEN, PYTHON, VALGRIND, ZOOKEEPER};
+use crate::steps::{EarlierResults, Runner, Step};
+use crate::{end_to_end, lint, python, seeds};
 
-type Part = fn(&mut Steps) -> Result<(), Failed>;
+/// The name of a part, and its steps for a seed.
+type Part = (&'static str, fn(u64) -> Vec<Step>);
 
 /// Each part builds what it needs, so they can run on separate machines.
-const PARTS: [(&str, Part); 4] = [("gate", gate), ("long", long), ("release", release), ("compute", compute)];
+const PARTS: [Part; 4] = [(GATE, gate), ("long", long), ("release", release), (COMPUTE, compute)];
+const GATE: &str = "gate";
+const COMPUTE: &str = "compute";
 
 /// Selects the end-to-end tests of the gate.
 const UNMARKED: &str = "not (long or release or compute)";
@@ -23,18 +31,78 @@ const UNMARKED: &str = "not (long or release or compute)";
 const UNUSUAL_INPUT: [&str; 6] =
     ["test_admin.py", "test_faults.py", "test_messages.py", "test_rest.py", "test_strangers.py", "test_websocket.py"];
 
-/// Runs the parts with these `names`, or all of them if there are none. Only a failure of the gate stops the others.
-pub(crate) fn run(steps: &mut Steps, names: &[&str]) -> Result<(), Failed> {
-    let (first, others): (Vec<_>, Vec<_>) = select(names)?.into_iter().partition(|(name, _)| *name == "gate");
-    first.into_iter().try_for_each(|(_, part)| part(steps))?;
-    all_passed(others.into_iter().map(|(_, part)| part(steps)))?;
-    if names == ["gate"] {
-        steps.record_skipped(left_out_of_gate()?);
+/// The long Rust tests are divided into steps by these parts of their names. The first that matches counts, and a last
+/// step has all other tests.
+const LONG_TESTS: [&str; 5] =
+    ["scripted::year::", "scripted::old_data::", "simulation::scripted::", "injected_bugs_are_found", "simulation::"];
+
+/// The numbers of steps into which the end-to-end tests of a part are divided.
+const RELEASE_SHARDS: u32 = 8;
+const COMPUTE_SHARDS: u32 = 4;
+
+/// Runs `cargo xtask test`. Only a failure of the gate stops the other parts.
+pub(crate) fn run(runner: &mut Runner, arguments: &[&str]) -> Result<(), Failed> {
+    let (options, names): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|argument| argument.starts_with('-'));
+    let parts = select(&names)?;
+    let journal = Journal::open(Path::new("."), &run::target().join("check"));
+    match options[..] {
+        [] => {}
+        ["--again"] => journal.iter().try_for_each(Journal::forget_all)?,
+        ["--missing"] => return require_finished(runner, journal?, &parts),
+        _ => return Err(Failed("wrong options: see `cargo xtask test --help`".to_owned())),
     }
-    Ok(())
+    let seed = journal.as_ref().map_or_else(|_| Ok(journal::new_seed()), Journal::seed)?;
+    match journal {
+        Ok(journal) => runner.use_journal(journal, earlier_results(&parts)),
+        Err(Failed(why)) => runner.record_skipped(format!("the recording of results for the whole check: {why}")),
+    }
+    let has = |name| parts.iter().any(|part| part.0 == name);
+    if has(GATE) {
+        runner.run_until_failure(&gate(seed))?;
+        if !has(COMPUTE) {
+            check_compute_if_changed(runner)?;
+        }
+    }
+    runner.run_all(&Vec::from_iter(parts.iter().filter(|part| part.0 != GATE).flat_map(|part| part.1(seed))))
 }
 
-fn select(names: &[&str]) -> Result<Vec<(&'static str, Part)>, Failed> {
+/// Says what the whole check still lacks for the commit. It is empty if results are not recorded.
+pub(crate) fn progress(runner: &Runner) -> String {
+    let Some(journal) = runner.journal() else { return String::new() };
+    match missing(runner, &PARTS).as_str() {
+        "" => format!("\nCommit {} has passed the whole check.\n", journal.commit()),
+        lines => format!("\nThe whole check of commit {} still lacks these steps:\n{lines}", journal.commit()),
+    }
+}
+
+/// Fails unless the commit has passed these parts. It runs nothing.
+fn require_finished(runner: &mut Runner, journal: Journal, parts: &[Part]) -> Result<(), Failed> {
+    runner.use_journal(journal, EarlierResults::Take);
+    for step in parts.iter().flat_map(|part| part.1(0)) {
+        if let Some(passed) = runner.recorded(&step) {
+            runner.record_left_out(&step, &passed);
+        }
+    }
+    if missing(runner, parts).is_empty() { Ok(()) } else { Err(Failed("steps are missing".to_owned())) }
+}
+
+/// Formats a line for each of the `parts` that has steps without a result.
+fn missing(runner: &Runner, parts: &[Part]) -> String {
+    let mut lines = String::new();
+    for (name, steps) in parts {
+        // The names of the steps do not depend on the seed.
+        let steps = steps(0);
+        let missing = Vec::from_iter(steps.iter().filter(|step| runner.recorded(step).is_none()));
+        if missing.len() == steps.len() {
+            let _ = writeln!(lines, "- {name}: all {}", steps.len());
+        } else if !missing.is_empty() {
+            let _ = writeln!(lines, "- {name}: {}", Vec::from_iter(missing.iter().map(|step| &*step.name)).join("; "));
+        }
+    }
+    lines
+}
+
+fn select(names: &[&str]) -> Result<Vec<Part>, Failed> {
     let known = PARTS.map(|(name, _)| name);
     match names.iter().find(|name| !known.contains(name)) {
         Some(name) => Err(Failed(format!("unknown part `{name}`: the parts are {}", known.join(", ")))),
@@ -42,92 +110,177 @@ fn select(names: &[&str]) -> Result<Vec<(&'static str, Part)>, Failed> {
     }
 }
 
-/// Makes one build of the first workspace, in the dev profile, and only lints the second.
-fn gate(steps: &mut Steps) -> Result<(), Failed> {
-    lint::quick(steps)?;
-    steps.run("cargo test: build", || cargo(&["test", "--no-run"]))?;
-    steps.run("cargo test", || cargo(&["test", "--no-fail-fast"]))?;
-    lint::clippy(steps)?;
-    end_to_end::step(steps, "end-to-end", &build::dev_binary("hulse")?, &["-m", UNMARKED])
+/// The gate by itself always runs all its steps.
+fn earlier_results(parts: &[Part]) -> EarlierResults {
+    if matches!(parts, [(GATE, _)]) { EarlierResults::RunAgain } else { EarlierResults::Take }
 }
 
-fn long(steps: &mut Steps) -> Result<(), Failed> {
-    let ignored = |packages: &[&str]| cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored"]].concat());
-    let selection = [&["-m", "long"], &UNUSUAL_INPUT[..]].concat();
-    all_passed([
-        steps.run("cargo test: long", || {
-            ignored(&["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"])
-        }),
+/// Makes one build of the first workspace, in the dev profile, and uses only fixed seeds.
+fn gate(_seed: u64) -> Vec<Step> {
+    let mut steps = lint::quick();
+    steps.push(Step::new("cargo test: build", &[], || cargo(&["test", "--no-run"])));
+    steps.push(Step::new("cargo test", &[], || cargo(&["test", "--no-fail-fast"])));
+    steps.extend(lint::clippy());
+    steps.push(Step::with_skips("end-to-end", &[PYTHON], || end_to_end::run(&dev_server()?, &["-m", UNMARKED])));
+    steps
+}
+
+/// Adds the first steps of the part `compute` to the gate, if the second workspace or a crate that it uses has changed.
+fn check_compute_if_changed(runner: &mut Runner) -> Result<(), Failed> {
+    let steps = compute_in_gate();
+    if !(GIT.provide)() {
+        return runner.run_until_failure(&steps);
+    }
+    let inputs = lint::directories_of_compute()?;
+    let inputs = Vec::from_iter(inputs.iter().map(String::as_str));
+    let Some(changed) = Changed::find(Path::new("."), &inputs, &run::target().join("check/compute-inputs"))? else {
+        runner.record_skipped("clippy and the Rust tests of compute: its inputs have not changed".to_owned());
+        return Ok(());
+    };
+    runner.run_until_failure(&steps)?;
+    if steps.iter().all(|step| runner.has_passed(step)) { changed.accept() } else { Ok(()) }
+}
+
+fn compute_in_gate() -> Vec<Step> {
+    let mut steps = lint::clippy_on_compute();
+    steps.push(Step::new("cargo test: compute", &[], || test_compute(&[])));
+    steps
+}
+
+fn long(seed: u64) -> Vec<Step> {
+    let ignored = |packages: &[&str], filters: &[String]| {
+        let filters = Vec::from_iter(filters.iter().map(String::as_str));
+        cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored"], &filters].concat())
+    };
+    let mut steps = Vec::from_iter(partition(&LONG_TESTS).into_iter().map(|(name, filters)| {
+        Step::new(format!("long: {name}"), &[], move || {
+            ignored(&["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"], &filters)
+        })
+    }));
+    steps.extend([
         // These open the embedded store thousands of times, which pays for a second build of their crates.
-        steps.run("cargo test: crashes", || {
-            ignored(&["--package=metadata", "--package=sim", "--config=profile.dev.package.redb.opt-level=1"])
+        Step::new("cargo test: crashes", &[], move || {
+            ignored(&["--package=metadata", "--package=sim", "--config=profile.dev.package.redb.opt-level=1"], &[])
         }),
-        steps.run_with("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], || ignored(&["--package=metadata-remote"])),
-        steps.run_with("clippy: each feature", &[CLIPPY], lint::clippy_with_each_feature),
+        Step::new("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], move || ignored(&["--package=metadata-remote"], &[])),
+        Step::new("clippy: each feature", &[CLIPPY], lint::clippy_with_each_feature),
         // Only here do the libraries lack the features that other crates add, as in a program that embeds a server.
-        steps.run("check: embedded", || cargo(&["check", "--package=hulse", "--lib", "--no-default-features"])),
-        steps.run("cargo test: no features", || {
+        Step::new("check: embedded", &[], || cargo(&["check", "--package=hulse", "--lib", "--no-default-features"])),
+        Step::new("cargo test: no features", &[], || {
             cargo(&["test", "--package=hulse", "--no-default-features", "--test=integration"])
         }),
-        build::dev_binary("hulse").and_then(|server| end_to_end::step(steps, "end-to-end: long", &server, &selection)),
-    ])
+        Step::with_skips("end-to-end: long", &[PYTHON], || {
+            end_to_end::run(&dev_server()?, &[&["-m", "long"], &UNUSUAL_INPUT[..]].concat())
+        }),
+    ]);
+    steps.extend(seeds::first_workspace(seed));
+    steps
+}
+
+/// Returns a name and the test program's arguments for each filter, and for the rest. Each test is selected once.
+fn partition(filters: &[&str]) -> Vec<(String, Vec<String>)> {
+    let skip = |earlier: &[&str]| Vec::from_iter(earlier.iter().map(|filter| format!("--skip={filter}")));
+    let groups = filters.iter().enumerate().map(|(index, filter)| {
+        (filter.trim_matches(':').to_owned(), [vec![(*filter).to_owned()], skip(&filters[..index])].concat())
+    });
+    groups.chain([("other tests".to_owned(), skip(filters))]).collect()
 }
 
 /// Tests the binary that users run.
-fn release(steps: &mut Steps) -> Result<(), Failed> {
-    let server = steps.run("release build", build::release_binary)?;
-    all_passed([
-        steps.run_with("instructions", &[VALGRIND], || {
+fn release(_seed: u64) -> Vec<Step> {
+    let mut steps = vec![
+        Step::new("release build", &[], || build::release_binary().map(drop)),
+        Step::new("instructions", &[VALGRIND], || {
+            build::release_binary()?;
             run::command(&build::dev_binary("devtools")?, &["instructions"], &[])
         }),
-        end_to_end::step(steps, "end-to-end: release", &server, &["-m", "not compute"]),
-        steps.run_with("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"])),
-    ])
+        Step::new("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"])),
+    ];
+    steps.extend(["nodes", "standalone"].map(|case| {
+        Step::new(format!("upgrade: {case}"), &[PYTHON, GIT, ETCD, MAVEN], move || {
+            python::script("upgrade", &["--cases", case])
+        })
+    }));
+    steps.extend(end_to_end::shards("release", RELEASE_SHARDS, "not compute", build::release_binary));
+    steps
 }
 
-fn compute(steps: &mut Steps) -> Result<(), Failed> {
-    let all = ["--workspace", "--no-fail-fast", "--", "--include-ignored"];
-    let server = steps.run("release build", build::release_binary)?;
-    steps.run("build: compute", end_to_end::build_compute)?;
-    all_passed([
-        steps.run("cargo test: compute", || compute::cargo("test", &all, &[])),
-        end_to_end::step(steps, "end-to-end: compute", &server, &["-m", "compute"]),
-    ])
+fn compute(seed: u64) -> Vec<Step> {
+    let mut steps = compute_in_gate();
+    steps.push(Step::new("cargo test: compute, long", &[], || test_compute(&["--ignored"])));
+    steps.push(seeds::second_workspace(seed));
+    let build = || end_to_end::build_compute().and_then(|()| build::release_binary());
+    steps.extend(end_to_end::shards(COMPUTE, COMPUTE_SHARDS, "compute", build));
+    steps
 }
 
-/// Joins the failures among `results`. A failed test of a long part does not keep the later ones from running.
-fn all_passed(results: impl IntoIterator<Item = Result<(), Failed>>) -> Result<(), Failed> {
-    let failures: Vec<String> = results.into_iter().filter_map(Result::err).map(|Failed(what)| what).collect();
-    if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+fn test_compute(options: &[&str]) -> Result<(), Failed> {
+    compute::cargo("test", &[&["--workspace", "--no-fail-fast", "--"], options].concat(), &[])
 }
 
-fn left_out_of_gate() -> Result<[String; 3], Failed> {
-    let listed = run::output(&run::cargo_program(), &["test", "--tests", "--", "--ignored", "--list"])?;
-    let ignored = String::from_utf8_lossy(&listed).lines().filter(|line| line.ends_with(": test")).count();
-    Ok([
-        format!("{ignored} Rust tests that are long or need etcd and ZooKeeper: `cargo xtask test long` runs them"),
-        "the long end-to-end tests, the release build and its instruction counts: `cargo xtask test release`".into(),
-        "the tests of functions, connectors and SQL: `cargo xtask test compute`".into(),
-    ])
+fn dev_server() -> Result<String, Failed> {
+    build::dev_binary("hulse")
 }
 
 #[cfg(test)]
 mod tests {
-    use xtask::run::Failed;
+    use std::collections::BTreeSet;
 
-    #[test]
-    fn every_failure_is_reported() {
-        let failure = |what: &str| Err(Failed(what.to_owned()));
-        assert_eq!(super::all_passed([failure("first"), Ok(()), failure("last")]).unwrap_err().0, "first\nlast");
-        assert!(super::all_passed([Ok(()), Ok(())]).is_ok());
-    }
+    use super::*;
+    use crate::git::TestRepository;
+    use crate::journal::Passed;
+    use crate::steps::IfMissing;
 
     #[test]
     fn parts_run_in_their_own_order_and_a_mistyped_one_runs_nothing() {
-        let names = |given| super::select(given).map(|parts| Vec::from_iter(parts.into_iter().map(|part| part.0)));
+        let names = |given| select(given).map(|parts| Vec::from_iter(parts.into_iter().map(|part| part.0)));
         assert_eq!(names(&[]).unwrap(), ["gate", "long", "release", "compute"]);
         assert_eq!(names(&["release", "gate"]).unwrap(), ["gate", "release"]);
         let refusal = names(&["gate", "lung"]).unwrap_err().0;
         assert_eq!(refusal, "unknown part `lung`: the parts are gate, long, release, compute");
+    }
+
+    #[test]
+    fn the_gate_by_itself_takes_no_earlier_result() {
+        let of = |names| earlier_results(&select(names).unwrap());
+        assert_eq!(of(&["gate"]), EarlierResults::RunAgain);
+        assert_eq!([of(&[]), of(&["long"]), of(&["gate", "long"])], [EarlierResults::Take; 3]);
+    }
+
+    #[test]
+    fn each_step_has_a_result_of_its_own_whatever_the_seed() {
+        let files = |seed| {
+            Vec::from_iter(PARTS.iter().flat_map(|part| part.1(seed)).map(|step| journal::file_name(&step.name)))
+        };
+        assert_eq!(BTreeSet::from_iter(files(0)).len(), files(0).len());
+        assert_eq!(files(0), files(7));
+    }
+
+    #[test]
+    fn the_whole_check_has_passed_only_when_no_step_is_missing() {
+        let repository = TestRepository::new();
+        let open = || Journal::open(&repository.path, &repository.target).unwrap();
+        let journal = open();
+        let mut runner = Runner::new(IfMissing::Skip);
+        require_finished(&mut runner, open(), &PARTS).unwrap_err();
+        assert!(progress(&runner).contains("\n- long: all "));
+
+        for step in PARTS.iter().flat_map(|part| part.1(0)) {
+            journal.record(&step.name, &Passed { left_out: Vec::new(), was_strict: false }).unwrap();
+        }
+        require_finished(&mut runner, open(), &PARTS).unwrap();
+        assert_eq!(progress(&runner), format!("\nCommit {} has passed the whole check.\n", journal.commit()));
+
+        journal.forget("upgrade: nodes").unwrap();
+        journal.forget("kill -9").unwrap();
+        require_finished(&mut runner, open(), &PARTS).unwrap_err();
+        assert!(progress(&runner).ends_with("lacks these steps:\n- release: kill -9; upgrade: nodes\n"));
+    }
+
+    #[test]
+    fn a_group_of_long_tests_skips_the_earlier_groups_and_the_last_has_the_rest() {
+        let groups = partition(&["a::b::", "a::"]).into_iter();
+        let groups = Vec::from_iter(groups.map(|(name, filters)| format!("{name} = {}", filters.join(" "))));
+        assert_eq!(groups, ["a::b = a::b::", "a = a:: --skip=a::b::", "other tests = --skip=a::b:: --skip=a::"]);
     }
 }
