@@ -194,13 +194,16 @@ fn a_crash_while_starting_again_loses_nothing_either() {
 }
 
 #[test]
-#[ignore = "long"]
 fn every_sync_is_needed() {
     let ops = ops_of_whole_history().len() as u64;
-    let points =
-        [sync_points::FOLDER, sync_points::CREATE, sync_points::APPEAR, sync_points::GROW, sync_points::COMMIT];
-    for point in points {
-        let lost = (0..ops).any(|cut| {
+    for point in sync_points::ALL {
+        // The search begins at the cut that last showed the loss.
+        let first = match point {
+            sync_points::CREATE => 26,
+            sync_points::GROW => 86,
+            _ => 34,
+        };
+        let lost = (first..ops).chain(0..first).any(|cut| {
             let disk = SimDisk::new(cut);
             disk.skip_sync(point);
             disk.crash_at(cut);
