@@ -157,7 +157,7 @@ keys! {
     "diskUsageThreshold" disk_usage_threshold: Fraction = "0.95", "share", "Disk usage above which a directory accepts no more entries. If all directories are above it, the bookie becomes read-only.";
     "diskUsageLwmThreshold" disk_usage_lwm_threshold: OptionalFraction = "", "share", "Disk usage below which a full disk accepts entries again (low-water mark). If empty, diskUsageThreshold is used.";
     "diskUsageWarnThreshold" disk_usage_warn_threshold: Fraction = "0.90", "share", "Disk usage above which a disk is reported as nearly full.";
-    "minUsableSizeForHighPriorityWrites" min_usable_size_for_high_priority_writes: Bytes = "1288490188", "bytes", "Minimum free disk space for high-priority writes: entries from ledger recovery and replication are accepted while this much is free.";
+    "minUsableSizeForHighPriorityWrites" min_usable_size_for_high_priority_writes: Bytes = "1288490188", "bytes", "Minimum free disk space at which a read-only bookie still accepts the copies of auto-recovery. Adds with the high-priority flag, such as those of ledger recovery, use the reserve of the log instead.";
     "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "Make the whole bookie read-only as soon as any one of its disks is full.";
     "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "Interval between checks of the disk usage.";
     "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "Interval between the starts of two scrub passes, which check all stored records for corruption. 0 disables scrubbing, which is BookKeeper's default.";

@@ -74,6 +74,7 @@ pub struct EntryBuf {
     head_len: u8,
     is_caught_up: bool,
     sync_delay_ms: u8,
+    uses_reserve: bool,
     crc32c: u32,
     payload: Bytes,
 }
@@ -97,7 +98,15 @@ impl EntryBuf {
             head_len += part.len();
         }
         let crc32c = past_payload.join(crc32c::crc32c(&head[..head_len]), payload_crc);
-        EntryBuf { head, head_len: head_len as u8, is_caught_up: false, sync_delay_ms: 0, crc32c, payload }
+        EntryBuf {
+            head,
+            head_len: head_len as u8,
+            is_caught_up: false,
+            sync_delay_ms: 0,
+            uses_reserve: false,
+            crc32c,
+            payload,
+        }
     }
 
     /// Wraps an entry that is already encoded, without verifying its digest.
@@ -107,7 +116,15 @@ impl EntryBuf {
     pub fn verbatim(entry: Bytes) -> Result<EntryBuf, EntryError> {
         EntryHeader::decode(&entry)?;
         let crc32c = checksum::of_payload(&entry);
-        Ok(EntryBuf { head: [0; HEAD_LEN], head_len: 0, is_caught_up: false, sync_delay_ms: 0, crc32c, payload: entry })
+        Ok(EntryBuf {
+            head: [0; HEAD_LEN],
+            head_len: 0,
+            is_caught_up: false,
+            sync_delay_ms: 0,
+            uses_reserve: false,
+            crc32c,
+            payload: entry,
+        })
     }
 
     /// Whether the writer expects that nobody will read the ledger's earlier entries again, and that they are deleted
@@ -130,6 +147,18 @@ impl EntryBuf {
     /// See [`EntryBuf::sync_delay_ms`]. The delay is cut to [`MAX_SYNC_DELAY_MS`].
     pub fn set_sync_delay_ms(&mut self, delay_ms: u8) {
         self.sync_delay_ms = delay_ms.min(MAX_SYNC_DELAY_MS);
+    }
+
+    /// Whether a bookie that is read-only takes the entry into its reserve. This is not stored.
+    #[inline]
+    pub fn uses_reserve(&self) -> bool {
+        self.uses_reserve
+    }
+
+    /// See [`EntryBuf::uses_reserve`].
+    #[inline]
+    pub fn set_uses_reserve(&mut self, uses_reserve: bool) {
+        self.uses_reserve = uses_reserve;
     }
 
     /// The bytes before the payload: header, digest and prefix. Empty for an entry created with [`EntryBuf::verbatim`].

@@ -8,11 +8,12 @@ use parking_lot::Mutex;
 
 use crate::Priority;
 
-/// Which adds a log directory accepts. Fences, LACs and deletions are always accepted, as long as they fit.
+/// Which adds a log directory accepts. Fences, LACs, deletions and entries of [`Priority::Reserve`] are always accepted,
+/// as long as they fit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 pub enum Admission {
-    /// No entries.
+    /// No other entries.
     Nobody = 0,
     /// Only entries of [`Priority::High`].
     HighPriority = 1,
@@ -27,6 +28,7 @@ impl Admission {
         match priority {
             Priority::Normal => self == Admission::Everybody,
             Priority::High => self >= Admission::HighPriority,
+            Priority::Reserve => true,
         }
     }
 }

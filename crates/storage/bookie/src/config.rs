@@ -41,7 +41,8 @@ pub struct BookieConfig {
     /// and half holds spans of the log that readers of interleaved ledgers share.
     pub read_ahead_bytes: usize,
     /// Entries are refused while the disk has fewer free bytes than this, or than half of this plus the live bytes of
-    /// the fullest segment. That space is for fences, deletions and compaction.
+    /// the fullest segment. That space is for fences, deletions, compaction and
+    /// entries of [`Priority::Reserve`](crate::Priority).
     pub reserve_bytes: u64,
     /// The number of dead segments kept for reuse. Further ones are removed, unless [more are expected to be
     /// needed](crate::BookieStateMachine::set_expected_bytes). A nearly full disk keeps fewer.

@@ -1,4 +1,4 @@
-//! Divides the free space of a log's disks between new entries and compaction.
+//! Divides the free space of a log's disks between new entries, the writes that free space, and compaction.
 //!
 //! A merge needs space for its output before it frees anything. Any segment may become worth merging after the disk has
 //! filled, so entries are refused while there is still space to merge the segment with the most live bytes.
@@ -6,7 +6,8 @@
 //! | Free space, from zero upwards | May be used by |
 //! |---|---|
 //! | a quarter of the reserve | fences, deletions and the metadata store |
-//! | up to [`Shared::kept_bytes`] | also a merge of one segment, if no other merge fits |
+//! | a sixteenth of the reserve, and the largest merge | also a merge of one segment, if no other merge fits |
+//! | up to [`Shared::kept_bytes`], at least three sixteenths of the reserve | also entries of [`Priority::Reserve`](crate::Priority) |
 //! | the rest, [`Shared::spare_bytes`] | entries, and merges for half of it |
 
 use std::io;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::compaction::output_bytes;
 use crate::reader::Shared;
-use crate::state::{Segment, Tier};
+use crate::state::{CompactionRole, Segment, Tier};
 
 /// What a log keeps free besides its reserve.
 #[derive(Debug, Default)]
@@ -25,6 +26,8 @@ pub(crate) struct Headroom {
     merge_bytes: AtomicU64,
     /// The free bytes below which the log's `Storage` refuses entries, because of its usage threshold.
     threshold_bytes: AtomicU64,
+    /// What is left of the last [`Shared::measure_reserve_room`]. Only the log thread changes it.
+    reserve_room: AtomicU64,
     /// The result of the last [`Shared::measure_spare_bytes`], for threads that must not wait for the disk.
     pub(crate) measured_spare_bytes: Mutex<Option<u64>>,
 }
@@ -33,6 +36,10 @@ impl Headroom {
     /// Accounts for a segment that has grown since the last [`Shared::measure_headroom`].
     pub(crate) fn include(&self, segment: &Segment) {
         self.merge_bytes.fetch_max(output_bytes(segment), Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_reserve_room(&self, bytes: u64) {
+        self.reserve_room.store(self.reserve_room.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
     }
 
     pub(crate) fn set_threshold_bytes(&self, bytes: u64) {
@@ -60,9 +67,41 @@ impl Shared {
         if tier == Tier::Log && self.has_separate_tiers() {
             return reserve;
         }
-        // Of this half, a merge leaves one half alone. The other covers what is written between two checks of the disk,
-        // and the commits of a full log.
+        // Of this half, a merge leaves one half alone. The other is for the commits of a full log.
         reserve.max(reserve / 2 + self.headroom.merge_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns how far the log's free space is above [`Shared::kept_bytes`], or `None` if it is below. A disk that cannot
+    /// be measured has room.
+    pub(crate) fn measure_entry_room(&self) -> Option<u64> {
+        let room = self.disk.available_bytes().unwrap_or(u64::MAX).checked_sub(self.kept_bytes(Tier::Log))?;
+        self.headroom.reserve_room.store(self.least_reserve_room(), Ordering::Relaxed);
+        Some(room)
+    }
+
+    /// Returns the bytes that a full log can take as entries of [`Priority::Reserve`](crate::Priority).
+    pub(crate) fn measure_reserve_room(&self) -> u64 {
+        let Headroom { merge_bytes, reserve_room, .. } = &self.headroom;
+        let merge_bytes = if self.has_separate_tiers() { 0 } else { merge_bytes.load(Ordering::Relaxed) };
+        let untouched = self.config.reserve_bytes / 2 - self.least_reserve_room() + merge_bytes;
+        let mut room = self.disk.available_bytes().unwrap_or(0).saturating_sub(untouched);
+        let left = reserve_room.load(Ordering::Relaxed).min(self.least_reserve_room());
+        // A merge in progress fills the space that was kept for it, which must not count a second time.
+        if room < left && self.is_merging() {
+            room = left;
+        }
+        reserve_room.store(room, Ordering::Relaxed);
+        room
+    }
+
+    /// The room that entries of [`Priority::Reserve`](crate::Priority) have when other entries have filled the disk.
+    fn least_reserve_room(&self) -> u64 {
+        self.config.reserve_bytes / 16 * 3
+    }
+
+    fn is_merging(&self) -> bool {
+        let is_source = |segment: &Segment| matches!(segment.role, CompactionRole::Source | CompactionRole::Superseded);
+        self.state.read().segments.values().any(is_source)
     }
 
     /// The bytes that can be added to the tier's disk before entries are refused.

@@ -94,14 +94,19 @@ pub enum Request {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Priority {
     Normal,
-    /// Writes that protect data: recovery adds, and adds that the client flags as high priority.
+    /// Copies that restore the replicas of a ledger. There may be any amount of them.
     High,
+    /// Adds that the client flags as high priority, because no space is freed without them; see `space.rs`.
+    Reserve,
 }
 
 impl Priority {
-    /// Recovery adds have high priority, as BookKeeper's client sends them.
     pub fn of(op: &AddOp) -> Priority {
-        if op.recovery { Priority::High } else { Priority::Normal }
+        match (op.bytes.uses_reserve(), op.recovery) {
+            (true, _) => Priority::Reserve,
+            (false, true) => Priority::High,
+            (false, false) => Priority::Normal,
+        }
     }
 }
 

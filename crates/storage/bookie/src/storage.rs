@@ -384,7 +384,7 @@ impl Storage {
         self.shared.ledgers()
     }
 
-    /// Switches operator-requested read-only mode on or off. In this mode only [`Priority::High`] entries are accepted.
+    /// Switches operator-requested read-only mode on or off. In this mode [`Priority::Normal`] entries are refused.
     pub fn set_read_only(&self, read_only: bool) {
         self.shared.set_read_only(read_only);
     }
@@ -582,7 +582,7 @@ impl std::fmt::Debug for StorageReader {
 impl Folder {
     /// Whether the directory accepts entries of this priority.
     fn admits(&self, priority: Priority) -> bool {
-        !self.bookie.is_read_only()
+        (priority == Priority::Reserve || !self.bookie.is_read_only())
             && !self.refuses_new_ledgers.load(Ordering::Relaxed)
             && self.reader.shared.gate.admission().admits(priority)
     }
@@ -718,8 +718,14 @@ impl Shared {
             // These requests create the ledger. Entries may follow, so choose a directory that would accept them.
             Request::Fence { .. } | Request::WriteLac { .. } => Priority::Normal,
         };
-        let takes = |i: &FolderIndex| self.folders[*i].admits(priority);
-        let open: Vec<FolderIndex> = (0..self.folders.len()).filter(takes).collect();
+        let admitting =
+            |priority| Vec::from_iter((0..self.folders.len()).filter(|i| self.folders[*i].admits(priority)));
+        let open = match priority {
+            Priority::Reserve if self.folders.iter().any(|folder| folder.admits(Priority::Normal)) => {
+                admitting(Priority::Normal)
+            }
+            priority => admitting(priority),
+        };
         let id = ledger.0 as u64;
         let key = if self.hashes_ids { id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32 } else { id };
         let nth = |n: usize| (key % n as u64) as usize;

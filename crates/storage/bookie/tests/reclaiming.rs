@@ -355,3 +355,69 @@ fn only_a_rate_that_was_set_holds_on_a_full_disk() {
         assert!(seconds.contains(&log.now.as_secs()), "{rate:?}: {:?}", log.now);
     }
 }
+
+/// Returns a log of a sixteenth of the usual sizes. In a smaller one, the headers of segments would fill the reserve.
+fn sixteenth() -> Log {
+    Log::new(BookieConfig { segment_bytes: 16 * SEGMENT, reserve_bytes: 16 * RESERVE, ..config() }, Some(64 * SEGMENT))
+}
+
+/// Commits one entry that may use the reserve, and returns whether it was accepted.
+fn add_to_reserve(log: &mut Log, ledger: i64, len: usize) -> bool {
+    let lens = log.ledgers.entry(ledger).or_default();
+    let mut op = plain_op(ledger, lens.len() as i64, len);
+    op.bytes.set_uses_reserve(true);
+    let is_accepted = add_all(&mut log.bookie, vec![op])[0].is_ok();
+    lens.extend(is_accepted.then_some(len));
+    is_accepted
+}
+
+#[test]
+fn the_reserve_takes_flagged_entries_and_keeps_the_space_for_merges() {
+    const FLAGGED: i64 = 3;
+    for restarts in [false, true] {
+        let mut log = sixteenth();
+        log.fill(14);
+        if restarts {
+            log = log.after_crash(0);
+        }
+        let mut taken = 0;
+        for _ in 0..300 {
+            taken += u64::from(add_to_reserve(&mut log, FLAGGED, 15_000)) * 15_000;
+            log.pass(SECOND);
+        }
+        assert!((2 * RESERVE..4 * RESERVE).contains(&taken), "{restarts}: {taken}");
+        assert!(!log.add([(KEPT, 10)]));
+        log.delete(DELETED);
+        assert!(log.resumes(), "{restarts}");
+        log.after_crash(1).check();
+    }
+}
+
+#[test]
+fn a_full_disk_takes_flagged_entries_for_as_long_as_they_are_deleted_again() {
+    let mut log = sixteenth();
+    log.fill(16);
+    // Each commit takes a block, so these are five times the room.
+    for ledger in 10..60 {
+        for entry in 0..20 {
+            assert!(add_to_reserve(&mut log, ledger, 100), "entry {entry} of ledger {ledger}");
+            log.pass(SECOND);
+        }
+        log.delete(ledger - 1);
+    }
+    log.after_crash(1).check();
+}
+
+#[test]
+fn a_merge_in_progress_leaves_the_reserve_open() {
+    let mut log = sixteenth();
+    log.fill(14);
+    log.delete(DELETED);
+    let mut least_free = u64::MAX;
+    for step in 0..30 {
+        log.compactor.step(CompactionNow { monotonic: log.now + step * SECOND, unix_ms: 0 });
+        least_free = least_free.min(log.disk.available_bytes().unwrap());
+        assert!(add_to_reserve(&mut log, 3, 100), "step {step}");
+    }
+    assert!(least_free < 16 * SEGMENT, "no merge has used the space that is kept for it: {least_free}");
+}

@@ -78,6 +78,16 @@ pub trait Bookies: Send + Sync {
         self.replace(quorums, ensemble, position, avoided)
     }
 
+    /// Returns the same bookies with choices that include the read-only ones, unless these choices already do.
+    fn including_read_only(&self) -> Option<Arc<dyn Bookies>> {
+        None
+    }
+
+    /// Whether the bookie is registered as read-only.
+    fn is_registered_read_only(&self, _bookie: &BookieId) -> bool {
+        false
+    }
+
     /// Whether a replacement bookie can ever be available. If not, a writer ends its ledger as soon as a bookie fails.
     fn can_replace(&self) -> bool;
 

@@ -68,7 +68,9 @@ pub struct DirectoryStores {
 /// A background task watches the store until this value is dropped.
 pub struct RegisteredBookies {
     directory: Arc<Directory>,
-    watch_task: JoinHandle<()>,
+    /// `None` in the result of [`Bookies::including_read_only`].
+    watch_task: Option<JoinHandle<()>>,
+    includes_read_only: bool,
 }
 
 /// The state that [`RegisteredBookies`] shares with its watch task.
@@ -153,7 +155,8 @@ impl RegisteredBookies {
         let following = following.instrument(info_span!("bookie directory"));
         Ok(RegisteredBookies {
             directory,
-            watch_task: runtime::spawn_on(runtime, TaskKind::Critical("list of bookies"), following),
+            watch_task: Some(runtime::spawn_on(runtime, TaskKind::Critical("list of bookies"), following)),
+            includes_read_only: false,
         })
     }
 
@@ -161,11 +164,34 @@ impl RegisteredBookies {
     pub fn registered(&self) -> Listing {
         self.directory.state.lock().known.registered().clone()
     }
+
+    fn request<'a>(
+        &self,
+        groups: Option<&'a Groups>,
+        quorums: Quorums,
+        excluded: &'a BTreeSet<BookieId>,
+    ) -> PlacementRequest<'a> {
+        PlacementRequest { quorums, groups, excluded, includes_read_only: self.includes_read_only }
+    }
+
+    /// Returns the bookies to choose from that are unreachable or slow. With a bounded lag, a slow one that makes
+    /// progress is waited for instead.
+    fn unresponsive(&self) -> BTreeSet<BookieId> {
+        let Directory { state, remote, metered, .. } = &*self.directory;
+        let state = state.lock();
+        let listing = state.known.registered();
+        let mut found = remote.unresponsive(|bookie| {
+            if self.includes_read_only { listing.contains(bookie) } else { listing.writable.contains(bookie) }
+        });
+        let is_waited_for = |known: &Arc<MeteredBookie>| known.is_slow() && known.is_progressing();
+        found.retain(|bookie| !metered.lock().get(bookie).is_some_and(is_waited_for));
+        found
+    }
 }
 
 impl Drop for RegisteredBookies {
     fn drop(&mut self) {
-        self.watch_task.abort();
+        self.watch_task.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -214,18 +240,18 @@ impl Bookies for RegisteredBookies {
 
     fn choose_in(&self, groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
         let choose_without = |excluded: &BTreeSet<BookieId>| {
-            let request = PlacementRequest { quorums, groups, excluded };
+            let request = self.request(groups, quorums, excluded);
             self.directory.place(|State { known, rng, .. }, now| known.choose(now, request, rng))
         };
-        choose_without(&self.directory.unresponsive()).or_else(|_| choose_without(&BTreeSet::new()))
+        choose_without(&self.unresponsive()).or_else(|_| choose_without(&BTreeSet::new()))
     }
 
     fn choose_healthy(&self, groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
-        let mut excluded = self.directory.unresponsive();
+        let mut excluded = self.unresponsive();
         excluded.iter().for_each(|bookie| self.directory.note_missed(bookie));
         self.directory.place(|State { known, rng, .. }, now| {
             excluded.extend(known.quarantined(now).cloned());
-            known.choose(now, PlacementRequest { quorums, groups, excluded: &excluded }, rng)
+            known.choose(now, self.request(groups, quorums, &excluded), rng)
         })
     }
 
@@ -247,11 +273,24 @@ impl Bookies for RegisteredBookies {
         position: usize,
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies> {
-        let request = PlacementRequest { quorums, groups, excluded: &(&self.directory.unresponsive() | avoided) };
+        let excluded = &self.unresponsive() | avoided;
+        let request = self.request(groups, quorums, &excluded);
         let replacements = self
             .directory
             .place(|State { known, rng, .. }, now| known.replace(now, request, ensemble, position, rng))?;
         Ok(replacements.into_iter().next().expect("one position was to be filled"))
+    }
+
+    fn including_read_only(&self) -> Option<Arc<dyn Bookies>> {
+        Some(Arc::new(RegisteredBookies {
+            directory: self.directory.clone(),
+            watch_task: None,
+            includes_read_only: true,
+        }))
+    }
+
+    fn is_registered_read_only(&self, bookie: &BookieId) -> bool {
+        self.directory.state.lock().known.registered().read_only.contains(bookie)
     }
 
     /// Always `true`, because another bookie may register at any time.
@@ -299,16 +338,6 @@ impl Bookies for RegisteredBookies {
 }
 
 impl Directory {
-    /// Returns the writable bookies that are unreachable or slow. With a bounded lag, a slow one that makes progress is
-    /// waited for instead.
-    fn unresponsive(&self) -> BTreeSet<BookieId> {
-        let state = self.state.lock();
-        let mut found = self.remote.unresponsive(|bookie| state.known.registered().writable.contains(bookie));
-        let is_waited_for = |known: &Arc<MeteredBookie>| known.is_slow() && known.is_progressing();
-        found.retain(|bookie| !self.metered.lock().get(bookie).is_some_and(is_waited_for));
-        found
-    }
-
     /// Runs `choose` on the current state, and logs when adherence to the placement policy changes.
     fn place(
         &self,

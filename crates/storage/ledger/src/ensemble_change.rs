@@ -14,7 +14,8 @@ use crate::ledgers::{MAX_TRIES, MetadataUpdate};
 use crate::mirrored::MirroredBookies;
 use crate::placement::Groups;
 use crate::{
-    BookieAccess, ChangeReason, EnsembleChangeOutcome, FailedSlots, LedgerError, Ledgers, Quorums, ReplacementBookie,
+    BookieAccess, Bookies, ChangeReason, EnsembleChangeOutcome, FailedSlots, LedgerError, Ledgers, Quorums,
+    ReplacementBookie,
 };
 
 /// How often a ledger that waits for bookies looks for them. That involves no I/O.
@@ -190,38 +191,20 @@ impl Ledgers {
     ) -> (Vec<BookieId>, Vec<ReplacementBookie>) {
         let FailedSlots { ledger, quorums, groups, ensemble, positions, .. } = failed_slots;
         let (mut changed, mut replacements) = (ensemble.clone(), Vec::new());
+        let with_read_only = self.bookies().including_read_only().filter(|_| failed_slots.accepts_read_only);
+        let wanted = (*quorums, groups.as_deref());
         for &position in positions {
-            let wanted = (*quorums, groups.as_deref());
-            if let Some(found) = self.find_replacement(*ledger, wanted, &changed, position, avoided.clone()).await {
+            let mut found =
+                find_replacement(self.bookies(), *ledger, wanted, &changed, position, avoided.clone()).await;
+            if let (None, Some(all)) = (&found, &with_read_only) {
+                found = find_replacement(&**all, *ledger, wanted, &changed, position, avoided.clone()).await;
+            }
+            if let Some(found) = found {
                 changed[position] = found.bookie.clone();
                 replacements.push(found);
             }
         }
         (changed, replacements)
-    }
-
-    /// Chooses a replacement bookie for one position, skipping bookies whose address cannot be resolved.
-    pub(crate) async fn find_replacement(
-        &self,
-        ledger: LedgerId,
-        (quorums, groups): (Quorums, Option<&Groups>),
-        ensemble: &[BookieId],
-        position: usize,
-        mut avoided: BTreeSet<BookieId>,
-    ) -> Option<ReplacementBookie> {
-        loop {
-            let bookie = match self.bookies().replace_in(groups, quorums, ensemble, position, &avoided) {
-                Ok(bookie) => bookie,
-                Err(error) => {
-                    tracing::debug!(%ledger, failed = %ensemble[position], %error, "no replacement is available for a failed bookie");
-                    return None;
-                }
-            };
-            match self.access_to(ledger, &bookie).await {
-                Ok(access) => return Some(ReplacementBookie { position, bookie, access }),
-                Err(_) => assert!(avoided.insert(bookie), "a bookie to be avoided is chosen"),
-            }
-        }
     }
 
     /// Writes the new ensemble to the metadata. Returns `false` if the ledger is no longer open, or was deleted.
@@ -257,6 +240,30 @@ impl Ledgers {
             }
         }
         Err(self.retries_exhausted(ledger, last_error))
+    }
+}
+
+/// Chooses a replacement bookie for one position, skipping bookies whose address cannot be resolved.
+pub(crate) async fn find_replacement(
+    bookies: &dyn Bookies,
+    ledger: LedgerId,
+    (quorums, groups): (Quorums, Option<&Groups>),
+    ensemble: &[BookieId],
+    position: usize,
+    mut avoided: BTreeSet<BookieId>,
+) -> Option<ReplacementBookie> {
+    loop {
+        let bookie = match bookies.replace_in(groups, quorums, ensemble, position, &avoided) {
+            Ok(bookie) => bookie,
+            Err(error) => {
+                tracing::debug!(%ledger, failed = %ensemble[position], %error, "no replacement is available for a failed bookie");
+                return None;
+            }
+        };
+        match bookies.reach(&bookie).await {
+            Some(access) => return Some(ReplacementBookie { position, bookie, access }),
+            None => assert!(avoided.insert(bookie), "a bookie to be avoided is chosen"),
+        }
     }
 }
 

@@ -26,6 +26,8 @@ pub struct EnsembleSlots {
     pub(crate) label_key: Option<Arc<LabelKey>>,
     /// See [`Label::wanted_replicas`].
     pub(crate) wanted_replicas: u32,
+    /// Whether the ledger was created for the [reserve](crate::reserve).
+    pub(crate) uses_reserve: bool,
     /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
@@ -60,6 +62,8 @@ pub struct FailedSlots {
     pub(crate) may_wait: bool,
     /// Whether the failed bookies are worth another try once they respond.
     pub(crate) may_return: bool,
+    /// Whether a read-only bookie may take a position for which there is no writable one.
+    pub(crate) accepts_read_only: bool,
 }
 
 /// The result of an attempt to replace failed bookies.
@@ -97,6 +101,7 @@ impl EnsembleSlots {
             quorums,
             label_key: None,
             wanted_replicas: 0,
+            uses_reserve: false,
             groups,
             ensemble: (0..ensemble.len() as u32).map(EnsembleSlotId).collect(),
             bookies_by_slot: ensemble,
@@ -113,15 +118,19 @@ impl EnsembleSlots {
     }
 
     /// Returns the slot of a slow bookie that a responsive one could replace. If all bookies are slow, or there is no
-    /// spare one, waiting is better than changing the ensemble.
+    /// spare one, waiting is better than changing the ensemble. A read-only bookie whose reserve is being used counts as
+    /// slow, because it refuses nothing that would make the ledger leave it.
     pub fn replaceable_slow_slot(&self) -> Option<EnsembleSlotId> {
         let is_replaceable = |position: usize| {
             let ensemble = self.ensemble_ids();
             let avoided = BTreeSet::from([ensemble[position].clone()]);
             self.bookies.replace_in(self.groups.as_deref(), self.quorums, &ensemble, position, &avoided).is_ok()
         };
+        let is_unwanted = |slot| {
+            self.at(slot).is_slow() || self.uses_reserve && self.bookies.is_registered_read_only(self.bookie(slot))
+        };
         let mut slots = self.ensemble.iter().copied().enumerate();
-        slots.find(|(position, slot)| self.at(*slot).is_slow() && is_replaceable(*position)).map(|(_, slot)| slot)
+        slots.find(|(position, slot)| is_unwanted(*slot) && is_replaceable(*position)).map(|(_, slot)| slot)
     }
 
     /// Returns the positions whose bookies have this lag, as a bit mask. There are none unless the lag is bounded.
@@ -187,6 +196,8 @@ impl EnsembleSlots {
             reason: change.reason,
             may_wait: self.waits && may_return,
             may_return,
+            // A bookie that refuses such a ledger has used up its reserve, and its replicas fill at the same pace.
+            accepts_read_only: self.uses_reserve && change.reason != ChangeReason::ReadOnly,
             ensemble,
         }
     }

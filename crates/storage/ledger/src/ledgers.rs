@@ -38,7 +38,9 @@ pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
 use crate::placement::Groups;
-use crate::{BookieAccess, EnsembleSlots, LedgerError, LedgerWriter, OnFailure, Quorums, list, recover, write_cache};
+use crate::{
+    BookieAccess, EnsembleSlots, LedgerError, LedgerWriter, OnFailure, Quorums, list, recover, reserve, write_cache,
+};
 
 /// Maximum attempts of a contended compare-and-set. Every lost attempt means that another client made progress, so this
 /// is plenty.
@@ -172,6 +174,7 @@ struct LedgerDraft {
     quorums: Quorums,
     ensemble: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     metadata: LedgerMetadata,
+    uses_reserve: bool,
 }
 
 /// The owner of a ledger id after an attempt to create the ledger.
@@ -481,7 +484,7 @@ impl Ledgers {
     /// # Errors
     /// [`LedgerError::NotEnoughBookies`]: there are too few bookies, or too many are read-only.
     pub fn check_writable(&self, quorums: Quorums) -> Result<(), LedgerError> {
-        Ok(self.bookies.check_writable(self.available_quorums(None, quorums))?)
+        Ok(self.bookies.check_writable(self.available_quorums(self.bookies(), None, quorums))?)
     }
 
     /// Reads the metadata of a ledger; `None` if the ledger does not exist.
@@ -536,15 +539,15 @@ impl Ledgers {
     }
 
     /// Returns the quorums for a new ledger: `wanted`, unless opportunistic striping or narrowing has to reduce them.
-    fn available_quorums(&self, groups: Option<&Groups>, wanted: Quorums) -> Quorums {
+    fn available_quorums(&self, bookies: &dyn Bookies, groups: Option<&Groups>, wanted: Quorums) -> Quorums {
         let LedgersConfig { opportunistic_striping, narrowing, .. } = self.config;
         if !opportunistic_striping && narrowing == Narrowing::Never {
             return wanted;
         }
-        let is_alone = wanted == self.config.quorums && self.bookies.is_alone();
+        let is_alone = wanted == self.config.quorums && bookies.is_alone();
         let all = || std::iter::once(wanted).chain(wanted.narrower()).chain(narrowing.below(wanted, is_alone));
-        let healthy = all().find(|quorums| self.bookies.choose_healthy(groups, *quorums).is_ok());
-        healthy.or_else(|| all().find(|quorums| self.bookies.choose_in(groups, *quorums).is_ok())).unwrap_or(wanted)
+        let healthy = all().find(|quorums| bookies.choose_healthy(groups, *quorums).is_ok());
+        healthy.or_else(|| all().find(|quorums| bookies.choose_in(groups, *quorums).is_ok())).unwrap_or(wanted)
     }
 
     /// Chooses the ensemble and builds the metadata of a new ledger, which has no id yet.
@@ -552,11 +555,21 @@ impl Ledgers {
         &self,
         quorums: Quorums,
         digest: DigestType,
-        custom: Vec<(String, Bytes)>,
+        mut custom: Vec<(String, Bytes)>,
     ) -> Result<LedgerDraft, LedgerError> {
         let groups = Groups::of(&custom);
-        let (wanted, quorums) = (quorums, self.available_quorums(groups.as_ref(), quorums));
-        let ensemble = self.choose_ensemble(quorums, groups).await?;
+        let uses_reserve = reserve::take_request(&mut custom);
+        let wanted = quorums;
+        let mut bookies = self.bookies.clone();
+        let mut quorums = self.available_quorums(&*bookies, groups.as_ref(), wanted);
+        if uses_reserve
+            && bookies.choose_healthy(groups.as_ref(), quorums).is_err()
+            && let Some(all) = bookies.including_read_only()
+        {
+            quorums = self.available_quorums(&*all, groups.as_ref(), wanted);
+            bookies = all;
+        }
+        let ensemble = choose_ensemble(&*bookies, quorums, groups).await?;
         let mut metadata = LedgerMetadata {
             ensemble_size: quorums.ensemble() as u32,
             write_quorum: quorums.write() as u32,
@@ -581,14 +594,14 @@ impl Ledgers {
                 );
             }
         }
-        Ok(LedgerDraft { quorums, ensemble, metadata })
+        Ok(LedgerDraft { quorums, ensemble, metadata, uses_reserve })
     }
 
     /// Builds the writer of a ledger whose metadata has just been created.
     fn begin(
         &self,
         ledger: LedgerId,
-        LedgerDraft { quorums, ensemble, metadata }: LedgerDraft,
+        LedgerDraft { quorums, ensemble, metadata, uses_reserve }: LedgerDraft,
     ) -> Result<NewLedger, LedgerError> {
         let layout = self.cache_layout(ledger, &metadata)?;
         layout.is_own.store(true, Ordering::Relaxed);
@@ -599,39 +612,16 @@ impl Ledgers {
         };
         let mut writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
         writer.confirms_own_copy = self.has_local_bookie();
+        writer.uses_reserve = uses_reserve;
         if layout.has_write_cache {
             writer.enable_write_cache();
         }
         let mut slots = EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone());
         slots.label_key = self.label_key.clone();
+        slots.uses_reserve = uses_reserve;
         let wanted = wanted_replicas(&metadata);
         slots.wanted_replicas = if wanted > quorums.write() { wanted as u32 } else { 0 };
         Ok(NewLedger { writer, slots })
-    }
-
-    /// Chooses the bookies for a new ledger and resolves them.
-    async fn choose_ensemble(
-        &self,
-        quorums: Quorums,
-        groups: Option<Groups>,
-    ) -> Result<Vec<(BookieId, Arc<dyn BookieAccess>)>, LedgerError> {
-        let wanted = quorums.ensemble();
-        let mut available = 0;
-        for _ in 0..MAX_TRIES {
-            let mut reached = Vec::with_capacity(wanted);
-            for id in self.bookies.choose_in(groups.as_ref(), quorums)? {
-                match self.bookies.reach(&id).await {
-                    Some(access) => reached.push((id, access)),
-                    // The bookie has just disappeared; the next attempt chooses another one.
-                    None => self.bookies.note_failure(&id),
-                }
-            }
-            if reached.len() == wanted {
-                return Ok(reached);
-            }
-            available = reached.len();
-        }
-        Err(NotEnoughBookies { wanted, available }.into())
     }
 
     fn key(&self) -> MasterKey {
@@ -788,4 +778,29 @@ impl Layout {
         let after = self.segments.partition_point(|segment| segment.first_entry <= entry);
         (&self.segments[after.saturating_sub(1)], self.segments.get(after))
     }
+}
+
+/// Chooses the bookies for a new ledger and resolves them.
+async fn choose_ensemble(
+    bookies: &dyn Bookies,
+    quorums: Quorums,
+    groups: Option<Groups>,
+) -> Result<Vec<(BookieId, Arc<dyn BookieAccess>)>, LedgerError> {
+    let wanted = quorums.ensemble();
+    let mut available = 0;
+    for _ in 0..MAX_TRIES {
+        let mut reached = Vec::with_capacity(wanted);
+        for id in bookies.choose_in(groups.as_ref(), quorums)? {
+            match bookies.reach(&id).await {
+                Some(access) => reached.push((id, access)),
+                // The bookie has just disappeared; the next attempt chooses another one.
+                None => bookies.note_failure(&id),
+            }
+        }
+        if reached.len() == wanted {
+            return Ok(reached);
+        }
+        available = reached.len();
+    }
+    Err(NotEnoughBookies { wanted, available }.into())
 }

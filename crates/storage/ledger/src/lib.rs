@@ -27,6 +27,7 @@
 //!
 //! - When an entry counts as written, and when a bookie is replaced: `writer`; the metadata update: `ensemble_change`.
 //! - Confirming from memory: `writer::write_cache`; what follows a crash: [`write_cache`].
+//! - What is written to read-only bookies: [`reserve`].
 //! - How a ledger is recovered, and what happens to lost entries at its end: `recovery`.
 //! - Which bookie a reader asks, and when it tries the next: `ledgers::replicas` and `ledgers::reading`.
 //! - How a corrupt replica is found and repaired: `ledgers::repairing`.
@@ -56,6 +57,7 @@ mod recover;
 mod recovery;
 pub mod remote;
 mod requests;
+pub mod reserve;
 pub mod write_cache;
 mod writer;
 

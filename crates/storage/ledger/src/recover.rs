@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::read_ahead::ReadAhead;
-use crate::ensemble_change::change_ensemble;
+use crate::ensemble_change::{change_ensemble, find_replacement};
 use crate::ledgers::Layout;
 use crate::requests::Requests;
 use crate::{BookieAccess, ErrorChain, LedgerError, Ledgers, Recovery, RecoveryEffect, RecoveryEvent};
@@ -93,7 +93,7 @@ pub(crate) async fn find_end(
                     avoided.insert(ensemble[bookie].clone());
                     let wanted = (layout.quorums, layout.groups.as_deref());
                     let replacement =
-                        ledgers.find_replacement(ledger, wanted, &ensemble, bookie, avoided.clone()).await;
+                        find_replacement(ledgers.bookies(), ledger, wanted, &ensemble, bookie, avoided.clone()).await;
                     let is_found = replacement.is_some();
                     if let Some(replacement) = replacement {
                         tracing::info!(%ledger, from = %entry, failed = %ensemble[bookie], successor = %replacement.bookie, "bookie replaced during recovery");

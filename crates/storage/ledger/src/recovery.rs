@@ -402,7 +402,9 @@ impl Recovery {
     }
 
     fn recovery_add(&self, found: &EntryView) -> AddOp {
-        let bytes = EntryBuf::verbatim(found.bytes().clone()).expect("a parsed entry has a header");
+        let mut bytes = EntryBuf::verbatim(found.bytes().clone()).expect("a parsed entry has a header");
+        // Until the ledger is closed, it can be neither read nor trimmed.
+        bytes.set_uses_reserve(true);
         let (ledger, entry) = (self.ledger, found.header.entry);
         AddOp { ledger, entry, key: self.key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) }
     }

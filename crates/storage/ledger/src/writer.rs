@@ -105,6 +105,8 @@ pub struct LedgerWriter {
     /// Whether a confirmed entry has a buffer of its own. A slice of a local bookie's commit would keep the entries of
     /// other brokers in memory, which no cache counts.
     pub(crate) confirms_own_copy: bool,
+    /// Whether the next entries may use the [reserve](crate::reserve) of their bookies.
+    pub uses_reserve: bool,
     state: State,
     members: Members,
     /// The positions whose acks an entry needs even beyond its ack quorum, as a bit mask.
@@ -307,6 +309,7 @@ impl LedgerWriter {
             quorums,
             on_failure,
             confirms_own_copy: false,
+            uses_reserve: false,
             state: State::Open,
             members: Members::new(quorums),
             awaited: 0,
@@ -424,6 +427,7 @@ impl LedgerWriter {
         let payload_len = add.payload.len();
         let mut bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
         bytes.set_sync_delay_ms(sync_delay_ms);
+        bytes.set_uses_reserve(self.uses_reserve);
         // Each remote bookie would otherwise make its own copy.
         let bytes = if self.quorums.write() > 1 || self.confirms_own_copy { bytes.into_contiguous() } else { bytes };
         if self.pending.is_empty() {

@@ -153,14 +153,13 @@ impl Connection {
         };
         bytes.set_caught_up(is_caught_up);
         bytes.set_sync_delay_ms(sync_delay_ms);
+        bytes.set_uses_reserve(context.urgency == Urgency::Urgent);
         let len = bytes.len();
         let token = self.begin(context, PendingKind::Add { ledger, entry, bytes: len, is_recovery: recovery });
         self.held_bytes += len + ADD_OVERHEAD;
         self.adds += 1;
-        let is_urgent = recovery || context.urgency == Urgency::Urgent;
-        let priority = if is_urgent { Priority::High } else { Priority::Normal };
         let op = AddOp { ledger, entry, key, recovery, bytes, owner: token.0, slot: EnsembleSlotId(0) };
-        self.storage_requests.push(bookie::Request::Add { op, priority, sink: self.sink.clone() });
+        self.storage_requests.push(bookie::Request::Add { priority: Priority::of(&op), op, sink: self.sink.clone() });
     }
 
     fn serve_read(&mut self, context: RequestContext, request: ReadRequest) {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashSet;
 
 use super::{BookieStateMachine, Mode, Priority, Request, RequestCallback, WriteError};
-use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, StateRecord, encode_ids};
+use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, StateRecord, encode_ids, round_up};
 use crate::pieces::{Piece, body_at};
 use crate::state::{Ledger, LogState};
 
@@ -59,6 +59,8 @@ pub(super) struct CommitPlan {
     pub(super) steps: Vec<Step>,
     /// The number of segments with entries, summed over the ledgers that this commit deletes.
     deletion_visits: usize,
+    /// How long the commit of a full log may become through entries of [`Priority::Reserve`].
+    reserve_room: u64,
 }
 
 impl CommitPlan {
@@ -115,6 +117,12 @@ impl BookieStateMachine {
         let least = Some(first.record_bytes()).filter(|bytes| *bytes <= largest).unwrap_or_default();
         let all: usize = requests.iter().map(Request::record_bytes).sum();
         self.ensure_space(least, for_entries.then_some(all.min(self.commit_limit.bytes()).max(least)));
+        let uses_reserve = self.mode == Mode::Full
+            && requests.iter().any(|request| matches!(request, Request::Add { priority: Priority::Reserve, .. }));
+        if uses_reserve {
+            self.include_active_segment();
+            plan.reserve_room = self.shared.measure_reserve_room();
+        }
 
         plan.steps.reserve(requests.len().min(EXPECTED_STEPS));
         plan.records.reserve(requests.len().min(EXPECTED_STEPS));
@@ -165,6 +173,9 @@ impl BookieStateMachine {
                 Request::Force { ledger, done } => plan.steps.push(completion_step(ledger, Ok(()), done)),
             }
         }
+        if uses_reserve && plan.entries > 0 {
+            shared.headroom.take_reserve_room(round_up(plan.bytes as u64));
+        }
         plan
     }
 
@@ -187,7 +198,7 @@ impl BookieStateMachine {
         if op.bytes.len() > max {
             return Err(BookieError::TooLarge { ledger: id, entry: op.entry, len: op.bytes.len(), max });
         }
-        let refused = self.refuses(id, priority);
+        let refused = self.refuses(op, priority, plan);
         match state.ledgers.get_mut(&id).map(Box::as_mut) {
             Some(ledger) if ledger.deleted => {
                 if !(op.recovery && self.shared.config.revives_ledgers && ledger.saved_in.is_some()) {
@@ -272,14 +283,16 @@ impl BookieStateMachine {
         Ok(())
     }
 
-    /// Returns the error with which entries are currently refused, if they are.
-    fn refuses(&self, ledger: LedgerId, priority: Priority) -> Option<BookieError> {
+    /// Returns the error with which the entry is refused for lack of space or after a failure, if it is.
+    fn refuses(&self, op: &AddOp, priority: Priority, plan: &CommitPlan) -> Option<BookieError> {
+        let fits_into_reserve = || round_up((plan.bytes + op.bytes.len()) as u64) <= plan.reserve_room;
         let reason = match &self.mode {
             Mode::Writable => self.shared.gate.refusal_for(priority)?,
+            Mode::Full if priority == Priority::Reserve && fits_into_reserve() => return None,
             Mode::Full => "the disk is full".into(),
             Mode::Failed(reason) => reason.clone(),
         };
-        Some(BookieError::ReadOnly { ledger, reason })
+        Some(BookieError::ReadOnly { ledger: op.ledger, reason })
     }
 }
 

@@ -109,16 +109,26 @@ impl BookieStateMachine {
     /// Whether the disk has space for `bytes` more in the active segment. A recycled file is no exception; see
     /// [`FreeFile::is_allocated`].
     pub(super) fn has_space(&mut self, bytes: u64) -> bool {
-        let Some(writer) = &mut self.writer else { return false };
-        if writer.unchecked_bytes + bytes < self.shared.config.reserve_bytes / 8 && self.mode == Mode::Writable {
+        let Some(writer) = &self.writer else { return false };
+        let interval = self.shared.config.reserve_bytes / 8;
+        if writer.unchecked_bytes + bytes < interval && self.mode == Mode::Writable {
             return true;
         }
-        writer.unchecked_bytes = 0;
+        self.include_active_segment();
+        let left = self.shared.measure_entry_room();
+        if let Some(writer) = &mut self.writer {
+            // The next check comes before entries can reach the reserve. Each byte may also add one to the largest merge.
+            writer.unchecked_bytes = interval.saturating_sub(left.unwrap_or(0) / 2);
+        }
+        left.is_some_and(|left| left >= bytes)
+    }
+
+    /// Keeps space free for a merge of the active segment too.
+    pub(super) fn include_active_segment(&self) {
+        let Some(writer) = &self.writer else { return };
         if let Some(active) = self.shared.state.read().segments.get(&writer.stamp.generation) {
             self.shared.headroom.include(active);
         }
-        let needed = self.shared.kept_bytes(Tier::Log) + bytes;
-        self.shared.disk.available_bytes().map_or(true, |available| available >= needed)
     }
 
     pub(super) fn set_mode(&mut self, mode: Mode) {

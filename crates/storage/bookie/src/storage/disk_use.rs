@@ -21,7 +21,8 @@ pub struct DiskUseConfig {
     pub low_water_mark: Option<f64>,
     /// The interval between disk usage checks.
     pub check_interval: Duration,
-    /// A full directory accepts high-priority entries as long as its disk has this many bytes free.
+    /// A full directory accepts entries of [`Priority::High`](crate::Priority::High) as long as its disk has this many
+    /// bytes free.
     pub min_usable_for_high_priority_bytes: u64,
     /// Whether one full directory makes the whole storage read-only.
     pub read_only_on_any_full: bool,

@@ -95,7 +95,7 @@ fn op_with(ledger: i64, entry: i64, bytes: Bytes) -> AddOp {
 pub fn add_all(bookie: &mut BookieStateMachine, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
     let collected = Arc::new(Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
-    bookie.commit(ops.into_iter().map(|op| Request::Add { op, priority: Priority::Normal, sink: sink.clone() }));
+    bookie.commit(ops.into_iter().map(|op| Request::Add { priority: Priority::of(&op), op, sink: sink.clone() }));
     collected.take().into_iter().map(|done| done.result).collect()
 }
 

@@ -64,7 +64,7 @@ impl Listing {
         self.writable.is_empty() && self.read_only.is_empty()
     }
 
-    fn contains(&self, bookie: &BookieId) -> bool {
+    pub(super) fn contains(&self, bookie: &BookieId) -> bool {
         self.writable.contains(bookie) || self.read_only.contains(bookie)
     }
 }
@@ -77,6 +77,7 @@ pub(super) struct PlacementRequest<'a> {
     pub(super) groups: Option<&'a Groups>,
     /// Bookies that must not be chosen.
     pub(super) excluded: &'a BTreeSet<BookieId>,
+    pub(super) includes_read_only: bool,
 }
 
 /// The last known registrations, racks and health of the bookies. All times are durations since an origin that the
@@ -184,7 +185,7 @@ impl KnownBookies {
     fn place(
         &self,
         now: Duration,
-        PlacementRequest { quorums, groups: of_ledger, excluded }: PlacementRequest<'_>,
+        PlacementRequest { quorums, groups: of_ledger, excluded, includes_read_only }: PlacementRequest<'_>,
         mut place: impl FnMut(&Placement<'_>) -> Result<Placed, NotEnoughBookies>,
     ) -> Result<Placed, NotEnoughBookies> {
         let DirectoryConfig { policy, own_host, groups, secondary_groups, .. } = &self.config;
@@ -192,7 +193,7 @@ impl KnownBookies {
             of_ledger.map_or((groups, secondary_groups), |own| (&own.primary, &own.secondary));
         let writer_location = own_host.as_ref().and_then(|host| self.racks.current().of_host(host));
         let mut place_in = |groups: &BTreeSet<String>| {
-            let candidates = self.candidates(now, groups);
+            let candidates = self.candidates(now, groups, includes_read_only);
             place(&Placement { policy, quorums, candidates: &candidates, excluded, writer_location })
         };
         place_in(groups).or_else(|error| {
@@ -203,9 +204,10 @@ impl KnownBookies {
         })
     }
 
-    fn candidates(&self, now: Duration, groups: &BTreeSet<String>) -> Vec<Candidate<'_>> {
+    fn candidates(&self, now: Duration, groups: &BTreeSet<String>, includes_read_only: bool) -> Vec<Candidate<'_>> {
         let writable = self.listing.writable.difference(&self.listing.read_only);
-        let allowed = writable.filter(|bookie| self.racks.current().admits(bookie, groups));
+        let read_only = self.listing.read_only.iter().filter(|_| includes_read_only);
+        let allowed = writable.chain(read_only).filter(|bookie| self.racks.current().admits(bookie, groups));
         let candidate = |bookie| Candidate {
             bookie,
             location: self.location(bookie),

@@ -110,6 +110,17 @@ async fn a_bookie_in_both_lists_is_not_chosen() {
 }
 
 #[tokio::test]
+async fn read_only_bookies_are_chosen_only_on_request() {
+    let cluster = Cluster::with(&["b1", "r2", "r3"]).await;
+    let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
+    assert_eq!(bookies.including_read_only().unwrap().choose(quorums(3)).unwrap().len(), 3);
+    assert_eq!(chosen(&bookies, 3), "1 of 3");
+    // Dropping the wider choice has not ended the watch.
+    cluster.register("b4").await;
+    until("a second bookie", || chosen(&bookies, 1) == "b1 b4").await;
+}
+
+#[tokio::test]
 async fn a_lost_store_makes_nothing_unwritable() {
     let cluster = Cluster::with(&["b1", "b2"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();

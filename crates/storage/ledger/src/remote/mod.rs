@@ -330,9 +330,9 @@ impl RemoteBookie {
     fn add_on(&self, channel: &Channel, op: AddOp, sink: &Arc<dyn AddSink>) {
         let AddOp { ledger, entry, key, recovery, bytes, owner, slot } = op;
         let (is_caught_up, sync_delay_ms) = (bytes.is_caught_up(), bytes.sync_delay_ms());
+        let priority = if bytes.uses_reserve() { HIGH_PRIORITY } else { 0 };
         // One contiguous buffer is both sent and returned to the sink.
         let body = bytes.into_contiguous().payload().clone();
-        let priority = if recovery { HIGH_PRIORITY } else { 0 };
         let request = Request::Add(AddRequest {
             ledger,
             entry,

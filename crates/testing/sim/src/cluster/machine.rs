@@ -164,7 +164,7 @@ impl Machine {
                     reply_path.answer(held, Err(BookieError::NotYetDurable { ledger }));
                     (self.sim.clone(), ledger)
                 });
-                let priority = if op.recovery { Priority::High } else { Priority::Normal };
+                let priority = Priority::of(&op);
                 let sink: Arc<dyn AddSink> =
                     Arc::new(AnswerAdd { reply_path, reply: Mutex::new(Some(reply)), at_risk: Mutex::new(at_risk) });
                 bookie::Request::Add { op, priority, sink }
