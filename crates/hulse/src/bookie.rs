@@ -281,7 +281,7 @@ pub(crate) async fn serve(
     let traced = traces::Node { broker: None, bookie: Some(identity.id.to_string()), instance_id };
     let export = tracing.map(|keys| tracer::start(keys, traced));
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(setup, &folders, tiers).await?;
+    let storage = open_storage(setup, machine, &folders, tiers).await?;
     let claim = vacancy.claim(&*store, format!("{}:{port}", identity.host)).await?;
     let mut mark =
         Mark::open(cluster.clone(), identity.id.clone(), claim.generation, Arc::clone(&storage), &folders.paths())?;
@@ -447,7 +447,7 @@ pub(crate) async fn serve_without_metadata(
         return Err(format!("`{}` has no cookie: mount this bookie's disk there", folder.configured).into());
     }
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(setup, &folders, tiers).await?;
+    let storage = open_storage(setup, machine, &folders, tiers).await?;
     storage.set_read_only(true);
     let config = WireConfig {
         greeting: moving::stored_cookie(keys).map(|cookie| greeting(cookie, 0)),
@@ -529,6 +529,7 @@ fn bind(setup: &Setup<'_>, cluster_settings: &ClusterSettings) -> Result<Reserve
 
 async fn open_storage(
     Setup { keys, repairs, budget, .. }: &Setup<'_>,
+    machine: &dyn Machine,
     folders: &Folders,
     tiers: Tiers,
 ) -> Result<Arc<Storage>, AnyError> {
@@ -547,7 +548,7 @@ async fn open_storage(
         revives_ledgers: true,
         compaction: settings::compaction(keys, budget, tiers.on_separate_disks),
         on_commit: Some(tracer::on_commit),
-        ..bookie::BookieConfig::default()
+        ..machine.log_config()
     };
     let disk_use = DiskUseConfig {
         threshold: keys.disk_usage_threshold.0,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bookie::BookieConfig;
 use broker::api::HostSample;
 use disk::Disk;
 use hulse_config::memory::ByteSize;
@@ -37,6 +38,11 @@ pub(crate) trait Machine: Sync {
     /// Returns the memory that the process could take, if that is known.
     fn memory(&self) -> Option<ByteSize> {
         None
+    }
+
+    /// Returns the settings of a log that no key changes.
+    fn log_config(&self) -> BookieConfig {
+        BookieConfig::default()
     }
 
     /// Whether the process prints to standard output that it is ready.

@@ -173,7 +173,7 @@ impl Running {
         let Config { functions, ref serving, ref keys, ref port_config, ref offload_keys, tracing } = config;
         let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
         let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
-        let storage = Storage::open(args, serving, keys, &budget, simulated_disk).await?;
+        let storage = Storage::open(machine, args, serving, keys, &budget, simulated_disk).await?;
         if let Some(Err(error)) = keys.scrubbing().map(|config| storage.bookie.start_scrubbing(&config)) {
             storage.release().await;
             return Err(error.into());
@@ -271,6 +271,7 @@ pub(crate) struct Storage {
 
 impl Storage {
     pub(crate) async fn open(
+        machine: &dyn Machine,
         args: &Args,
         serving: &ServingKeys,
         keys: &Standalone,
@@ -318,7 +319,7 @@ impl Storage {
             max_commit_bytes: BookieConfig::max_commit_for(budget.publish_buffer),
             compaction: hulse_config::compaction_config(keys, budget),
             on_commit: Some(tracer::on_commit),
-            ..BookieConfig::default()
+            ..machine.log_config()
         };
         let log = StorageConfig { log, ..StorageConfig::default() }.per_folder_log_config(disks.len());
         let accepted = AcceptedLoss { log: args.accept_log_loss, metadata: args.accept_metadata_loss };

@@ -21,7 +21,7 @@ async fn open(root: &Path) -> Result<Storage, AnyError> {
     let values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &[])?;
     let budget = Budget::divide(ByteSize(64 << 20));
     let (serving, keys) = (ServingKeys::parse(&values)?, Standalone::parse(&values)?);
-    let storage = Storage::open(&args, &serving, &keys, &budget, None).await?;
+    let storage = Storage::open(&crate::machine::RealMachine, &args, &serving, &keys, &budget, None).await?;
     consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
     Ok(storage)
 }

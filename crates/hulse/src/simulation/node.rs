@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
+use bookie::BookieConfig;
 use broker::api::HostSample;
 use clap::Parser as _;
 use disk::simulated::SimDisk;
@@ -26,6 +27,16 @@ use crate::{cluster_init, standalone};
 
 const DATA_DIR: &str = "--data-dir=";
 const BOOKIE_ID: &str = "--set=bookieId=";
+
+thread_local! {
+    static LOG_CONFIG: RefCell<BookieConfig> = RefCell::default();
+}
+
+/// Gives the servers that start from now on smaller segments and a smaller reserve, so that their disks fill cheaply.
+pub(super) fn shrink_logs(segment_bytes: u64, reserve_bytes: u64) {
+    let commit_bytes = segment_bytes as usize / 16;
+    LOG_CONFIG.set(BookieConfig { segment_bytes, reserve_bytes, commit_bytes, ..BookieConfig::default() });
+}
 
 /// A machine with one process.
 pub(super) struct Node {
@@ -207,6 +218,10 @@ impl Machine for SimulatedMachine {
 
     fn usage_probe(&self) -> fn(u64) -> HostSample {
         |memory_limit_bytes| HostSample { memory_limit_bytes, cores: runtime::cores() as f64, ..HostSample::default() }
+    }
+
+    fn log_config(&self) -> BookieConfig {
+        LOG_CONFIG.with_borrow(Clone::clone)
     }
 
     fn has_output(&self) -> bool {

@@ -4,6 +4,7 @@
 mod amqp;
 mod caps;
 mod due_messages;
+mod full_disks;
 mod kafka;
 mod machines;
 mod mqtt;

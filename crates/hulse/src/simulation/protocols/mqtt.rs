@@ -82,13 +82,26 @@ async fn open(broker: IpAddr, client_id: &str, is_clean: bool) -> Attempt<(TcpSt
 async fn next_message(socket: &mut TcpStream) -> Attempt<Option<Bytes>> {
     let Some(first) = poll_byte(socket).await? else { return Ok(None) };
     require(first & 0xf6 == 0x32, format_args!("the packet {first:#x} is not a message with QoS 1"))?;
-    let mut body = vec![0; socket.read_u8().await?.into()];
-    socket.read_exact(&mut body).await?;
-    let mut body = Bytes::from(body);
+    let mut body = read_body(socket).await?;
     let topic_bytes = body.get_u16();
     body.advance(topic_bytes.into());
     socket.write_all(&packet(0x40, &[&body.split_to(2)])).await?;
     Ok(Some(body))
+}
+
+/// Reads a packet after its first byte.
+async fn read_body(socket: &mut TcpStream) -> std::io::Result<Bytes> {
+    let mut length = 0;
+    for shift in [0, 7, 14, 21] {
+        let byte = socket.read_u8().await?;
+        length |= usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            break;
+        }
+    }
+    let mut body = vec![0; length];
+    socket.read_exact(&mut body).await?;
+    Ok(body.into())
 }
 
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {

@@ -188,6 +188,10 @@ impl Channel {
         self.early.drain(..).collect()
     }
 
+    pub(crate) async fn acknowledge(&mut self, tag: u64) {
+        self.socket.write_all(&method(1, [60, 80], &[&tag.to_be_bytes()[..], &[0]].concat())).await.unwrap();
+    }
+
     /// Rejects a message for good.
     pub(crate) async fn reject(&mut self, tag: u64) {
         self.socket.write_all(&method(1, [60, 90], &[&tag.to_be_bytes()[..], &[0]].concat())).await.unwrap();

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{MetadataRequest, TopicName, TransactionalId};
+use kafka_protocol::messages::{EndTxnRequest, MetadataRequest, TopicName, TransactionalId};
 use kafka_protocol::protocol::StrBytes;
 use tokio::time::sleep;
 
+use super::membership::{GROUP, GroupProtocol, Member};
 use super::{Connection, Kafka, PORT, TransactionalProducer, address_of, call, find_coordinator};
 use crate::simulation::protocols::{Attempt, Client as _, POLL_TIME, connect, expect, patiently};
 
@@ -68,6 +69,41 @@ impl Routed {
         let commit = async |this: &mut Self| {
             let mut coordinator = find_coordinator(this.broker, this.producer.client.group.clone(), 0).await?;
             this.producer.client.commit(&mut coordinator, offset).await
+        };
+        self.retry(commit).await;
+    }
+
+    /// Returns the group's committed offset.
+    pub(crate) async fn committed(&mut self) -> Option<i64> {
+        let ask = async |this: &mut Self| {
+            let mut coordinator = find_coordinator(this.broker, this.producer.client.group.clone(), 0).await?;
+            this.producer.client.committed(&mut coordinator).await
+        };
+        self.retry(ask).await.map(|(offset, _)| offset)
+    }
+
+    /// Becomes the member of another group, for which it commits from now on.
+    pub(crate) async fn join(&mut self) {
+        let mut member = Member::new(GroupProtocol::Classic);
+        self.retry(async |this| member.heartbeat(&mut find_coordinator(this.broker, GROUP, 0).await?).await).await;
+        self.producer.client.group = GROUP;
+        self.producer.client.member = (member.id, member.generation);
+    }
+
+    /// Sends the values in a transaction, and returns the request that would end it.
+    pub(crate) async fn open_transaction(&mut self, values: impl IntoIterator<Item: AsRef<str>>) -> EndTxnRequest {
+        let (_, end) = self.retry(async |this| this.producer.begin(this.broker).await).await;
+        for value in values {
+            self.produce("", value.as_ref()).await;
+        }
+        end
+    }
+
+    pub(crate) async fn commit_transaction(&mut self, end: EndTxnRequest) {
+        let commit = async |this: &mut Self| {
+            let mut coordinator = find_coordinator(this.broker, end.transactional_id.0.clone(), 1).await?;
+            let ended = call(&mut coordinator, 1, end.clone().with_committed(true)).await?;
+            expect(ended.error_code == 0, ended)
         };
         self.retry(commit).await;
     }

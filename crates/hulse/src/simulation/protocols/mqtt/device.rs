@@ -7,7 +7,7 @@ use bytes::{Buf as _, Bytes};
 use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{packet, text, variable};
+use super::{packet, read_body, text, variable};
 use crate::simulation::protocols::{connect, patiently};
 
 /// The kinds of packets, as their first byte without the flags of a `PUBLISH`.
@@ -288,17 +288,8 @@ impl Device {
     }
 
     async fn read(&mut self) -> (u8, Bytes) {
-        let (first, mut length) = (patiently("a packet of MQTT", self.socket.read_u8()).await.unwrap(), 0);
-        for shift in [0, 7, 14, 21] {
-            let byte = self.socket.read_u8().await.unwrap();
-            length |= usize::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                break;
-            }
-        }
-        let mut body = vec![0; length];
-        self.socket.read_exact(&mut body).await.unwrap();
-        (first, body.into())
+        let first = patiently("a packet of MQTT", self.socket.read_u8()).await.unwrap();
+        (first, read_body(&mut self.socket).await.unwrap())
     }
 
     /// Returns these properties with their length, or nothing in the version that has none.

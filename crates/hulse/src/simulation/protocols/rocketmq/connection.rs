@@ -15,7 +15,7 @@ use crate::simulation::protocols::{POLL_TIME, connect, patiently};
 const PULL: u16 = 11;
 const QUERY_OFFSET: u16 = 14;
 pub(crate) const UPDATE_OFFSET: u16 = 15;
-const MAX_OFFSET: u16 = 30;
+pub(crate) const MAX_OFFSET: u16 = 30;
 const HEARTBEAT: u16 = 34;
 pub(crate) const UNREGISTER: u16 = 35;
 const END_TRANSACTION: u16 = 37;
