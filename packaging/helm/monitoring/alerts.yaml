@@ -123,8 +123,11 @@ groups:
   - name: hulse-subscriptions
     rules:
       # Delayed messages are left out: they wait for their time, not for a consumer.
+      # The rules for backlogs look back five minutes, because no broker reports a topic while its owner restarts.
       - alert: HulseBacklogHigh
-        expr: max by (cluster, namespace, topic, subscription) (pulsar_subscription_back_log_no_delayed) > 5000
+        expr: >-
+          max by (cluster, namespace, topic, subscription)
+          (last_over_time(pulsar_subscription_back_log_no_delayed[5m])) > 5000
         for: 1h
         labels: { severity: warning }
         annotations: &backlog
@@ -133,7 +136,9 @@ groups:
             Its consumers are absent, stuck or too slow. Check them with `hulse admin topics stats`. Add consumers, or
             delete the subscription if nobody needs it.
       - alert: HulseBacklogHigh
-        expr: max by (cluster, namespace, topic, subscription) (pulsar_subscription_back_log_no_delayed) > 100000
+        expr: >-
+          max by (cluster, namespace, topic, subscription)
+          (last_over_time(pulsar_subscription_back_log_no_delayed[5m])) > 100000
         for: 1h
         labels: { severity: critical }
         annotations: *backlog
@@ -164,7 +169,7 @@ groups:
 
       # Not pulsar_storage_size, which includes the messages that retention keeps on purpose.
       - alert: HulseBacklogSizeHigh
-        expr: max by (cluster, namespace, topic) (pulsar_storage_backlog_size) > 5 * 2^30
+        expr: max by (cluster, namespace, topic) (last_over_time(pulsar_storage_backlog_size[5m])) > 5 * 2^30
         for: 1h
         labels: { severity: warning }
         annotations: &backlog-size
@@ -173,7 +178,7 @@ groups:
             This space cannot be freed until every subscription has acknowledged the messages. Find the slowest one with
             `hulse admin topics stats`, and drain or delete it. A backlog quota or a TTL bounds the growth.
       - alert: HulseBacklogSizeHigh
-        expr: max by (cluster, namespace, topic) (pulsar_storage_backlog_size) > 20 * 2^30
+        expr: max by (cluster, namespace, topic) (last_over_time(pulsar_storage_backlog_size[5m])) > 20 * 2^30
         for: 1h
         labels: { severity: critical }
         annotations: *backlog-size
@@ -182,7 +187,8 @@ groups:
       - alert: HulseBacklogNearTimeQuota
         expr: >-
           max by (cluster, namespace, topic)
-          (pulsar_storage_backlog_age_seconds / (pulsar_storage_backlog_quota_limit_time > 0)) > 0.5
+          (last_over_time(pulsar_storage_backlog_age_seconds[5m])
+          / (last_over_time(pulsar_storage_backlog_quota_limit_time[5m]) > 0)) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations: &time-quota
@@ -193,7 +199,8 @@ groups:
       - alert: HulseBacklogNearTimeQuota
         expr: >-
           max by (cluster, namespace, topic)
-          (pulsar_storage_backlog_age_seconds / (pulsar_storage_backlog_quota_limit_time > 0)) > 0.8
+          (last_over_time(pulsar_storage_backlog_age_seconds[5m])
+          / (last_over_time(pulsar_storage_backlog_quota_limit_time[5m]) > 0)) > 0.8
         for: 10m
         labels: { severity: critical }
         annotations: *time-quota
@@ -201,7 +208,8 @@ groups:
       - alert: HulseBacklogNearSizeQuota
         expr: >-
           max by (cluster, namespace, topic)
-          (pulsar_storage_backlog_size / (pulsar_storage_backlog_quota_limit > 0)) > 0.5
+          (last_over_time(pulsar_storage_backlog_size[5m])
+          / (last_over_time(pulsar_storage_backlog_quota_limit[5m]) > 0)) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations: &size-quota
@@ -210,7 +218,8 @@ groups:
       - alert: HulseBacklogNearSizeQuota
         expr: >-
           max by (cluster, namespace, topic)
-          (pulsar_storage_backlog_size / (pulsar_storage_backlog_quota_limit > 0)) > 0.8
+          (last_over_time(pulsar_storage_backlog_size[5m])
+          / (last_over_time(pulsar_storage_backlog_quota_limit[5m]) > 0)) > 0.8
         for: 10m
         labels: { severity: critical }
         annotations: *size-quota

@@ -154,6 +154,8 @@ CASES = {
         (subscription(back_log_no_delayed=4000) + subscription(on="other", back_log_no_delayed=4000), QUIET),
         (subscription(back_log_no_delayed=0, back_log=200_000), QUIET),
         (subscription(back_log_no_delayed="0x390 200000x30"), QUIET),
+        # The topic's owner restarts.
+        (subscription(back_log_no_delayed="8000x400 stale _ _ 8000x16"), WARNING),
     ],
     "HulseKafkaLagHigh": [
         ([series("kop_server_GROUP_LAG", lag, group="g", topic="t")], fired)

@@ -240,9 +240,6 @@ pub struct BrokerConfig {
     pub closes_inactive_topics: bool,
     /// `brokerDeleteInactivePartitionedTopicMetadataEnabled`
     pub deletes_inactive_partitioned_topics: bool,
-    /// Hulse extension: the maximum number of unused topics kept open, summed over all shards. Beyond it the least
-    /// recently used are closed.
-    pub max_unused_topics: usize,
     /// The memory for topics. Beyond it, unused topics are closed and the entry cache shrinks.
     pub max_topic_bytes: usize,
     /// `subscriptionPatternMaxLength`, in characters; `None`: the broker does not evaluate topic patterns
@@ -427,7 +424,6 @@ impl Default for BrokerConfig {
             inactive_topics: Some(InactiveTopics::default()),
             closes_inactive_topics: false,
             deletes_inactive_partitioned_topics: false,
-            max_unused_topics: 4096,
             max_topic_bytes: 64 << 20,
             max_topics_pattern_chars: Some(50),
             max_topics_per_namespace: None,

@@ -4,6 +4,7 @@
 pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
+pub use crate::closed_topics::ClosedTopics;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep};
 pub use crate::fetching::{read_chunks, search_from};
@@ -65,6 +66,7 @@ pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{
     Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget, TenantPermits,
 };
+pub use topics::closed::{LogEnds, policies_keep_offsets};
 pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};

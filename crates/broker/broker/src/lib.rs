@@ -65,6 +65,7 @@ mod attaching;
 mod backlog_quotas;
 mod bookie_cluster;
 mod catalog;
+mod closed_topics;
 mod compaction;
 mod decommissions;
 mod delayed_messages;

@@ -8,9 +8,9 @@ mod records;
 
 use std::sync::Arc;
 
-use bookkeeper_proto::{LedgerId, LedgerState};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, topic_not_found};
-use managed_ledger::{Context, TrimKeeps, stored_list};
+use managed_ledger::unloaded::UnloadedLog;
+use managed_ledger::{Context, TrimKeeps};
 use metadata::Expected;
 use policies::log::{LogConfigs, LogRecord};
 use policies::{RetentionPolicies, Scope};
@@ -179,19 +179,13 @@ impl LogRulesStore {
         self.catalog.is_open(topic).await
     }
 
-    /// Returns the size of a topic's closed ledgers without loading it. `None` if it has never been loaded.
+    /// Returns the size of a topic's closed ledgers without loading it. `None` if it has nothing that rules could remove.
     pub async fn stored_bytes(&self, topic: &TopicName) -> Result<Option<i64>, BrokerError> {
-        let list = stored_list::read(&*self.storage.metadata, &topic.managed_ledger_name()).await;
-        let list = list.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
-        let Some((last, others)) = list.as_ref().and_then(|list| list.info.ledger_info.split_last()) else {
-            return Ok(None);
-        };
-        // The node has no size for the last ledger, even after the topic was closed.
-        let last = self.storage.ledgers.metadata(LedgerId(last.ledger_id)).await;
-        let last = last.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
-        let last_bytes =
-            if let Some(LedgerState::Closed { length, .. }) = last.map(|last| last.state) { length } else { 0 };
-        Ok(Some(others.iter().filter_map(|ledger| ledger.size).sum::<i64>() + last_bytes as i64))
+        let log = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await;
+        let log = log.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
+        // A cursor may refer to a compacted ledger.
+        let is_in_use = |log: &UnloadedLog| !log.cursors.is_empty() || log.ledgers().any(|ledger| ledger.entries > 0);
+        Ok(log.filter(is_in_use).map(|log| log.bytes() as i64))
     }
 
     /// Loads a stored topic that this broker owns or can acquire, because rules work only on loaded topics. It is trimmed

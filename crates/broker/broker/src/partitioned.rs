@@ -284,6 +284,7 @@ impl Broker {
         }
         let (reply, answer) = oneshot::channel();
         let _move = self.inner().bundle_moves.begin_move(MovingTopics::Topic(part.clone()));
+        self.inner().closed_topics.forget(part);
         let Some(shard) = self.inner().shards.find(part) else { return Ok(()) };
         shard.post(Command::Unload { topic: part.clone(), reply });
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))

@@ -12,6 +12,7 @@ use tenant_budget::TenantBudget;
 
 use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
+use crate::closed_topics::ClosedTopics;
 use crate::dynamic_settings::Settings;
 use crate::load_manager::{LoadManager, Rebalancer};
 use crate::log_rules::LogRulesStore;
@@ -132,6 +133,11 @@ impl Broker {
     /// Returns the limits of tenants and their usage.
     pub fn usage_sharing(&self) -> &Arc<UsageSharing> {
         &self.inner().usage_sharing
+    }
+
+    /// Returns the part that answers questions about closed topics.
+    pub fn closed_topics(&self) -> &ClosedTopics {
+        &self.inner().closed_topics
     }
 
     /// Returns the collector of topic statistics.

@@ -38,6 +38,7 @@ use crate::attaching::TopicClients;
 use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
 use crate::catalog::{Catalog, Creation, Existence};
+use crate::closed_topics::ClosedTopics;
 use crate::deletion::{DeleteNodes, delete_leftover_ledgers};
 use crate::dynamic_settings::{DynamicSettings, Settings};
 use crate::liveness::{PeerMonitor, watch_shards};
@@ -180,6 +181,7 @@ pub(crate) struct Inner {
     pub(crate) followed: Arc<FollowedNamespaces>,
     pub(crate) placement: Arc<Placement>,
     pub(crate) stats_collector: Arc<StatsCollector>,
+    pub(crate) closed_topics: Arc<ClosedTopics>,
     pub(crate) load_manager: Arc<LoadManager>,
     pub(crate) owners: Arc<Owners>,
     pub(crate) bundle_moves: Arc<BundleMoves>,
@@ -325,7 +327,10 @@ impl Broker {
         let scalable =
             ScalableTopics::new(&resources, &catalog, &followed, &stats_collector, &load_manager, &router, &host);
         let streams = Streams::new(&resources, &followed, &scalable, &host);
+        let closed_topics =
+            ClosedTopics::new(&resources, &topic_memory, &catalog, &followed, &log_records, &owners, &router);
         let upkeep = Upkeep {
+            closed: closed_topics.clone(),
             config: resources.config.clone(),
             memory: topic_memory.clone(),
             ownership: ownership.clone(),
@@ -367,6 +372,7 @@ impl Broker {
             followed,
             placement,
             stats_collector,
+            closed_topics,
             load_manager,
             owners,
             bundle_moves,

@@ -17,6 +17,7 @@ use topics::TopicMemory;
 use topics::evicted::EvictedTopic;
 
 use crate::catalog::Catalog;
+use crate::closed_topics::ClosedTopics;
 use crate::dynamic_settings::Settings;
 use crate::owners::Owners;
 use crate::registration::Registration;
@@ -31,6 +32,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The tasks that make and go through the records of topics that are not open.
 pub(crate) struct Upkeep {
+    pub(crate) closed: Arc<ClosedTopics>,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) memory: Arc<TopicMemory>,
     pub(crate) ownership: Arc<OwnershipDriver>,
@@ -101,7 +103,7 @@ impl Upkeep {
             return;
         }
         match self.router.open_owned_topic(topic, namespace.clone(), owner.clone()).await {
-            Ok(()) => self.memory.evicted.end_upkeep(topic),
+            Ok(()) => {}
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => _ = self.memory.evicted.remove(topic),
             Err(error) => tracing::debug!(%topic, %error, "cannot open an evicted topic, trying again"),
         }

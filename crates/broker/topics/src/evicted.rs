@@ -4,11 +4,16 @@
 //! A topic that a restart or a move has left unloaded gets a *surveyed* record, which is made from its metadata. Its upkeep
 //! is only the TTL and the retention, and closes it again.
 //!
-//! **Invariant:** opening a topic removes its record. A record only causes an opening; the open topic decides what to discard.
+//! A record also has the [figures](crate::closed) that answer questions about its topic.
+//!
+//! **Invariants:** opening a topic removes its record. A record only causes an opening; the open topic decides what to discard.
+//! Figures hold only in the tenure in which they were made, and offsets only until a load of the topic begins.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use broker_types::HOLDING_CURSOR;
 use managed_ledger::discarding::{Gate, ReasonKind};
@@ -20,11 +25,18 @@ use pulsar_proto::{NamespaceName, TopicName};
 use rustc_hash::FxBuildHasher;
 use tokio::sync::Notify;
 
+use crate::closed::{ClosedBacklog, ClosedOffsets};
 use crate::is_reserved;
 use crate::options::TopicFlag;
 
 /// The memory of a record besides the text of its name, in a tree whose nodes are half full.
-const RECORD_BYTES: usize = 2 * size_of::<(TopicName, EvictedTopic)>() + 32;
+const RECORD_BYTES: usize = 2 * size_of::<(TopicName, Record)>() + 32;
+
+/// Topics with a backlog of this many entries are the last to be evicted, and to lose their records.
+pub(crate) const LARGE_BACKLOG: u64 = 1000;
+
+/// The most topics that wait for a survey of their own. More are closed at once only with their bundle.
+const MAX_CHANGED: usize = 10_000;
 
 /// The number of records that are looked at together.
 const BATCH: usize = 32;
@@ -46,7 +58,6 @@ pub struct EvictedTopic {
     pub(crate) inactive_since_ms: u64,
     /// The creation time in Unix milliseconds and the last version of its node, which show whether it was opened since.
     pub(crate) node: (u64, i64),
-    pub(crate) backlog_entries: u64,
     pub(crate) storage_bytes: u64,
     /// The [`digest`] of the policies from which `due_ms` follows.
     pub(crate) policies: u32,
@@ -55,6 +66,22 @@ pub struct EvictedTopic {
     pub(crate) is_opened_for_upkeep: bool,
     /// No client has used the topic on this broker, so nothing is known of its inactivity.
     pub(crate) is_surveyed: bool,
+}
+
+/// What a record tells about its topic.
+#[derive(Clone, Default)]
+pub struct Figures {
+    /// The tenure of the topic's bundle in which they were made. It is 0, which no tenure is, if they are unknown.
+    pub tenure: u64,
+    pub backlog: Option<Arc<ClosedBacklog>>,
+    /// They are read when a client first asks for them.
+    pub offsets: Option<Arc<ClosedOffsets>>,
+}
+
+/// A read of what is stored about a closed topic. It is void once a load of the topic has begun.
+pub struct Reading<'a> {
+    topics: &'a EvictedTopics,
+    key: (TopicName, u64),
 }
 
 /// The sums over the evicted topics of a namespace.
@@ -87,11 +114,24 @@ struct Records {
     /// When the last batch was asked for, and when the first one after the last pause was.
     asked_ms: u64,
     running_since_ms: u64,
+    /// The records that have a backlog, largest first, each with the tenure of its figures.
+    backlogs: BTreeMap<(Reverse<u64>, TopicName), (u64, Arc<ClosedBacklog>)>,
+    /// The [`Reading`]s that are not void, and the number of the last one.
+    readings: BTreeSet<(TopicName, u64)>,
+    last_reading: u64,
+    /// The topics that were closed with a backlog, or changed while they were closed.
+    changed: BTreeSet<TopicName>,
+}
+
+#[derive(Clone)]
+struct Record {
+    upkeep: EvictedTopic,
+    figures: Figures,
 }
 
 #[derive(Default)]
 struct NamespaceRecords {
-    topics: BTreeMap<TopicName, EvictedTopic>,
+    topics: BTreeMap<TopicName, Record>,
     stats: EvictedStats,
     /// The last topic that the current pass has returned.
     passed: Option<TopicName>,
@@ -122,7 +162,7 @@ impl EvictedTopic {
         // Their listeners load the topics with Kafka's rules, and delete the disposable ones whose node stays unchanged.
         let is_swept = policies.inactive_topics.delete_while_inactive
             && subscriptions().next().is_none()
-            && log.properties.iter().any(|key| key == TopicFlag::Disposable.key());
+            && log.property(TopicFlag::Disposable.key()).is_some();
         let trim_ms = log
             .next_trim_ms(&ManagedLedgerConfig { retention, ..config.clone() })
             .filter(|_| policies.log.is_none() && !is_swept);
@@ -130,7 +170,6 @@ impl EvictedTopic {
         Self {
             due_ms: due_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_add(at_ms.saturating_sub(unix_ms))),
             inactive_since_ms: u64::MAX,
-            backlog_entries: subscriptions().map(|cursor| log.entries_after(cursor.mark_delete)).sum(),
             storage_bytes: log.bytes(),
             policies: digest(policies),
             has_log_rules: policies.log.is_some(),
@@ -174,7 +213,7 @@ impl EvictedTopics {
         let name = records.namespace_in_turn(now_ms)?;
         let namespace = records.namespaces.get_mut(&name)?;
         let left = namespace.topics.range::<TopicName, _>(after(namespace.passed.take()));
-        let batch = Vec::from_iter(left.take(BATCH).map(|(topic, record)| (topic.clone(), *record)));
+        let batch = Vec::from_iter(left.take(BATCH).map(|(topic, record)| (topic.clone(), record.upkeep)));
         match batch.get(BATCH - 1) {
             Some((last, _)) => namespace.passed = Some(last.clone()),
             None => namespace.next_pass_ms = now_ms + rest_ms,
@@ -186,43 +225,71 @@ impl EvictedTopics {
     pub fn begin_upkeep(&self, topic: &TopicName) -> bool {
         let mut records = self.records.lock();
         let record = records.namespaces.get_mut(&topic.namespace()).and_then(|one| one.topics.get_mut(topic));
-        record.map(|record| record.is_opened_for_upkeep = true).is_some()
+        record.map(|record| record.upkeep.is_opened_for_upkeep = true).is_some()
     }
 
-    /// Whether the topic has a record, and if so, whether that is a surveyed one.
-    pub fn is_surveyed(&self, topic: &TopicName) -> Option<bool> {
-        Some(self.records.lock().get(topic)?.is_surveyed)
+    /// Returns the tenure of the topic's figures, if it has a record.
+    pub fn tenure_of(&self, topic: &TopicName) -> Option<u64> {
+        Some(self.records.lock().get(topic)?.figures.tenure)
     }
 
-    /// Adds a surveyed record, unless an eviction has left a better one.
-    pub fn insert_surveyed(&self, topic: TopicName, record: EvictedTopic, now_ms: u64) {
+    /// Returns the offsets of a closed topic, if they have been read in this tenure.
+    pub fn offsets(&self, topic: &TopicName, tenure: u64) -> Option<Arc<ClosedOffsets>> {
+        self.records.lock().get(topic).filter(|record| record.figures.tenure == tenure)?.figures.offsets.clone()
+    }
+
+    /// Returns at most `limit` backlogs, each with its topic and the tenure in which it was counted.
+    pub fn largest_backlogs(&self, limit: usize) -> Vec<(TopicName, u64, Arc<ClosedBacklog>)> {
+        let records = self.records.lock();
+        let largest = records.backlogs.iter().take(limit);
+        largest.map(|((_, topic), (tenure, backlog))| (topic.clone(), *tenure, backlog.clone())).collect()
+    }
+
+    /// The caller must check afterwards that the topic is neither open nor loading.
+    pub fn begin_reading(&self, topic: &TopicName) -> Reading<'_> {
         let mut records = self.records.lock();
-        let old = records.get(&topic).copied();
-        if old.is_none_or(|old| old.is_surveyed) {
-            let is_opened_for_upkeep = record.due_ms <= now_ms || old.is_some_and(|old| old.is_opened_for_upkeep);
-            self.insert_into(&mut records, topic, EvictedTopic { is_opened_for_upkeep, ..record });
+        records.last_reading += 1;
+        let key = (topic.clone(), records.last_reading);
+        records.readings.insert(key.clone());
+        Reading { topics: self, key }
+    }
+
+    /// To be called before a load begins. Even one that fails may change the offsets.
+    pub(crate) fn note_loading(&self, topic: &TopicName) {
+        self.records.lock().forget_offsets(topic);
+    }
+
+    /// Asks for a survey of a closed topic whose figures are missing, estimated or outdated.
+    pub fn note_changed(&self, topic: &TopicName) {
+        let mut records = self.records.lock();
+        records.forget_offsets(topic);
+        if records.changed.len() < MAX_CHANGED {
+            records.changed.insert(topic.clone());
         }
     }
 
-    /// Removes the surveyed record of a topic that is open or loading, unless the load may be one for upkeep, which needs it.
-    pub fn remove_needless(&self, topic: &TopicName) {
-        self.remove_if(topic, |record| record.is_surveyed && !record.is_opened_for_upkeep);
-    }
-
-    /// To be called when a topic is open for its upkeep. It still has its record if it was open before that was made.
-    pub fn end_upkeep(&self, topic: &TopicName) {
-        self.remove_if(topic, |record| record.is_surveyed && record.is_opened_for_upkeep);
-    }
-
-    fn remove_if(&self, topic: &TopicName, holds: fn(&EvictedTopic) -> bool) {
-        let mut records = self.records.lock();
-        if records.get(topic).is_some_and(holds) {
-            records.remove(topic);
-        }
+    /// Returns the topics for which [`Self::note_changed`] was called since the last call.
+    pub fn take_changed(&self) -> BTreeSet<TopicName> {
+        std::mem::take(&mut self.records.lock().changed)
     }
 
     pub fn remove(&self, topic: &TopicName) -> Option<EvictedTopic> {
-        self.records.lock().remove(topic)
+        Some(self.records.lock().remove(topic)?.upkeep)
+    }
+
+    /// Removes the records of a namespace that are `unwanted`.
+    pub fn remove_where(&self, namespace: &NamespaceName, unwanted: impl Fn(&TopicName) -> bool) {
+        let mut passed = None;
+        loop {
+            // The lock is released after each batch, because every opening needs it.
+            let mut records = self.records.lock();
+            let Some(all) = records.namespaces.get(namespace) else { return };
+            let left = all.topics.range::<TopicName, _>(after(passed.take()));
+            let mut batch = Vec::from_iter(left.take(BATCH).map(|(topic, _)| topic.clone()));
+            batch.iter().filter(|topic| unwanted(topic)).for_each(|topic| _ = records.remove(topic));
+            let Some(last) = batch.pop() else { return };
+            passed = Some(last);
+        }
     }
 
     pub fn stats(&self) -> BTreeMap<String, EvictedStats> {
@@ -246,26 +313,24 @@ impl EvictedTopics {
     }
 
     /// Adds a record. If there is no room, the namespace with the most records loses some.
-    pub(crate) fn insert(&self, topic: TopicName, record: EvictedTopic) {
-        self.insert_into(&mut self.records.lock(), topic, record);
+    pub(crate) fn insert(&self, topic: TopicName, upkeep: EvictedTopic, figures: Figures) {
+        self.insert_into(&mut self.records.lock(), topic, Record { upkeep, figures });
     }
 
-    fn insert_into(&self, records: &mut Records, topic: TopicName, record: EvictedTopic) {
+    fn insert_into(&self, records: &mut Records, topic: TopicName, record: Record) {
         records.remove(&topic);
-        // The next survey finds the topic again, whereas nothing brings back the record of an eviction.
-        if record.is_surveyed && !record.is_opened_for_upkeep && records.bytes > self.limit_bytes / 2 {
+        // The next survey or question finds the topic again, whereas nothing brings back the record of an eviction.
+        let is_dispensable = record.upkeep.is_surveyed && !record.upkeep.is_opened_for_upkeep;
+        if is_dispensable && record.backlog_entries() < LARGE_BACKLOG && records.bytes > self.limit_bytes / 2 {
             records.dropped += 1;
             return;
         }
-        records.bytes += RECORD_BYTES + topic.as_str().len();
-        let NamespaceRecords { topics, stats, .. } = records.namespaces.entry(topic.namespace()).or_default();
-        stats.topics += 1;
-        stats.backlog_entries += record.backlog_entries;
-        stats.storage_bytes += record.storage_bytes;
-        topics.insert(topic, record);
+        records.insert(topic, record);
         while records.bytes > self.limit_bytes {
             let largest = records.namespaces.values().max_by_key(|one| one.topics.len());
-            let Some(topic) = largest.and_then(|one| one.topics.keys().next().cloned()) else { break };
+            let candidates = largest.into_iter().flat_map(|one| one.topics.iter().take(BATCH));
+            let Some((topic, _)) = candidates.min_by_key(|(_, record)| record.backlog_entries()) else { break };
+            let topic = topic.clone();
             records.remove(&topic);
             records.dropped += 1;
             records.displaced += 1;
@@ -277,8 +342,54 @@ impl EvictedTopics {
     }
 }
 
+impl Reading<'_> {
+    /// Keeps what has been read and returns the record, unless the reading is void. Without new `figures`, the old ones stay.
+    ///
+    /// The times of a survey may be too early. So they replace neither those of an eviction nor those that an opening for
+    /// upkeep has left, or each reading would open the topic again.
+    pub fn finish(self, surveyed: EvictedTopic, figures: Option<Figures>, now_ms: u64) -> Option<EvictedTopic> {
+        let (topic, mut records) = (&self.key.0, self.topics.records.lock());
+        if !records.readings.contains(&self.key) {
+            return None;
+        }
+        let old = records.get(topic).cloned();
+        let figures = figures.or_else(|| Some(old.as_ref()?.figures.clone())).unwrap_or_default();
+        let is_current =
+            |old: &Record| (old.figures.tenure, old.upkeep.policies) == (figures.tenure, surveyed.policies);
+        let upkeep = match old {
+            Some(old) if !old.upkeep.is_surveyed || is_current(&old) => {
+                EvictedTopic { storage_bytes: surveyed.storage_bytes, ..old.upkeep }
+            }
+            old => {
+                let was_due = old.is_some_and(|old| old.upkeep.is_opened_for_upkeep);
+                EvictedTopic { is_opened_for_upkeep: was_due || surveyed.due_ms <= now_ms, ..surveyed }
+            }
+        };
+        self.topics.insert_into(&mut records, topic.clone(), Record { upkeep, figures });
+        Some(upkeep)
+    }
+}
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        self.topics.records.lock().readings.remove(&self.key);
+    }
+}
+
+impl Record {
+    fn backlog_entries(&self) -> u64 {
+        self.figures.backlog.as_ref().map_or(0, |backlog| backlog.entries())
+    }
+
+    fn memory_bytes(&self, topic: &TopicName) -> usize {
+        let backlog = self.figures.backlog.as_ref().map_or(0, |backlog| backlog.memory_bytes());
+        let offsets = self.figures.offsets.as_ref().map_or(0, |offsets| offsets.memory_bytes());
+        RECORD_BYTES + topic.as_str().len() + backlog + offsets
+    }
+}
+
 impl Records {
-    fn get(&self, topic: &TopicName) -> Option<&EvictedTopic> {
+    fn get(&self, topic: &TopicName) -> Option<&Record> {
         self.namespaces.get(&topic.namespace())?.topics.get(topic)
     }
 
@@ -292,17 +403,39 @@ impl Records {
         self.turn.clone()
     }
 
-    fn remove(&mut self, topic: &TopicName) -> Option<EvictedTopic> {
+    /// Drops the topic's offsets, and voids the readings that might bring them back.
+    fn forget_offsets(&mut self, topic: &TopicName) {
+        while let Some(key) = self.readings.range((topic.clone(), 0)..).next().filter(|key| key.0 == *topic).cloned() {
+            self.readings.remove(&key);
+        }
+        let record = self.namespaces.get_mut(&topic.namespace()).and_then(|one| one.topics.get_mut(topic));
+        self.bytes -= record.and_then(|record| record.figures.offsets.take()).map_or(0, |old| old.memory_bytes());
+    }
+
+    fn insert(&mut self, topic: TopicName, record: Record) {
+        self.bytes += record.memory_bytes(&topic);
+        if let Some(backlog) = &record.figures.backlog {
+            self.backlogs.insert((Reverse(backlog.entries()), topic.clone()), (record.figures.tenure, backlog.clone()));
+        }
+        let NamespaceRecords { topics, stats, .. } = self.namespaces.entry(topic.namespace()).or_default();
+        stats.topics += 1;
+        stats.backlog_entries += record.backlog_entries();
+        stats.storage_bytes += record.upkeep.storage_bytes;
+        topics.insert(topic, record);
+    }
+
+    fn remove(&mut self, topic: &TopicName) -> Option<Record> {
         let name = topic.namespace();
         let NamespaceRecords { topics, stats, .. } = self.namespaces.get_mut(&name)?;
         let record = topics.remove(topic)?;
         stats.topics -= 1;
-        stats.backlog_entries -= record.backlog_entries;
-        stats.storage_bytes -= record.storage_bytes;
+        stats.backlog_entries -= record.backlog_entries();
+        stats.storage_bytes -= record.upkeep.storage_bytes;
         if topics.is_empty() {
             self.namespaces.remove(&name);
         }
-        self.bytes -= RECORD_BYTES + topic.as_str().len();
+        self.backlogs.remove(&(Reverse(record.backlog_entries()), topic.clone()));
+        self.bytes -= record.memory_bytes(topic);
         Some(record)
     }
 }
@@ -339,14 +472,34 @@ fn after<K>(key: Option<K>) -> (Bound<K>, Bound<K>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::closed::SubscriptionBacklog;
+
+    fn backlog(entries: u64) -> Figures {
+        let subscriptions = vec![SubscriptionBacklog { name: "s".into(), entries, since_ms: 0 }];
+        let backlog = ClosedBacklog { bytes: 0, quota_bytes: -1, quota_seconds: -1, subscriptions };
+        Figures { tenure: 1, backlog: Some(Arc::new(backlog)), offsets: None }
+    }
+
+    fn name(index: u64) -> TopicName {
+        TopicName::parse(&format!("persistent://a/n/{index:02}")).unwrap()
+    }
+
+    /// The memory of this many records with a backlog.
+    fn bytes_of(records: usize) -> usize {
+        records * Record { upkeep: EvictedTopic::default(), figures: backlog(1) }.memory_bytes(&name(0))
+    }
+
+    fn surveyed(due_ms: u64) -> EvictedTopic {
+        EvictedTopic { due_ms, is_surveyed: true, ..EvictedTopic::default() }
+    }
 
     /// Evicts 2 topics of the tenant `b`, and then 70 of `a`, with room for `room` records.
     fn flooded(room: usize) -> EvictedTopics {
-        let evicted = EvictedTopics::new(room * (RECORD_BYTES + "persistent://a/n/00".len()));
+        let evicted = EvictedTopics::new(bytes_of(room));
         for (tenant, count) in [("b", 2), ("a", 70)] {
             for index in 0..count {
                 let topic = TopicName::parse(&format!("persistent://{tenant}/n/{index:02}")).unwrap();
-                evicted.insert(topic, EvictedTopic { backlog_entries: 3, ..EvictedTopic::default() });
+                evicted.insert(topic, EvictedTopic::default(), backlog(3));
             }
         }
         evicted
@@ -377,21 +530,37 @@ mod tests {
 
     #[test]
     fn surveyed_records_take_half_of_the_room_and_replace_no_eviction() {
-        let evicted = EvictedTopics::new(10 * (RECORD_BYTES + "persistent://a/n/0".len()) - 1);
-        let name = |index: u64| TopicName::parse(&format!("persistent://a/n/{index}")).unwrap();
-        evicted.insert(name(0), EvictedTopic::default());
+        let evicted = EvictedTopics::new(bytes_of(10) - 1);
+        evicted.insert(name(0), EvictedTopic::default(), backlog(1));
         for index in 0..8 {
             // Only the last is due.
-            evicted.insert_surveyed(
-                name(index),
-                EvictedTopic { due_ms: 7 - index, is_surveyed: true, ..EvictedTopic::default() },
-                0,
-            );
+            evicted.begin_reading(&name(index)).finish(surveyed(7 - index), Some(backlog(1)), 0).unwrap();
         }
-        let found = [0, 4, 5, 7].map(|index| evicted.is_surveyed(&name(index)));
+        let found = [0, 4, 5, 7].map(|index| evicted.remove(&name(index)).map(|record| record.is_surveyed));
         assert_eq!((found, evicted.dropped()), ([Some(false), Some(true), None, Some(true)], 2));
-        [0, 4, 7].into_iter().for_each(|index| evicted.remove_needless(&name(index)));
-        assert_eq!([0, 4, 7].map(|index| evicted.is_surveyed(&name(index))), [Some(false), None, Some(true)]);
+    }
+
+    #[test]
+    fn the_largest_backlogs_keep_their_records_when_there_is_no_room() {
+        let evicted = EvictedTopics::new(bytes_of(4));
+        for (index, entries) in (0..).zip([1, 2, 3, 4, 5000, 7000, 6000]) {
+            evicted.begin_reading(&name(index)).finish(surveyed(1), Some(backlog(entries)), 0);
+        }
+        let largest = |limit| Vec::from_iter(evicted.largest_backlogs(limit).iter().map(|one| one.2.entries()));
+        assert_eq!((largest(9), largest(2)), (vec![7000, 6000, 5000, 3], vec![7000, 6000]));
+        evicted.remove_where(&name(0).namespace(), |topic| *topic != name(4));
+        assert_eq!((largest(9), evicted.bytes()), (vec![5000], bytes_of(1)));
+    }
+
+    #[test]
+    fn a_load_voids_the_readings_of_its_topic_that_have_begun() {
+        let evicted = EvictedTopics::new(usize::MAX);
+        let [first, second, other] = [1, 1, 2].map(|index| evicted.begin_reading(&name(index)));
+        evicted.note_loading(&name(1));
+        let later = evicted.begin_reading(&name(1));
+        let kept =
+            [first, second, other, later].map(|reading| reading.finish(surveyed(1), Some(backlog(1)), 0).is_some());
+        assert_eq!((kept, evicted.records.lock().readings.len()), ([false, false, true, true], 0));
     }
 
     #[test]

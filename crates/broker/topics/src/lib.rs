@@ -58,11 +58,13 @@
 //! | backlog quotas | `topic::backlog_quota`, `topic::quota_checks` |
 //! | deletion of inactive topics and subscriptions | `topic::idleness`, `topic::unused_subscriptions` |
 //! | which topics are closed to free memory, and when they are opened again | `memory`, `shard::evicting`, `topic::eviction` |
+//! | what a closed topic answers: its offsets and backlogs | [`closed`], [`evicted`] |
 //! | persistent versus non-persistent storage | `topic::log` |
 //! | what the trace of a message records | `topic::traced` |
 //! | retry delays | `backoff` |
 
 pub mod claims;
+pub mod closed;
 pub mod evicted;
 pub mod formats;
 #[doc(hidden)]

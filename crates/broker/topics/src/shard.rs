@@ -213,7 +213,6 @@ struct Shard<G> {
     /// The number of shards in the broker.
     shard_count: usize,
     /// The least recently used topics without clients are closed beyond this number.
-    max_unused_topics: usize,
     /// When inactive topics were last checked for, in monotonic milliseconds.
     inactive_checked_ms: u64,
     /// Detects the end of each statistics interval, for the shard-wide publish latencies.
@@ -237,7 +236,6 @@ impl<G: ShardRuntime> Shard<G> {
         Arc::make_mut(&mut context.config).max_messages_per_entry = Some(MAX_BATCH_MESSAGES);
         env.config = per_shard_config(env.config, shard_count);
         let sink: Arc<dyn AddSink> = env.mailbox.clone();
-        let max_unused_topics = (env.config.max_unused_topics / shard_count).max(1);
         let session = context.metadata.session().current();
         let session_left_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX) / 2;
         Self {
@@ -254,7 +252,6 @@ impl<G: ShardRuntime> Shard<G> {
             rounds: Rounds::default(),
             evictions: Evictions::default(),
             last_config: None,
-            max_unused_topics,
             topics: FxHashMap::default(),
             names: BTreeMap::new(),
             failed: FxHashMap::default(),
@@ -511,6 +508,9 @@ impl<G: ShardRuntime> Shard<G> {
             tracing::info!(topic = %name, "topic closed");
             self.env.memory.replace(topic.charge, Charge::default());
             self.closed_pins.push(topic.pin.clone());
+            if delete.is_none() && topic.leaves_backlog() {
+                self.env.memory.evicted.note_changed(&name);
+            }
             self.topics.remove(&key);
             self.names.remove(&name);
             self.finish_eviction(key, &name, version, now);

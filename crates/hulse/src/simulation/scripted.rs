@@ -3,6 +3,7 @@
 
 mod amqp;
 mod caps;
+mod closed_topics;
 mod due_messages;
 mod full_disks;
 mod kafka;

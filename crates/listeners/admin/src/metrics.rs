@@ -36,7 +36,7 @@ use crate::Admin;
 use crate::permission_checks::{Routes, get};
 
 use self::bundles::Bundles;
-use self::families::{FAMILIES, Family, QUOTA_TYPES};
+use self::families::{FAMILIES, Family, OF_BACKLOGS, QUOTA_TYPES};
 pub(crate) use self::monitoring::monitoring;
 use self::transactions::Transactions;
 
@@ -46,6 +46,7 @@ const CHUNK_BYTES: usize = 192 << 10;
 const CHUNK_CAPACITY: usize = 256 << 10;
 /// A chunk is also sent after this many rows, because most rows have no value for most metric families.
 const CHUNK_ROWS: usize = 8192;
+const CLOSED_TOPICS_PER_BATCH: usize = 128;
 
 /// A scrape waits while other scrapes hold the metrics of this many topics in memory. One scrape counts for at most a
 /// quarter, so that a slow client does not block all others.
@@ -81,6 +82,8 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let mut rows = Vec::new();
     let mut topic_labels = labels::TopicLabels::default();
     let mut cursors = managed_ledgers::Cursors::default();
+    let closed = broker.closed_topics().backlog_metrics().await.into_iter();
+    let mut closed = BTreeMap::from_iter(closed.map(|topic| (topic.topic.clone(), topic)));
     // The batches are listed shard by shard. Working on each part of the list at once keeps all shards busy, and asking
     // for a second batch keeps them busy while this thread handles the first.
     let mut batches = broker.stats_collector().open_topics().await.into_iter();
@@ -92,6 +95,8 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let mut collected = stream::select_all(parts.collect::<Vec<_>>());
     while let Some(topics) = collected.next().await {
         for topic in &topics {
+            // It has been opened since the closed topics were listed.
+            closed.remove(&topic.topic);
             sums.add(topic);
             if detail.cursors {
                 cursors.add(topic);
@@ -110,6 +115,17 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         } else if settings.topic_metrics {
             rows.push(Rows::new(topics.into_iter().map(Row::of_topic).collect()));
         }
+    }
+    let mut closed = closed.into_values().peekable();
+    while closed.peek().is_some() {
+        let mut labelled = Vec::new();
+        for topic in closed.by_ref().take(CLOSED_TOPICS_PER_BATCH) {
+            sums.add_closed(&topic);
+            if settings.topic_metrics {
+                labelled.push(topic_labels.row(&admin, topic).await);
+            }
+        }
+        rows.push(Rows { are_closed: true, ..Rows::new(labelled) });
     }
     broker
         .transactions()
@@ -179,6 +195,12 @@ impl Sums {
             None => self.namespaces.entry(namespace.to_owned()).or_default().add(topic),
         }
     }
+
+    /// Adds the backlog of a topic that does not count as loaded.
+    fn add_closed(&mut self, topic: &TopicMetrics) {
+        self.broker.metrics.add(topic);
+        self.namespaces.entry(namespace(&topic.topic).to_owned()).or_default().metrics.add(topic);
+    }
 }
 
 impl Sum {
@@ -211,6 +233,8 @@ impl Row {
 #[derive(Default)]
 struct Rows {
     rows: Vec<Row>,
+    /// Closed topics have values only for their backlogs.
+    are_closed: bool,
     has_storage: bool,
     has_subscriptions: bool,
     has_ages: bool,
@@ -223,6 +247,7 @@ impl Rows {
     fn new(rows: Vec<Row>) -> Self {
         let any = |has: fn(&TopicMetrics) -> bool| rows.iter().any(|row| has(&row.metrics));
         Self {
+            are_closed: false,
             has_storage: any(|topic| topic.storage.is_some()),
             has_subscriptions: any(|topic| !topic.subscription_metrics.is_empty()),
             has_ages: any(|topic| topic.subscription_metrics.iter().any(|one| one.backlog_age_seconds.is_some())),
@@ -244,7 +269,7 @@ impl Rows {
             Family::Producer(..) => self.has_producers,
             Family::Replication(..) => self.has_replication,
         };
-        if has_values { &self.rows } else { &[] }
+        if has_values && (!self.are_closed || OF_BACKLOGS.contains(&family.name())) { &self.rows } else { &[] }
     }
 }
 

@@ -158,6 +158,14 @@ pub(crate) async fn describe_queue(client: &Client, request: &Command) -> Result
         return client.forward(&owner, request).await;
     }
     let _reading = client.reading.acquire().await;
+    if [request::GET_MAX_OFFSET, request::GET_MIN_OFFSET].contains(&request.code) {
+        client.session.authorize(&Access::Consume { topic: partition.clone(), subscription: None }).await?;
+        if let Some(ends) = client.session.broker().closed_topics().ends(&partition).await
+            && let Some(offset) = if request.code == request::GET_MAX_OFFSET { Some(ends.end) } else { ends.start }
+        {
+            return Ok(Command::success().with("offset", offset));
+        }
+    }
     let mut reader = Reader::open(client, &partition).await?;
     let end = reader.log.offsets()?.stable;
     let offset = match request.code {

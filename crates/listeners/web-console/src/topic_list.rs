@@ -302,6 +302,8 @@ impl LoadedTopics {
     async fn of_broker(console: &Console, accepted_ms: Option<u64>) -> Result<Arc<Self>, BrokerError> {
         let broker = console.network.broker();
         let collect = async {
+            let closed = broker.closed_topics().backlog_metrics().await.into_iter();
+            let mut closed = BTreeMap::from_iter(closed.map(|metrics| (metrics.topic.clone(), metrics)));
             let (unix_ms, batches) = (clock::unix_ms(), broker.stats_collector().open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
             let asking = stream::iter(interleaved(batches)).map(|batch| broker.stats_collector().summaries_of(batch));
@@ -309,10 +311,12 @@ impl LoadedTopics {
             let mut alerts = OpenAlerts::default();
             while let Some(batch) = answers.next().await {
                 for (figures, behind) in batch.into_iter().filter(|(figures, _)| !is_internal(&figures.topic)) {
+                    closed.remove(figures.topic.as_str());
                     behind.iter().for_each(|metrics| alerts.judge_topic(metrics));
                     topics.push(figures);
                 }
             }
+            closed.values().for_each(|metrics| alerts.judge_topic(metrics));
             broker.stats_collector().count_backlogs(&mut topics).await;
             let question = Question::new("kafka", "reader-counts", &Caller::default());
             let readers: BTreeMap<String, u64> = console.network.inspect_here(&question).await?.unwrap_or_default();

@@ -36,7 +36,11 @@ pub struct OffsetHistory {
 impl OffsetHistory {
     #[must_use]
     pub fn of(log: &ManagedLedger) -> Self {
-        Self::parse(log.property(TRUNCATIONS).unwrap_or_default(), log.property(SKIPPED).unwrap_or_default())
+        Self::of_properties(|key| log.property(key))
+    }
+
+    pub(crate) fn of_properties<'a>(property: impl Fn(&str) -> Option<&'a str>) -> Self {
+        Self::parse(property(TRUNCATIONS).unwrap_or_default(), property(SKIPPED).unwrap_or_default())
     }
 
     fn parse(truncations: &str, skipped: &str) -> Self {

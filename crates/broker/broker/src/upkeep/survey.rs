@@ -1,8 +1,9 @@
-//! Finds the topics that a restart, a move or an unload has left closed, so that their retention and TTL go on.
+//! Finds the topics that a restart, a move or an unload has left closed, so that their retention and TTL go on, and the
+//! metrics have their backlogs.
 //!
 //! Each broker reads the metadata of the unloaded topics of its bundles, and keeps a [record](topics::evicted) of each.
-//! The leader sees to it that those bundles have an owner. Both pass over the namespaces and topics for which nobody has
-//! set a retention or a TTL.
+//! The leader sees to it that those bundles have an owner. A topic for which nobody has set a retention or a TTL is read
+//! only if it has a subscription, and only once in a tenure, because its backlog cannot change while it is closed.
 //!
 //! A broker that has read topic-level policies keeps following them, so the leader reads none. Where only they can call for
 //! a survey, it gives their topic an owner, and that broker sees to the other bundles.
@@ -11,26 +12,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, Bundle, EffectivePolicies, Namespace, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, EffectivePolicies, Namespace, is_system};
 use futures_util::future::join_all;
 use leader_election::Role;
-use ledger::ErrorChain;
-use managed_ledger::unloaded::UnloadedLog;
+use metadata::{Event, Watch};
 use policies::Effective;
 use pulsar_proto::{NamespaceName, TopicName};
-use runtime::clock::{since_start, unix_ms};
+use runtime::clock::since_start;
 use runtime::{HashMap, HashSet};
 use tenancy::Owner;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
-use topics::evicted::{EvictedTopic, chosen_retention};
+use topics::evicted::chosen_retention;
 use tracing::debug;
 
 use super::{BATCH_TIMEOUT, OPENING_PAUSE, Upkeep};
+use crate::closed_topics::Purpose;
 use crate::topic_policies::change_events_topic;
 
 /// How often a broker looks, in its memory, for new bundles and new policies. The first look leaves a start to the clients.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How often topics are listed again. That finds those which were unloaded alone, or whose record had no room.
 const PASS_INTERVAL: Duration = Duration::from_secs(3600);
@@ -42,34 +43,103 @@ const RETRY_DELAY: Duration = Duration::from_secs(300);
 const BATCH: usize = 32;
 const READING_PAUSE: Duration = Duration::from_millis(5);
 
+/// The pause for a topic of which only the cursors have been listed.
+const LISTING_PAUSE: Duration = Duration::from_millis(1);
+
 /// The last pass over an owned bundle.
 #[derive(Clone, Copy)]
 struct Pass {
     tenure: u64,
-    /// The namespace or the broker had a policy, and not only some topics.
-    was_of_all: bool,
+    reach: Reach,
+    /// A pass of this tenure has read all backlogs.
+    has_backlogs: bool,
+    next_at: Duration,
+}
+
+/// Which topics of a namespace have a retention or a TTL.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    None,
+    Some,
+    /// The namespace or the broker has a policy.
+    All,
+}
+
+/// The topics whose bundles need an owner.
+#[derive(Clone, Copy)]
+enum Wanted<'a> {
+    All,
+    /// Those with a retention or a TTL among these policies.
+    SurveyedBy(&'a EffectivePolicies),
+    /// Those with a subscription, which may have a backlog.
+    Subscribed,
+}
+
+/// What the leader knows of the bundles that may lack an owner.
+struct Assigning {
+    /// Tells of the bundles that lose their owner.
+    watch: Watch,
+    /// The namespaces whose bundles without an owner may have backlogs; `None` stands for all.
+    unchecked: Option<BTreeSet<NamespaceName>>,
+    /// When all namespaces have their turn.
     next_at: Duration,
 }
 
 impl Upkeep {
     pub(super) async fn keep_surveying(&self) {
-        let (mut passes, mut assign_at) = (HashMap::default(), Duration::ZERO);
+        let (mut passes, mut assigning) = (HashMap::default(), None);
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.registration.election.as_ref().is_some_and(|election| election.role() != Role::Leader) {
-                assign_at = Duration::ZERO;
-            } else if assign_at <= since_start() {
-                let is_complete = Box::pin(self.assign_unowned()).await;
-                assign_at = next_pass_at(is_complete);
+                assigning = None;
+            } else {
+                let begin = || Assigning {
+                    watch: self.storage.metadata.watch("/namespace"),
+                    unchecked: None,
+                    next_at: Duration::ZERO,
+                };
+                Box::pin(self.assign_unowned(assigning.get_or_insert_with(begin))).await;
             }
+            Box::pin(self.forget_lost_bundles(&mut passes)).await;
+            Box::pin(self.survey_changed()).await;
             let bundles = self.ownership.bundles().into_iter();
             let names = BTreeSet::from_iter(bundles.filter_map(|one| NamespaceName::parse(one.namespace()).ok()));
-            passes.retain(|bundle: &Bundle, _| matches!(self.ownership.local_ownership(bundle), Ok(Some(_))));
             for name in names {
                 if let Err(error) = Box::pin(self.survey_bundles(&name, &mut passes)).await {
                     debug!(namespace = %name, %error, "cannot look for unloaded topics, trying again");
                 }
             }
+        }
+    }
+
+    /// Drops the records of the bundles that have gone, whose next owner is about to count them in its metrics.
+    async fn forget_lost_bundles(&self, passes: &mut HashMap<Bundle, Pass>) {
+        let is_lost = |bundle: &Bundle| matches!(self.ownership.local_ownership(bundle), Ok(None));
+        let lost = passes.extract_if(|bundle, _| is_lost(bundle));
+        let names = BTreeSet::from_iter(lost.filter_map(|(bundle, _)| NamespaceName::parse(bundle.namespace()).ok()));
+        for name in names {
+            if let Ok(Some(namespace)) = self.served(&name).await {
+                let bundle_of = |topic: &TopicName| namespace.bundles.of(name.as_str(), topic.bundle_hash());
+                let gone = HashSet::from_iter(namespace.bundles.all(name.as_str()).filter(|bundle| is_lost(bundle)));
+                self.memory.evicted.remove_where(&name, |topic| gone.contains(&bundle_of(topic)));
+            }
+        }
+    }
+
+    /// Reads the topics that were closed while their bundle stayed here. One that fails waits for the next check.
+    async fn survey_changed(&self) {
+        for topic in self.memory.evicted.take_changed() {
+            let survey = async {
+                let Some(namespace) = self.served(&topic.namespace()).await? else { return Ok(true) };
+                let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+                let Some(owner) = self.ownership.local_ownership(&bundle)? else { return Ok(true) };
+                let policies = self.followed.load_effective_policies(&topic, &namespace).await;
+                Ok::<_, BrokerError>(self.survey_batch(&[(&topic, owner)], &namespace, &policies).await)
+            };
+            if topic.is_persistent() && !is_system(&topic) && !matches!(survey.await, Ok(true)) {
+                self.memory.evicted.note_changed(&topic);
+            }
+            consume_budget().await;
         }
     }
 
@@ -83,12 +153,21 @@ impl Upkeep {
         self.is_surveyed(&namespace.effective_policies(&self.settings.current().policies()))
     }
 
-    /// Returns the policies of a namespace, unless none of its topics is surveyed.
-    async fn surveyed_policies(&self, name: &NamespaceName, namespace: &Namespace) -> Option<Arc<EffectivePolicies>> {
+    /// Returns the policies of a namespace, and which of its topics are surveyed by them.
+    async fn policies_of(
+        &self,
+        name: &NamespaceName,
+        namespace: &Namespace,
+    ) -> Option<(Arc<EffectivePolicies>, Reach)> {
         // Only a name that is not that of a system topic waits for the topic-level policies.
         let any_topic = TopicName::parse(&format!("persistent://{name}/any")).ok()?;
         let policies = self.followed.load_effective_policies(&any_topic, namespace).await;
-        (self.surveys_all_of(namespace) || policies.has_own_retention_or_ttl()).then_some(policies)
+        let reach = match (self.surveys_all_of(namespace), policies.has_own_retention_or_ttl()) {
+            (true, _) => Reach::All,
+            (false, true) => Reach::Some,
+            (false, false) => Reach::None,
+        };
+        Some((policies, reach))
     }
 
     async fn served(&self, name: &NamespaceName) -> Result<Option<Arc<Namespace>>, BrokerError> {
@@ -104,42 +183,82 @@ impl Upkeep {
         Ok(topics)
     }
 
-    /// Has an owner chosen for each bundle with a topic to survey. Returns whether nothing has failed.
-    async fn assign_unowned(&self) -> bool {
-        let Ok(names) = self.tenancy.all_namespaces().await else { return false };
+    /// Has an owner chosen for each bundle with a topic to survey: in the namespaces of which a bundle has lost its owner,
+    /// and from time to time in all.
+    async fn assign_unowned(&self, state: &mut Assigning) {
+        while let Some(event) = state.watch.try_next() {
+            match event {
+                Event::Deleted { path } => {
+                    let name =
+                        Bundle::from_owner_path(&path).and_then(|one| NamespaceName::parse(one.namespace()).ok());
+                    state.unchecked.iter_mut().for_each(|unchecked| unchecked.extend(name.clone()));
+                }
+                Event::Resync => state.unchecked = None,
+                Event::Created { .. } | Event::Modified { .. } | Event::ChildrenChanged { .. } => {}
+            }
+        }
+        let is_of_all = state.next_at <= since_start() || state.unchecked.is_none();
+        let names = match state.unchecked.as_ref().filter(|_| !is_of_all) {
+            Some(unchecked) => Vec::from_iter(unchecked.iter().cloned()),
+            None => match self.tenancy.all_namespaces().await {
+                Ok(names) => names,
+                Err(error) => return debug!(%error, "cannot list the namespaces, trying again"),
+            },
+        };
+        let unchecked = state.unchecked.get_or_insert_with(|| names.iter().cloned().collect());
         let mut is_complete = true;
         for name in names {
-            if let Err(error) = self.assign_in(&name).await {
-                debug!(namespace = %name, %error, "cannot assign the bundles of unloaded topics, trying again");
-                is_complete = false;
+            match self.assign_in(&name, unchecked.contains(&name)).await {
+                Ok(()) => _ = unchecked.remove(&name),
+                Err(error) => {
+                    debug!(namespace = %name, %error, "cannot assign the bundles of unloaded topics, trying again");
+                    is_complete = false;
+                }
             }
             sleep(READING_PAUSE).await;
         }
-        is_complete
+        if is_of_all {
+            state.next_at = next_pass_at(is_complete);
+        }
     }
 
-    async fn assign_in(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+    async fn assign_in(&self, name: &NamespaceName, is_for_backlogs: bool) -> Result<(), BrokerError> {
         let Some(namespace) = self.served(name).await? else { return Ok(()) };
         let clusters = &namespace.effective_policies(&self.settings.current().policies()).replication_clusters;
         if !clusters.is_empty() && !clusters.contains(&self.config.cluster) {
             return Ok(());
         }
         if self.surveys_all_of(&namespace) {
-            return self.assign_bundles(name, &namespace, |_| true).await;
+            return self.assign_bundles(name, &namespace, Wanted::All).await;
         }
         let events = change_events_topic(name)?;
         if self.tenancy.managed_ledger_exists(&events).await? {
             self.owners.owner(&events).await?;
         }
+        if is_for_backlogs {
+            self.assign_bundles(name, &namespace, Wanted::Subscribed).await?;
+        }
         Ok(())
     }
 
-    /// Has an owner chosen for each bundle with a topic that `is_wanted`.
+    async fn is_wanted(&self, topic: &TopicName, wanted: Wanted<'_>) -> Result<bool, BrokerError> {
+        match wanted {
+            Wanted::All => Ok(true),
+            Wanted::SurveyedBy(policies) => Ok(self.is_surveyed(&policies.for_topic(topic))),
+            Wanted::Subscribed => {
+                sleep(LISTING_PAUSE).await;
+                let found = self.closed.has_subscription(topic).await;
+                found.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))
+            }
+        }
+    }
+
+    /// Has an owner chosen for each bundle with a topic that is wanted.
     async fn assign_bundles(
         &self,
         name: &NamespaceName,
         namespace: &Namespace,
-        is_wanted: impl Fn(&TopicName) -> bool,
+        wanted: Wanted<'_>,
     ) -> Result<(), BrokerError> {
         let mut unowned = HashSet::default();
         for bundle in Vec::from_iter(namespace.bundles.all(name.as_str())) {
@@ -154,7 +273,7 @@ impl Upkeep {
         }
         for topic in self.stored_topics(name).await? {
             let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
-            if unowned.contains(&bundle) && !is_system(&topic) && is_wanted(&topic) {
+            if unowned.contains(&bundle) && !is_system(&topic) && self.is_wanted(&topic, wanted).await? {
                 unowned.remove(&bundle);
                 self.owners.owner(&topic).await?;
             }
@@ -170,13 +289,12 @@ impl Upkeep {
         passes: &mut HashMap<Bundle, Pass>,
     ) -> Result<(), BrokerError> {
         let Some(namespace) = self.served(name).await? else { return Ok(()) };
-        let Some(policies) = self.surveyed_policies(name, &namespace).await else { return Ok(()) };
-        let (was_of_all, events) = (self.surveys_all_of(&namespace), change_events_topic(name)?);
-        let (mut due, mut is_complete) = (self.due_bundles(name, &namespace, passes)?, true);
-        if !was_of_all && due.contains_key(&namespace.bundles.of(name.as_str(), events.bundle_hash())) {
-            let is_wanted = |topic: &TopicName| self.is_surveyed(&policies.for_topic(topic));
-            is_complete = self.assign_bundles(name, &namespace, is_wanted).await.is_ok();
-            due = self.due_bundles(name, &namespace, passes)?;
+        let Some((policies, reach)) = self.policies_of(name, &namespace).await else { return Ok(()) };
+        let events = change_events_topic(name)?;
+        let (mut due, mut is_complete) = (self.due_bundles(name, &namespace, reach, passes)?, true);
+        if reach == Reach::Some && due.contains_key(&namespace.bundles.of(name.as_str(), events.bundle_hash())) {
+            is_complete = self.assign_bundles(name, &namespace, Wanted::SurveyedBy(&policies)).await.is_ok();
+            due = self.due_bundles(name, &namespace, reach, passes)?;
         }
         if due.is_empty() {
             return Ok(());
@@ -185,13 +303,10 @@ impl Upkeep {
         for topic in &topics {
             consume_budget().await;
             let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
-            let Some((owner, _, is_new)) = due.get(&bundle).filter(|_| !is_system(topic)) else { continue };
-            let effective = policies.for_topic(topic);
-            is_complete &= !effective.is_in_doubt;
+            let Some((owner, pass)) = due.get(&bundle).filter(|_| !is_system(topic)) else { continue };
             // A record from an earlier tenure does not know what another broker has done since.
-            if self.memory.evicted.is_surveyed(topic).is_none_or(|is_surveyed| is_surveyed && *is_new)
-                && !effective.is_in_doubt
-                && self.is_surveyed(&effective)
+            if self.memory.evicted.tenure_of(topic) != Some(pass.tenure)
+                && (!pass.has_backlogs || self.is_surveyed(&policies.for_topic(topic)))
                 && !self.catalog.is_open(topic).await
             {
                 batch.push((topic, owner.clone()));
@@ -202,23 +317,27 @@ impl Upkeep {
         }
         is_complete &= self.survey_batch(&batch, &namespace, &policies).await;
         let next_at = next_pass_at(is_complete);
-        passes.extend(due.into_iter().map(|(bundle, (_, tenure, _))| (bundle, Pass { tenure, was_of_all, next_at })));
+        let done = |pass: Pass| Pass { has_backlogs: pass.has_backlogs || is_complete, next_at, ..pass };
+        passes.extend(due.into_iter().map(|(bundle, (_, pass))| (bundle, done(pass))));
         Ok(())
     }
 
-    /// Returns the owned bundles whose turn has come, each with its tenure and whether this is the first pass in that.
+    /// Returns the owned bundles whose turn has come, each with the pass that begins.
     fn due_bundles(
         &self,
         name: &NamespaceName,
         namespace: &Namespace,
+        reach: Reach,
         passes: &HashMap<Bundle, Pass>,
-    ) -> Result<HashMap<Bundle, (Owner, u64, bool)>, BrokerError> {
-        let (is_of_all, mut due) = (self.surveys_all_of(namespace), HashMap::default());
+    ) -> Result<HashMap<Bundle, (Owner, Pass)>, BrokerError> {
+        let (now, mut due) = (since_start(), HashMap::default());
         for bundle in namespace.bundles.all(name.as_str()) {
             let Some(owner @ Owner::Us { tenure, .. }) = self.ownership.local_ownership(&bundle)? else { continue };
             let last = passes.get(&bundle).filter(|last| last.tenure == tenure);
-            if last.is_none_or(|last| last.next_at <= since_start() || is_of_all && !last.was_of_all) {
-                due.insert(bundle, (owner, tenure, last.is_none()));
+            let has_backlogs = last.is_some_and(|last| last.has_backlogs);
+            let has_work = reach > Reach::None || !has_backlogs;
+            if last.is_none_or(|last| has_work && last.next_at <= now || reach > last.reach) {
+                due.insert(bundle, (owner, Pass { tenure, reach, has_backlogs, next_at: now }));
             }
         }
         Ok(due)
@@ -248,25 +367,17 @@ impl Upkeep {
         namespace: &Arc<Namespace>,
         policies: &EffectivePolicies,
     ) -> Option<Duration> {
-        let evicted = &self.memory.evicted;
-        let read = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await;
-        let read =
-            read.inspect_err(|error| debug!(%topic, error = %ErrorChain(error), "cannot read an unloaded topic"));
-        let Some(log) = read.ok()? else {
-            evicted.remove(topic);
-            return Some(READING_PAUSE);
+        let policies = policies.for_topic(topic);
+        let (Owner::Us { tenure, .. }, false) = (owner, policies.is_in_doubt) else { return None };
+        let purpose = if self.is_surveyed(&policies) { Purpose::Upkeep } else { Purpose::Backlog };
+        let Some(found) = self.closed.survey(topic, *tenure, &policies, purpose).await.ok()? else {
+            return Some(LISTING_PAUSE);
         };
-        let (policies, now_ms) = (policies.for_topic(topic), since_start().as_millis() as u64);
-        let record = EvictedTopic::of_unloaded(&log, &policies, &self.storage.config, now_ms, unix_ms());
-        evicted.insert_surveyed(topic.clone(), record, now_ms);
-        // Only an opening removes the record, and that may have come first.
-        if self.catalog.is_open(topic).await {
-            evicted.remove_needless(topic);
-        } else if record.is_due(&policies, now_ms) {
+        let is_due = found.record.is_due(&policies, since_start().as_millis() as u64);
+        if is_due {
             self.open(topic, namespace, owner).await;
-            return Some(OPENING_PAUSE);
         }
-        Some(READING_PAUSE)
+        found.is_complete.then_some(if is_due { OPENING_PAUSE } else { READING_PAUSE })
     }
 }
 

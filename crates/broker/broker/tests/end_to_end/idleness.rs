@@ -121,7 +121,8 @@ async fn a_namespace_policy_overrides_the_broker_setting() {
 #[tokio::test]
 async fn of_many_unused_topics_only_some_stay_open() {
     let env = TestEnv::new();
-    let config = BrokerConfig { shards: Some(1), max_unused_topics: 2, ..BrokerConfig::default() };
+    // There is room for the topic with a producer, two unused ones, and the records of the others.
+    let config = BrokerConfig { shards: Some(1), max_topic_bytes: 28_000, ..BrokerConfig::default() };
     let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let names: Vec<String> = (0..6).map(|index| format!("persistent://public/default/t{index}")).collect();

@@ -54,11 +54,18 @@ impl LogStatus {
     }
 }
 
+impl LogOffsets {
+    /// Returns the log start, given how far trimming has moved it and what [`LogStatus::stored_start`] says.
+    pub(crate) fn start_of(trimmed: u64, stored: Option<u64>, end: u64) -> u64 {
+        trimmed.max(stored.unwrap_or(0)).min(end)
+    }
+}
+
 impl State {
     fn offsets(&self) -> Result<LogOffsets, FetchError> {
         let status = self.status.ok_or(FetchError::Moved)?;
         let trimmed = self.first_index.filter(|_| !status.is_compacted).map_or(0, |(_, first)| first.index);
-        let start = trimmed.max(status.stored_start.unwrap_or(0)).min(status.end);
+        let start = LogOffsets::start_of(trimmed, status.stored_start, status.end);
         Ok(LogOffsets { start, stable: status.stable.max(start), end: status.end })
     }
 }

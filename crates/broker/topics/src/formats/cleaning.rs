@@ -9,7 +9,7 @@ use crate::cleaning::{Head, LogFact, OldestEntry, Tombstones};
 use crate::mailbox::PropertyChanges;
 
 /// The managed ledger property with the offset before which messages are deleted. This is a Hulse extension.
-const LOG_START: &str = "hulse.log-start";
+pub(crate) const LOG_START: &str = "hulse.log-start";
 
 /// The cursor property that holds the compacted ledger's id, as in Pulsar.
 const LEDGER: &str = broker_types::COMPACTED_LEDGER;

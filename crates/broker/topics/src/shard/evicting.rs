@@ -8,12 +8,9 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::{Shard, ShardRuntime, shrink};
-use crate::evicted::EvictedTopic;
+use crate::evicted::{EvictedTopic, Figures, LARGE_BACKLOG};
 use crate::mailbox::{OwnershipGrant, TopicRequest};
 use crate::memory::Charge;
-
-/// Topics with a backlog of this many entries are evicted last, because alerts need the metrics of an open topic.
-const LARGE_BACKLOG: u64 = 1000;
 
 /// The requests that may wait for one eviction. Further ones are refused, as by any topic that is closing.
 const MAX_WAITING: usize = 64;
@@ -34,7 +31,7 @@ struct Unused {
 }
 
 struct Closing {
-    record: Option<EvictedTopic>,
+    record: Option<(EvictedTopic, Figures)>,
     waiting: Vec<(OwnershipGrant, TopicRequest)>,
 }
 
@@ -48,18 +45,18 @@ impl Evictions {
         self.unused.values().map(|one| one.bytes).sum()
     }
 
-    /// Returns the topics that exceed the limits. The largest backlogs get up to half of the room, and the most recently
+    /// Returns the topics that exceed the limit. The largest backlogs get up to half of the room, and the most recently
     /// used topics get the rest.
-    fn surplus(&self, max_topics: usize, max_bytes: usize) -> Vec<u64> {
-        if self.unused.len() <= max_topics && self.unused_bytes() <= max_bytes {
+    fn surplus(&self, max_bytes: usize) -> Vec<u64> {
+        if self.unused_bytes() <= max_bytes {
             return Vec::new();
         }
         let mut left = Vec::from_iter(self.unused.iter().map(|(key, one)| (*key, *one)));
-        let (mut topics, mut bytes) = (0, 0);
+        let mut bytes = 0;
         let mut keep = |one: &Unused, divisor: usize| {
-            let fits = topics < max_topics / divisor && bytes + one.bytes <= max_bytes / divisor;
+            let fits = bytes + one.bytes <= max_bytes / divisor;
             if fits {
-                (topics, bytes) = (topics + 1, bytes + one.bytes);
+                bytes += one.bytes;
             }
             fits
         };
@@ -89,7 +86,7 @@ impl<G: ShardRuntime> Shard<G> {
     }
 
     pub(super) fn topics_to_evict(&self) -> Vec<u64> {
-        self.evictions.surplus(self.max_unused_topics, self.env.memory.room_for_unused(self.evictions.unused_bytes()))
+        self.evictions.surplus(self.env.memory.room_for_unused(self.evictions.unused_bytes()))
     }
 
     pub(super) fn evict(&mut self, key: u64, now: Now) {
@@ -110,8 +107,9 @@ impl<G: ShardRuntime> Shard<G> {
         shrink(&mut self.evictions.unused);
         let Some(Closing { record, waiting }) = self.evictions.closing.remove(&key) else { return };
         shrink(&mut self.evictions.closing);
-        if let Some((record, version)) = record.zip(version) {
-            self.env.memory.evicted.insert(name.clone(), EvictedTopic { node: (record.node.0, version), ..record });
+        if let Some(((record, figures), version)) = record.zip(version) {
+            let record = EvictedTopic { node: (record.node.0, version), ..record };
+            self.env.memory.evicted.insert(name.clone(), record, figures);
         }
         for (grant, request) in waiting {
             self.open(name.clone(), grant, request, now);
@@ -125,19 +123,18 @@ mod tests {
 
     #[test]
     fn the_longest_unused_topics_go_first_and_large_backlogs_last() {
-        for (backlog_entries, max_topics, max_bytes, expected) in [
-            (0, usize::MAX, usize::MAX, &[][..]),
-            (0, 3, 30, &[]),
-            (0, 2, 30, &[2]),
-            (0, 1, 30, &[2, 3]),
-            (0, 3, 29, &[2]),
-            (LARGE_BACKLOG, 2, 30, &[3]),
-            (LARGE_BACKLOG, 3, 19, &[2, 3]),
+        for (backlog_entries, max_bytes, expected) in [
+            (0, usize::MAX, &[][..]),
+            (0, 30, &[]),
+            (0, 29, &[2]),
+            (0, 10, &[2, 3]),
+            (LARGE_BACKLOG, 20, &[3]),
+            (LARGE_BACKLOG, 19, &[2, 3]),
         ] {
             let unused = [(1, 30, 0), (2, 10, backlog_entries), (3, 20, 0)]
                 .map(|(key, since_ms, backlog_entries)| (key, Unused { since_ms, backlog_entries, bytes: 10 }));
             let evictions = Evictions { unused: FxHashMap::from_iter(unused), ..Evictions::default() };
-            assert_eq!(evictions.surplus(max_topics, max_bytes), expected);
+            assert_eq!(evictions.surplus(max_bytes), expected);
         }
     }
 }

@@ -79,6 +79,7 @@ impl<G: ShardRuntime> Shard<G> {
                 if let Some(error) = self.remembered_failure(&name, &grant, now) {
                     return request.refuse(error);
                 }
+                self.env.memory.evicted.note_loading(&name);
                 self.loads.push(name.clone(), requester(&request), grant.clone());
                 self.names.insert(name, TopicSlot::Loading(vec![(grant, request)]));
                 self.load_queued(now);

@@ -182,7 +182,7 @@ impl Backlog<'_> {
 }
 
 /// Estimates the bytes after a position. As in Pulsar, all entries of a ledger are assumed to have the same size.
-pub(super) fn bytes_after(ledgers: &[LedgerStats], position: Position) -> u64 {
+pub(crate) fn bytes_after(ledgers: &[LedgerStats], position: Position) -> u64 {
     ledgers.iter().map(|part| bytes_left(part, position)).sum()
 }
 

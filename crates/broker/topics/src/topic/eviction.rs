@@ -1,19 +1,21 @@
 //! What a topic costs while it is open, and what it leaves behind when it is [evicted](crate::evicted).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{COMPACTION_CURSOR, is_system};
 use managed_ledger::discarding::ReasonKind;
 use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
-use super::backlog_quota::closed_ms_after;
+use super::backlog_quota::{bytes_after, closed_ms_after};
 use super::followers::compaction::exceeds_threshold;
 use super::{ShardContext, Topic};
-use crate::evicted::{EvictedTopic, digest};
+use crate::closed::{ClosedBacklog, SubscriptionBacklog};
+use crate::evicted::{EvictedTopic, Figures, digest};
 use crate::mailbox::CompactionStatus;
 use crate::memory::Charge;
 use crate::options::TopicFlag;
-use crate::subscription::Expiring;
+use crate::subscription::{Expiring, Subscription};
 
 /// Estimates from resident memory: 5.9 KB for a topic with a producer, and 11.5 KB with a consumer too.
 const TOPIC_BYTES: usize = 4608;
@@ -41,7 +43,7 @@ impl Topic {
     }
 
     /// Returns what to remember of this topic if it is evicted now.
-    pub(crate) fn eviction_record(&self, ctx: &ShardContext<'_>) -> Option<EvictedTopic> {
+    pub(crate) fn eviction_record(&self, ctx: &ShardContext<'_>) -> Option<(EvictedTopic, Figures)> {
         // The listener that creates disposable topics finds these by itself.
         let is_swept = self.ledger.has(TopicFlag::Disposable) && self.consuming.subscriptions.is_empty();
         let log = self.ledger.managed().filter(|_| !is_swept && !is_system(&self.name))?;
@@ -60,7 +62,7 @@ impl Topic {
         let inactive_since_ms = self.maintenance.idleness.inactive_since_ms().unwrap_or(u64::MAX);
         let deletion_ms = self.deletion_delay(ctx).map_or(u64::MAX, |delay| after(inactive_since_ms, delay));
         let delays = self.subscription_expiry_delay().into_iter().chain(self.compaction_delay(&storage, ctx));
-        Some(EvictedTopic {
+        let record = EvictedTopic {
             due_ms: expiry_ms
                 .into_iter()
                 .chain(storage_ms)
@@ -71,13 +73,31 @@ impl Topic {
             term: self.term,
             inactive_since_ms,
             node: (log.created_ms(), log.version()),
-            backlog_entries,
             storage_bytes: storage.bytes,
             policies: digest(&self.policies),
             has_log_rules,
             is_opened_for_upkeep: false,
             is_surveyed: self.is_for_survey,
-        })
+        };
+        let backlog = self.closed_backlog(&storage, now).map(Arc::new);
+        Some((record, Figures { tenure: self.tenure, backlog, offsets: None }))
+    }
+
+    /// The backlogs as they are now. Until a survey has read its first message, each is as old as the end of its ledger.
+    fn closed_backlog(&self, storage: &Stats, now: Now) -> Option<ClosedBacklog> {
+        let (backlogs, slowest) = (self.backlogs(), self.backlogs().slowest()?.1);
+        let of_subscription = |one: &Subscription| {
+            let closed_ms = closed_ms_after(&storage.ledgers, self.ledger.mark_delete(one.cursor)?);
+            let (entries, since_ms) = (backlogs.entries(one), closed_ms.unwrap_or(now.unix_ms));
+            (one.durable && entries > 0).then(|| SubscriptionBacklog { name: one.name.clone(), entries, since_ms })
+        };
+        let subscriptions = self.consuming.subscriptions.values().filter_map(|one| of_subscription(one)).collect();
+        ClosedBacklog::new(subscriptions, bytes_after(&storage.ledgers, slowest), &self.policies)
+    }
+
+    /// Whether the metrics need a backlog of this topic, which has just been closed.
+    pub(crate) fn leaves_backlog(&self) -> bool {
+        self.name.is_persistent() && !is_system(&self.name) && self.backlog_entries() > 0
     }
 
     /// How long a compaction by the threshold waits if the topic is evicted now; `None` if none is needed.

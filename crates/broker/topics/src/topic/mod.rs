@@ -90,6 +90,7 @@ use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 use crate::placement::{ShardPin, ShardPlacement};
 
+pub(crate) use self::backlog_quota::bytes_after;
 pub(crate) use self::followers::compaction::{CompactedReader, Compaction, CountedQuery, TrimmedBacklog};
 pub use self::followers::deduplication::{StoredIds, stored_sequence_ids};
 pub use self::followers::is_reserved;
@@ -172,6 +173,8 @@ pub(crate) struct Topic {
     pub name: TopicName,
     /// The broker's bundle ownership term in which the topic was opened. The topic is closed when a later term begins.
     pub term: u64,
+    /// The tenure of its bundle in which the topic was opened.
+    tenure: u64,
     pub pin: ShardPin,
     policies: Arc<Effective>,
     /// The partition index parsed from the name, or -1.
@@ -281,6 +284,7 @@ impl Topic {
             key,
             name,
             term: grant.term,
+            tenure: grant.tenure,
             pin: grant.pin.clone(),
             policies,
             partition,

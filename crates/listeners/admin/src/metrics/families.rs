@@ -9,6 +9,18 @@ use telemetry::Number;
 /// The label that distinguishes the types of backlog quota.
 pub(super) const QUOTA_TYPES: [[(&str, &str); 1]; 2] = [[("quota_type", "size")], [("quota_type", "time")]];
 
+/// The families in which a closed topic with a backlog has values.
+pub(super) const OF_BACKLOGS: [&str; 8] = [
+    "pulsar_msg_backlog",
+    "pulsar_storage_backlog_size",
+    "pulsar_storage_backlog_quota_limit",
+    "pulsar_storage_backlog_quota_limit_time",
+    "pulsar_storage_backlog_age_seconds",
+    "pulsar_subscription_back_log",
+    "pulsar_subscription_back_log_no_delayed",
+    "pulsar_subscription_storage_backlog_age_seconds",
+];
+
 /// A metric name and the function that reads its values.
 pub(super) enum Family {
     Topic(&'static str, fn(&TopicMetrics) -> Number),

@@ -1,4 +1,4 @@
-//! The memory of topics, the sums over the unloaded ones, which no other metric includes, and what topics have discarded.
+//! The memory of topics, the sums over the closed ones, and what topics have discarded.
 
 use broker::Broker;
 use broker::api::discarding::{ReasonKind, Unit};

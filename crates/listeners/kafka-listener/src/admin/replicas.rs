@@ -42,9 +42,9 @@ pub(super) async fn describe_log_dirs(cx: Cx, request: DescribeLogDirsRequest) -
         for index in indexes {
             if let Ok(partition) = topic.partition(index)
                 && cx.owner(&partition).await.is_ok_and(|owner| owner.is_local)
-                && let Ok(stats) = cx.broker().topic_stats(&partition).await
+                && let Some(bytes) = storage_bytes(&cx, &partition).await
             {
-                let size = DescribeLogDirsPartition::default().with_partition_size(stats.storage_size as i64);
+                let size = DescribeLogDirsPartition::default().with_partition_size(bytes as i64);
                 described.partitions.push(size.with_partition_index(index));
             }
         }
@@ -53,6 +53,13 @@ pub(super) async fn describe_log_dirs(cx: Cx, request: DescribeLogDirsRequest) -
         }
     }
     DescribeLogDirsResponse::default().with_results(vec![directory])
+}
+
+async fn storage_bytes(cx: &Cx, partition: &broker::api::TopicName) -> Option<u64> {
+    match cx.broker().closed_topics().ends(partition).await {
+        Some(ends) => Some(ends.storage_bytes),
+        None => Some(cx.broker().topic_stats(partition).await.ok()?.storage_size),
+    }
 }
 
 /// The owner is always the preferred replica, so no election is needed.

@@ -68,18 +68,24 @@ pub(crate) async fn answer(shared: &Arc<Shared>, question: &Question) -> Result<
     let failed = |error: FetchError| BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string());
     let name = question.topic("topic")?;
     let id = shared.topic(&name.partitioned_topic()).await.map_err(to_broker_error)?.id;
+    let offsets = question.text("offsets").unwrap_or_default().split(',').filter_map(|text| text.parse::<u64>().ok());
+    let (offsets, time_ms) = (Vec::from_iter(offsets), question.number("time")?);
+    if time_ms.is_none()
+        && let Some(progress) = of_closed(shared, &name, id, &offsets).await
+    {
+        return Ok(progress);
+    }
     let mut log = shared.broker.internal_session().inspect_log(&name).await?.without_expired();
     // This only refreshes the start. The end is known even if the oldest entry cannot be read.
     let _ = log.earliest().await;
     let bounds = log.offsets().map_err(failed)?;
     let mut progress = Progress { start: bounds.start, stable: bounds.stable, end: bounds.end, ..Progress::default() };
     progress.skipped = log.history().skipped().to_vec();
-    if let Some(time_ms) = question.number("time")? {
+    if let Some(time_ms) = time_ms {
         progress.at_time = log.offset_at_time(time_ms).await.map_err(failed)?;
     }
     let known_times = &shared.areas.groups.known_times;
-    for offset in question.text("offsets").unwrap_or_default().split(',') {
-        let Ok(offset) = offset.parse::<u64>() else { continue };
+    for offset in offsets {
         let first = offset.max(bounds.start);
         let key = (id, name.partition_index(), first);
         let known = known_times.lock().get(&key).copied();
@@ -92,6 +98,18 @@ pub(crate) async fn answer(shared: &Arc<Shared>, question: &Question) -> Result<
         times.extend(stored_ms.flatten().map(|ms| (key, ms)));
     }
     Ok(progress)
+}
+
+/// Answers for a closed partition, unless the time of a waiting record has yet to be read.
+async fn of_closed(shared: &Shared, name: &TopicName, id: Uuid, offsets: &[u64]) -> Option<Progress> {
+    let ends = shared.broker.closed_topics().ends(name).await?;
+    let (start, end, known) = (ends.unexpired_start?, ends.end, shared.areas.groups.known_times.lock());
+    let time_of = |offset: &u64| match start.max(*offset) {
+        first if first >= end => Some((*offset, None)),
+        first => Some((*offset, Some(*known.get(&(id, name.partition_index(), first))?))),
+    };
+    let stored_ms = offsets.iter().map(time_of).collect::<Option<_>>()?;
+    Some(Progress { start, stable: end, end, stored_ms, at_time: None, skipped: ends.history.skipped().to_vec() })
 }
 
 /// Returns a value of [`Progress::stored_ms`], if it can be read. Consumers do not commit past a last marker, so a

@@ -1,11 +1,12 @@
 //! The requests about the offsets of partitions: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and
 //! DescribeProducers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
 use broker::api::log_configs::has_cleanup_policy;
-use broker::api::{FetchError, IsolationLevel, Resource};
+use broker::api::{FetchError, IsolationLevel, LogEnds, Resource, TopicName, policies_keep_offsets};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
@@ -18,11 +19,13 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use runtime::{HashMap, HashSet};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::fetch::isolation;
 use super::reading::{OpenLog, open_refusal};
 use super::time_search::{Found, Wanted, search};
+use crate::catalog::Topic;
 use crate::context::{CONSUME, DESCRIBE};
 use crate::{Code, Cx, Refusal};
 
@@ -36,6 +39,9 @@ const LATEST_TIERED: i64 = -5;
 /// The partitions of a request that are worked on at the same time. A search by time holds one read for each.
 const MAX_CONCURRENT: usize = 8;
 
+/// The same for the partitions of ListOffsets while they are not opened.
+const MAX_CONCURRENT_CLOSED: usize = 64;
+
 /// How long a request for offsets waits for trimming, which needs the metadata store.
 const PREPARATION_WAIT: Duration = Duration::from_secs(5);
 
@@ -44,31 +50,55 @@ const TRIM: Permission = Permission::Topic(TopicOperation::TrimTopic);
 pub(super) async fn list_offsets(cx: Cx, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let (isolation, deadline) = (isolation(request.isolation_level), deadline(&cx));
     let prepared_by = Instant::now() + PREPARATION_WAIT.min(cx.shared.settings.request_timeout / 4);
-    let mut response = ListOffsetsResponse::default();
-    for topic in request.topics {
-        let (cx, name) = (&cx, &topic.name);
-        let partitions = for_each(topic.partitions, |partition| {
-            Box::pin(async move {
-                let answer = ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
-                let found = within(deadline, async {
-                    let mut open = open(cx, name, partition.partition_index, DESCRIBE).await?;
-                    let found = find(cx, &mut open, partition.timestamp, isolation, prepared_by).await;
-                    found.map_err(|error| open.refusal(&error))
-                });
-                match found.await {
-                    Ok(Some(found)) => answer
-                        .with_offset(found.offset as i64)
-                        .with_timestamp(found.timestamp_ms)
-                        .with_leader_epoch(if cx.version >= 4 { cx.shared.leader_epoch.get() } else { -1 }),
-                    Ok(None) => answer,
-                    Err(refusal) => answer.with_error_code(refusal.code()),
-                }
-            })
-        });
-        let partitions = partitions.await;
-        response.topics.push(ListOffsetsTopicResponse::default().with_name(topic.name).with_partitions(partitions));
+    let (cx, turns) = (&cx, &Semaphore::new(MAX_CONCURRENT));
+    let mut asked = Vec::new();
+    for topic in &request.topics {
+        asked.extend(topic.partitions.iter().map(|one| (topic.name.clone(), one.partition_index, one.timestamp)));
     }
-    response
+    let answers = answer_all(asked, MAX_CONCURRENT_CLOSED, |(name, index, timestamp)| {
+        Box::pin(async move {
+            let found = within(deadline, async {
+                let (topic, name) = resolve(cx, &name, index, DESCRIBE).await?;
+                if let Some(offset) = closed_offset(cx, &name, timestamp).await {
+                    return Ok(Some(Found { offset, timestamp_ms: -1 }));
+                }
+                let _turn = turns.acquire().await;
+                let mut open = Box::pin(open_resolved(cx, &topic, name, index)).await?;
+                let found = Box::pin(find(cx, &mut open, timestamp, isolation, prepared_by)).await;
+                found.map_err(|error| open.refusal(&error))
+            });
+            let answer = ListOffsetsPartitionResponse::default().with_partition_index(index);
+            match found.await {
+                Ok(Some(found)) => answer
+                    .with_offset(found.offset as i64)
+                    .with_timestamp(found.timestamp_ms)
+                    .with_leader_epoch(if cx.version >= 4 { cx.shared.leader_epoch.get() } else { -1 }),
+                Ok(None) => answer,
+                Err(refusal) => answer.with_error_code(refusal.code()),
+            }
+        })
+    });
+    let mut answers = answers.await.into_iter();
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = answers.by_ref().take(topic.partitions.len()).collect();
+        ListOffsetsTopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
+    });
+    ListOffsetsResponse::default().with_topics(topics.collect())
+}
+
+/// Returns the start or the end of a partition that is closed, if its record proves it.
+async fn closed_offset(cx: &Cx, partition: &TopicName, timestamp: i64) -> Option<u64> {
+    match timestamp {
+        LATEST => Some(closed_ends(cx, partition).await?.end),
+        EARLIEST | EARLIEST_LOCAL => closed_ends(cx, partition).await?.unexpired_start,
+        _ => None,
+    }
+}
+
+async fn closed_ends(cx: &Cx, partition: &TopicName) -> Option<LogEnds> {
+    let ends = cx.broker().closed_topics().ends(partition).await?;
+    cx.shared.leader_epoch.observe(ends.history.last_epoch());
+    Some(ends)
 }
 
 async fn find(
@@ -117,7 +147,11 @@ pub(super) async fn offset_for_leader_epoch(
             Box::pin(async move {
                 let answer = EpochEndOffset::default().with_partition(partition.partition);
                 let end = within(deadline, async {
-                    let open = open(cx, name, partition.partition, DESCRIBE).await?;
+                    let (topic, name) = resolve(cx, name, partition.partition, DESCRIBE).await?;
+                    if let Some(ends) = closed_ends(cx, &name).await {
+                        return Ok(ends.history.end_of(partition.leader_epoch).unwrap_or(ends.end));
+                    }
+                    let open = open_resolved(cx, &topic, name, partition.partition).await?;
                     let offsets = open.log.offsets().map_err(|error| open.refusal(&error))?;
                     Ok(open.log.history().end_of(partition.leader_epoch).unwrap_or(offsets.end))
                 });
@@ -212,16 +246,39 @@ fn describe(producer: &broker::api::ProducerState) -> ProducerState {
 
 /// Opens a partition on whose topic the client has `permission`. The caller must give it no message.
 async fn open(cx: &Cx, name: &StrBytes, index: i32, permission: Permission) -> Result<OpenLog, Refusal> {
+    let (topic, name) = resolve(cx, name, index, permission).await?;
+    open_resolved(cx, &topic, name, index).await
+}
+
+/// Returns a topic on which the client has `permission`, and the name of its partition.
+async fn resolve(
+    cx: &Cx,
+    name: &StrBytes,
+    index: i32,
+    permission: Permission,
+) -> Result<(Arc<Topic>, TopicName), Refusal> {
     let topic = cx.topic_for(name, permission).await?;
     cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
     let name = topic.partition(index)?;
-    let log = cx.broker().internal_session().open_log(&name).await.map_err(|error| open_refusal(error.into()))?;
-    Ok(OpenLog::new(cx, log, cx.shared.areas.records.partitions.get(cx, &topic, name, index)))
+    Ok((topic, name))
+}
+
+async fn open_resolved(cx: &Cx, topic: &Arc<Topic>, name: TopicName, index: i32) -> Result<OpenLog, Refusal> {
+    let session = cx.broker().internal_session();
+    // Otherwise the topic stores that its offsets must be kept, which takes a write.
+    let are_kept = cx.broker().effective_policies(&name).await.is_ok_and(|all| policies_keep_offsets(&all));
+    let log = if are_kept { session.inspect_log(&name).await } else { session.open_log(&name).await };
+    let log = log.map_err(|error| open_refusal(error.into()))?;
+    Ok(OpenLog::new(cx, log, cx.shared.areas.records.partitions.get(cx, topic, name, index)))
 }
 
 /// Answers the partitions of a topic, several at a time, in their order.
 async fn for_each<'a, T, A>(partitions: Vec<T>, answer: impl FnMut(T) -> BoxFuture<'a, A>) -> Vec<A> {
-    futures_util::stream::iter(partitions).map(answer).buffered(MAX_CONCURRENT).collect().await
+    answer_all(partitions, MAX_CONCURRENT, answer).await
+}
+
+async fn answer_all<'a, T, A>(partitions: Vec<T>, limit: usize, answer: impl FnMut(T) -> BoxFuture<'a, A>) -> Vec<A> {
+    futures_util::stream::iter(partitions).map(answer).buffered(limit).collect().await
 }
 
 /// Returns the time at which a request is answered with what there is. Clients still wait then.

@@ -64,6 +64,12 @@ impl Routed {
         self.producer.client.coordinator = Some(coordinator);
     }
 
+    /// Begins a transaction with one record, and does not end it.
+    pub(crate) async fn leave_open(&mut self, value: &str) {
+        self.retry(async |this| this.producer.begin(this.broker).await).await;
+        self.produce("", value).await;
+    }
+
     /// Commits an offset for the group, which has no members.
     pub(crate) async fn commit(&mut self, offset: i64) {
         let commit = async |this: &mut Self| {
