@@ -75,6 +75,8 @@ mod tests {
 
     #[test]
     fn the_stored_forms() {
+        let names = ["hulse.partitions", "hulse.cascades", "hulse.may-repeat", "hulse.sequences"];
+        assert_eq!([PARTITIONS, CASCADES, MAY_REPEAT, SEQUENCES], names);
         let partitioning: Partitioning = check(
             r#"{"levels":[{"table":["s","t"],"bound":null,"key":["r",["day",null]]},
                 {"table":["s","p"],"bound":"DEFAULT","key":null}],"others":[["s","u"]]}"#,

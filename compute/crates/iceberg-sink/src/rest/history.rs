@@ -177,6 +177,7 @@ mod tests {
 
     #[test]
     fn the_stored_form() {
+        assert_eq!([SINK, crate::rest::location::UNCHECKED], ["hulse.sink", "hulse.location-unchecked"]);
         let golden = r#"{"version":1,"snapshotId":4,"sequenceNumber":4,"firstSequenceNumber":2,"unverified":"{}"}"#;
         assert_eq!(Latest::text(4, 4, 2, Some("{}".into())), golden);
         assert_eq!(Latest::parse(golden).unwrap().unverified.as_deref(), Some("{}"));
