@@ -3,6 +3,8 @@
 FROM docker.io/library/rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
+# The repository is not sent to the build. For `hulse --version`: --build-arg HULSE_COMMIT=$(git rev-parse --short=8 HEAD)
+ARG HULSE_COMMIT
 RUN cargo build --locked --release --package hulse && install -D target/release/hulse /out/hulse
 # hulse-io and hulse-sql run WebAssembly, built-in connectors and SQL. `--build-arg COMPUTE=false` leaves them out.
 ARG COMPUTE=true

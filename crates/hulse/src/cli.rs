@@ -87,9 +87,9 @@ pub(crate) struct AdminArgs {
     arguments: Vec<String>,
 }
 
-/// Runs the command that the arguments of the process name. `release` is the version with the commit.
-pub fn main(release: &'static str) -> ExitCode {
-    crate::release::set_name(release);
+/// Runs the command that the arguments of the process name. `commit` is that of the sources, or empty.
+pub fn main(commit: &str) -> ExitCode {
+    crate::release::set_commit(commit);
     let words = cli_tools::long_options(cli_tools::expand_program_name(process_list::take_arguments()));
     match Cli::parse_from(&words).command {
         Command::Standalone(args) => exit_code(standalone::run(args)),

@@ -119,6 +119,7 @@ pub(crate) async fn initialize(args: Args, machine: &dyn Machine) -> Result<(), 
         ..ConnectOptions::default()
     };
     let local = machine.connect_store(&address, &options(args.metadata_store_config_path)).await?;
+    cluster_version::stored(&*local).await?;
     let shared: Arc<dyn MetadataStore> = match configuration.filter(|other| *other != address) {
         Some(other) => machine.connect_store(&other, &options(args.configuration_metadata_store_config_path)).await?,
         None => local.clone(),

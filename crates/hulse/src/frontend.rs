@@ -40,7 +40,7 @@ use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
-use crate::{features, samples};
+use crate::{features, release, samples};
 
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
@@ -379,6 +379,7 @@ impl Frontend {
         };
         let memory = Vec::from_iter(broker.memory_budgets().cloned());
         let publish_buffer = network.clone();
+        let compatibility = storage.ledgers.compatibility().clone();
         let samples = move || {
             protocol_samples()
                 .into_iter()
@@ -387,6 +388,7 @@ impl Frontend {
                 .chain(offloading.samples(has_topic_metrics))
                 .chain(samples::client_memory(&memory))
                 .chain(publish_buffer.buffer_samples())
+                .chain([release::upgrade_sample(compatibility.stored())])
                 .chain(samples::process())
                 .collect()
         };
@@ -461,6 +463,9 @@ impl Frontend {
             print_line(line);
         }
         self.protocols.announce();
+        if let Some(line) = release::reminder(self.broker.stored_cluster_version()) {
+            print_line(&format!("  version   {line}"));
+        }
         if let Some(address) = self.unauthenticated_address {
             print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
             if self.worker.is_some() {

@@ -420,9 +420,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     let store =
         metadata_remote::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
     // A worker has no credentials for the store, so it may not be allowed to read the brokers' nodes.
-    if let Err(too_new @ cluster_version::VersionError::TooNew { .. }) = cluster_version::stored(&*store).await {
-        return Err(too_new.into());
-    }
+    crate::release::check_supports(&*store).await?;
     if let Some(authentication) = &authentication {
         authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
     }

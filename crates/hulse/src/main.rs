@@ -1,5 +1,5 @@
 //! The `hulse` binary. Its command line is in `cli.rs` of the library.
 
 fn main() -> std::process::ExitCode {
-    hulse::main(env!("CARGO_PKG_VERSION"))
+    hulse::main(git_commit::commit!())
 }

@@ -168,6 +168,8 @@ async fn back_up(store: &Store, file: &Path, values: &Values, progress: Progress
     if file.exists() {
         return Err(format!("`{}` exists already: use a new file for each backup", file.display()).into());
     }
+    // The backup would lack the nodes of formats that this release does not know.
+    crate::release::check_supports(&*store.nodes).await?;
     let mut backup = Backup::take(&store.nodes, progress).await?;
     // Pulsar and earlier releases do not record their store. One that Hulse cannot use must not prevent a backup.
     if let Some(config) = OffloadKeys::parse(values).ok().and_then(|keys| offloading::config(&keys).ok())

@@ -98,6 +98,9 @@ async fn serve(
         Some((address, options)) => Some(metadata_remote::connect_server(&address, &options).await?),
         None => None,
     };
+    if let Some(store) = &store {
+        crate::release::check_supports(&**store).await?;
+    }
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
     cli_tools::print_line(&ready);
 

@@ -595,3 +595,15 @@ groups:
           description: >-
             Their replicators are not connected, and the messages pile up here. `hulse admin topics stats` gives the
             `reason` under `replication`. Restore the link, or correct the remote cluster's URL or credentials.
+
+  - name: hulse-upgrades
+    rules:
+      - alert: HulseUpgradeNotFinalized
+        expr: max by (cluster, cluster_version) (hulse_upgrade_not_finalized) > 0
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: The servers are upgraded, but the cluster version is still {{ $labels.cluster_version }}.
+          description: >-
+            The new release's formats and defaults are off, so you can still go back. When you no longer need that,
+            run `hulse admin cluster-version finalize`. Until then, silence this alert.

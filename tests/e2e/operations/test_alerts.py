@@ -115,6 +115,10 @@ CASES = {
         ([series("up", 1), series("pulsar_version_info", 1)], QUIET),
         ([series("up", 0)], QUIET),  # Another program.
     ],
+    "HulseUpgradeNotFinalized": [
+        ([series("hulse_upgrade_not_finalized", values, cluster_version="0.6")], fired)
+        for values, fired in ((1, WARNING), ("0x120 1x300", QUIET), (0, QUIET))
+    ],
     "HulseAuthenticationFailures": [
         ([series("pulsar_authentication_failures_total", growing(70), auth_method="token")], WARNING),
         ([series("pulsar_authentication_failures_total", growing(50), auth_method="token")], QUIET),

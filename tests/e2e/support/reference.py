@@ -96,7 +96,9 @@ class SecuredEtcd(cluster.Etcd):
         self.store = f"etcd:{self.url}"
         certificate, key = keys.authority.sign("etcd")
         self.options = [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
-        self.options += [f"--cert-file={certificate}", f"--key-file={key}", "--bcrypt-cost=4", *options]
+        self.options += [f"--cert-file={certificate}", f"--key-file={key}", "--bcrypt-cost=4"]
+        # The user `hulse` cannot see all keys, so the servers leave the compaction to etcd.
+        self.options += ["--auto-compaction-retention=15m", *options]
         login = keys.folder / "etcd.yaml"
         login.write_text(f"useTls: true\ntlsTrustCertsFilePath: {keys.trusted}\nuser: hulse\npassword: of-hulse\n")
         self.settings = {"metadataStoreUrl": self.store, "metadataStoreConfigPath": login}
@@ -191,6 +193,8 @@ class Reference(Nodes):
     def open(self) -> None:
         """Starts the servers at the same time, and grants the roles their permissions."""
         for server in self.all:
+            # On a slow machine the first read of that key times out, and the next handshake succeeds.
+            server.announce("the cluster's key, which cannot be read")
             server.start(wait=False)
         until(lambda: all(server.healthy() for server in self.all), ANSWER_SECONDS, "the health checks")
         self.wait_for_replicas()

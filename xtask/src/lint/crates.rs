@@ -20,6 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("telemetry", &[]),
     ("disk", &[]),
     ("checksum", &[]),
+    ("git-commit", &[]),
     ("small-collections", &[]),
     ("connection-limit", &[]),
     ("proxy-protocol", &["connection-limit"]),

@@ -15,6 +15,7 @@ use super::checks::{self, Expects, Member, Target};
 use super::diagnosis::{self, Finding, Reports};
 use crate::capacity::roughly;
 use crate::process::AnyError;
+use crate::release;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -158,7 +159,11 @@ impl Status {
         let members = Member::all(catalog).await?;
         let (reports, found) = self.diagnose(catalog, &members).await?;
         let width = self.nodes.keys().map(|id| id.0.len()).fold(4, usize::max);
-        cli_tools::print_line(&format!("{:width$}  STATE      LEDGERS  DISK  RELEASE           ADDRESS", "NODE"));
+        let address_width = members.iter().filter_map(|it| Some(it.address.as_ref()?.len())).fold(7, usize::max);
+        cli_tools::print_line(&format!(
+            "{:width$}  STATE      LEDGERS  DISK  RELEASE  {:address_width$}  COMMIT",
+            "NODE", "ADDRESS"
+        ));
         for (id, (presence, ledgers)) in &self.nodes {
             let state = match presence {
                 Presence::Writable => "up",
@@ -167,9 +172,13 @@ impl Status {
             };
             let (report, member) = (reports.get(id), members.iter().find(|member| member.id == *id));
             let disk = report.and_then(|it| it.disk_used_percent).map_or("-".to_owned(), |used| format!("{used}%"));
-            let release = report.map_or("-", |report| &report.release);
+            let (release, commit) = release::split(report.map_or("-", |report| &report.release));
+            let commit = commit.unwrap_or("-");
             let address = member.and_then(|member| member.address.as_deref()).unwrap_or("-");
-            let row = format!("{:width$}  {state:9}  {ledgers:<7}  {disk:4}  {release:16}  {address}", id.0);
+            let row = format!(
+                "{:width$}  {state:9}  {ledgers:<7}  {disk:4}  {release:7}  {address:address_width$}  {commit}",
+                id.0
+            );
             cli_tools::print_line(&cli_tools::escape_value(&row));
         }
         cli_tools::print_line(&self.summary());
@@ -194,6 +203,9 @@ impl Status {
         }
         for line in diagnosis::forecasts(&reports) {
             cli_tools::print_line(&cli_tools::escape_value(&line));
+        }
+        if let Some(line) = release::reminder(cluster_version::stored(&*catalog.store).await?) {
+            cli_tools::print_line(&line);
         }
         print_findings(found, cli_tools::print_line);
         Ok(())

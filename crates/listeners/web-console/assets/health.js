@@ -46,6 +46,7 @@ const SUMMARIES = {
   HulseLedgersUnderReplicated: (ledgers) => `${plural(ledgers, "ledger")} with too few copies`,
   HulseReplicationDelayed: (seconds) => `The remote cluster is ${duration(seconds)} behind`,
   HulseReplicationDisconnected: () => "Cannot send to the remote cluster",
+  HulseUpgradeNotFinalized: () => "The upgrade is not finalized, so its new formats and defaults are off",
 };
 
 /** @param {Json} report The response of `alerts`. */
@@ -74,6 +75,7 @@ function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenan
   if (subscription !== undefined) return link(`${subscription} on ${shortName(topic)}`, "subscription", { topic, name: subscription });
   if (topic) return [topicLink(topic), remoteCluster && ` to ${remoteCluster}`];
   if (name.startsWith("HulseMetadataStore")) return link("Metadata store", "bookies");
+  if (name === "HulseUpgradeNotFinalized") return h("code", {}, "hulse admin cluster-version finalize");
   if (!broker) return link(bookie ?? "Bookies", "bookies");
   return name === "HulseServerDown" ? link(broker, "brokers") : link("Slow publishes", "traces", { tab: "notable" });
 }

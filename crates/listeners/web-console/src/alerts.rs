@@ -13,7 +13,7 @@ use authorization::{Caller, Permission};
 use axum::Extension;
 use axum::extract::State;
 use broker::BrokerError;
-use broker::api::{PeerBrokers as _, peer_url};
+use broker::api::{ClusterVersion, PeerBrokers as _, peer_url};
 use futures_util::future::join_all;
 use network::Question;
 use runtime::clock::unix_ms;
@@ -114,6 +114,8 @@ impl Report {
             report.alerts.judge(&rules::STORE, store.usage_percent, &[]);
             report.alerts.judge_time_left(&rules::STORE_TIME, store.seconds_left, &[]);
         }
+        let is_open = broker.stored_cluster_version() < ClusterVersion::NEWEST;
+        report.alerts.judge(&rules::NOT_FINALIZED, is_open.into(), &[]);
         Ok(report)
     }
 

@@ -97,14 +97,8 @@ fn static_companion(name: &str, profile: &str) -> Result<PathBuf, Failed> {
 
 fn static_binary() -> Result<PathBuf, Failed> {
     let target = own_target();
-    // Sources that were unpacked from an archive have no commit.
-    let version = match run::output("git", &["describe", "--always", "--dirty", "--exclude=*"]) {
-        Ok(commit) => format!("{VERSION} ({})", String::from_utf8_lossy(&commit).trim()),
-        Err(_) => VERSION.to_owned(),
-    };
-    let flags = [("HULSE_VERSION", version.as_str()), STATIC];
     let binary = run::target().join(&target).join("release/hulse");
-    order::build(&binary, &["--locked", "--target", &target], &flags)?;
+    order::build(&binary, &["--locked", "--target", &target], &[STATIC])?;
     Ok(binary)
 }
 

@@ -67,6 +67,7 @@ rules! {
     UNDER_REPLICATED "HulseLedgersUnderReplicated" 0.0, NEVER;
     REPLICATION_DELAY "HulseReplicationDelayed" 60.0, 600.0;
     REPLICATION_CUT "HulseReplicationDisconnected" NEVER, 0.0;
+    NOT_FINALIZED "HulseUpgradeNotFinalized" 0.0, NEVER;
 }
 
 /// The open alerts by the name of their rule. Its size does not depend on the number of topics.
