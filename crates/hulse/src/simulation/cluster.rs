@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, ClientOptions};
+use client::Client;
 use disk::simulated::SimDisk;
 use metadata::MemoryStore;
 use rand::Rng as _;
@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use super::clients::retry;
 use super::node::{self, Node, SimulatedMachine};
 use super::objects::Objects;
+use super::protocols::Access;
 use crate::process::ShutdownSignal;
 
 /// The tenant and the namespace of all clients.
@@ -170,6 +171,13 @@ impl Region {
         Region { name, brokers, bookies, store, objects, _cookies: cookies }
     }
 
+    /// Returns the region of nodes that run already.
+    pub(super) fn of_nodes(name: &'static str, nodes: Vec<Node>) -> Region {
+        let SimulatedMachine { store, objects, .. } = nodes[0].machine();
+        let cookies = tempfile::tempdir().unwrap();
+        Region { name, brokers: nodes, bookies: Vec::new(), store: store.0.connect(), objects, _cookies: cookies }
+    }
+
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.bookies.iter().chain(&self.brokers)
     }
@@ -185,7 +193,7 @@ impl Region {
     }
 
     pub(super) fn client(&self) -> Client {
-        Client::new(self.url("pulsar", 6650).parse().unwrap(), ClientOptions::default())
+        Access::pulsar_client(&self.url(Access::pulsar_scheme(), 6650))
     }
 
     /// `topic` is a name within the clients' namespace.
@@ -218,7 +226,7 @@ pub(super) async fn request(method: &str, mut url: String, body: &Value, token: 
         let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         let request = http_client::Request { method: method.parse().unwrap(), url: &url, headers, body: body.clone() };
         let limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 1 << 20 };
-        let response = http_client::send(request, limits, None).await.ok()?;
+        let response = http_client::send(request, limits, Access::tls().as_ref()).await.ok()?;
         tracing::info!(method, url, status = %response.status, body = ?response.body, "simulated admin request");
         match response.headers.get("location") {
             Some(location) => url = location.to_str().unwrap().to_owned(),

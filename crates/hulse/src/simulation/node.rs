@@ -38,11 +38,12 @@ pub(super) fn shrink_logs(segment_bytes: u64, reserve_bytes: u64) {
     LOG_CONFIG.set(BookieConfig { segment_bytes, reserve_bytes, commit_bytes, ..BookieConfig::default() });
 }
 
-/// A machine with one process.
+/// A machine with one process. Clones are the same machine.
+#[derive(Clone)]
 pub(super) struct Node {
     pub(super) host: IpAddr,
-    command_line: RefCell<Vec<String>>,
-    life: RefCell<Life>,
+    command_line: Rc<RefCell<Vec<String>>>,
+    life: Rc<RefCell<Life>>,
 }
 
 /// One run of a node's process.
@@ -59,15 +60,15 @@ pub(super) struct SimulatedMachine {
     pub(super) disk: SimDisk,
     /// The store of a standalone, which takes the place of `store`.
     pub(super) embedded: Arc<OnceLock<Weak<EmbeddedStore>>>,
-    objects: Objects,
+    pub(super) objects: Objects,
 }
 
 impl Node {
     pub(super) fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Node {
         Node {
             host,
-            life: RefCell::new(Life::start(host, command_line.clone(), machine)),
-            command_line: command_line.into(),
+            life: Rc::new(Life::start(host, command_line.clone(), machine).into()),
+            command_line: Rc::new(command_line.into()),
         }
     }
 

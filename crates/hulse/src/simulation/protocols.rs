@@ -8,13 +8,13 @@ pub(super) mod kafka;
 pub(super) mod mqtt;
 mod queue_moves;
 pub(super) mod rocketmq;
+mod socket;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use runtime::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
 
@@ -23,6 +23,8 @@ pub(super) use self::kafka::group::Group;
 pub(super) use self::kafka::membership::GroupProtocol;
 pub(super) use self::kafka::{TransactionalProducer, committed_offset, follow_offset};
 pub(super) use self::mqtt::retained_message;
+pub(super) use self::socket::Access;
+use self::socket::Socket;
 use super::PATIENCE;
 use super::cluster::Region;
 use crate::process::AnyError;
@@ -90,19 +92,23 @@ pub(super) async fn patiently<T>(what: &str, waiting: impl Future<Output = T>) -
 }
 
 /// Takes the open connection, or connects.
-async fn take_or_connect(open: &mut Option<TcpStream>, broker: IpAddr, port: u16) -> Attempt<TcpStream> {
+async fn take_or_connect(open: &mut Option<Socket>, broker: IpAddr, port: u16) -> Attempt<Socket> {
     match open.take() {
         Some(socket) => Ok(socket),
         None => connect(broker, port).await,
     }
 }
 
-async fn connect(broker: IpAddr, port: u16) -> Attempt<TcpStream> {
-    Ok(TcpStream::connect(SocketAddr::new(broker, port)).await?)
+async fn connect(broker: IpAddr, port: u16) -> Attempt<Socket> {
+    let mut socket = Socket::connect(broker, port).await?;
+    if let Some(token) = Access::token().filter(|_| port == kafka::PORT) {
+        Box::pin(kafka::log_in(&mut socket, &token)).await?;
+    }
+    Ok(socket)
 }
 
 /// Reads the first byte of a frame, unless none comes within [`POLL_TIME`].
-async fn poll_byte(socket: &mut TcpStream) -> std::io::Result<Option<u8>> {
+async fn poll_byte(socket: &mut Socket) -> std::io::Result<Option<u8>> {
     timeout(POLL_TIME, socket.read_u8()).await.ok().transpose()
 }
 
@@ -111,7 +117,7 @@ fn long(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
 }
 
-async fn read_long(socket: &mut TcpStream) -> std::io::Result<Bytes> {
+async fn read_long(socket: &mut Socket) -> std::io::Result<Bytes> {
     let mut bytes = vec![0; socket.read_u32().await? as usize];
     socket.read_exact(&mut bytes).await?;
     Ok(bytes.into())

@@ -1,9 +1,10 @@
 //! The interface of scripted tests. `docs/contributing/simulation.md` shows how to write one.
 //!
-//! A script starts a [`standalone`] or some [`nodes`], and then acts on each [`Server`] as a client, as an operator or as
+//! A script starts a [`standalone`], some [`nodes`] or the [`reference()`] deployment, and then acts on each [`Server`] as a client, as an operator or as
 //! a fault. Every call panics if it fails or if nothing answers.
 
 mod pulsar;
+mod reference;
 mod server;
 
 use std::cell::RefCell;
@@ -24,6 +25,7 @@ pub(super) use tokio::time::{Instant, sleep as wait};
 use tracing::Level;
 
 pub(super) use self::pulsar::{Receiving as _, Sending as _, message};
+pub(super) use self::reference::reference;
 pub(super) use self::server::{Server, nodes, standalone};
 use super::isolation::History;
 use super::{PATIENCE, log};

@@ -20,6 +20,7 @@ mod reclaiming;
 mod remainders;
 mod rocketmq;
 mod stalled_consumers;
+mod upgrades;
 mod upkeep;
 mod write_cache;
 mod year;

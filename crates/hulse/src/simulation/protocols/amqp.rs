@@ -6,11 +6,10 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) use self::channel::*;
-use super::{Attempt, Client, connect, expect, long, poll_byte, read_long};
+use super::{Access, Attempt, Client, Socket, connect, expect, long, poll_byte, read_long};
 use crate::simulation::cluster::{NAMESPACE, TENANT};
 
 /// The clients' namespace within its tenant.
@@ -18,7 +17,7 @@ pub(super) const VIRTUAL_HOST: &str = NAMESPACE.split_at(TENANT.len() + 1).1;
 
 pub(super) struct Amqp {
     queue: String,
-    socket: Option<TcpStream>,
+    socket: Option<Socket>,
 }
 
 impl Amqp {
@@ -27,8 +26,8 @@ impl Amqp {
     }
 
     /// Opens a channel and declares the queue.
-    async fn open(&self, broker: IpAddr) -> Attempt<TcpStream> {
-        let mut socket = open_channel(broker, VIRTUAL_HOST).await?;
+    async fn open(&self, broker: IpAddr) -> Attempt<Socket> {
+        let mut socket = open_channel(broker, NAMESPACE).await?;
         let durable_queue = [vec![0, 0], short(&self.queue), vec![DURABLE], long(b"")].concat();
         call(&mut socket, &method(1, [85, 10], &[0]), [85, 11]).await?; // confirm.select-ok
         call(&mut socket, &method(1, [50, 10], &durable_queue), [50, 11]).await?; // queue.declare-ok
@@ -37,9 +36,10 @@ impl Amqp {
 }
 
 /// Connects without heartbeats, and opens channel 1.
-async fn open_channel(broker: IpAddr, virtual_host: &str) -> Attempt<TcpStream> {
+async fn open_channel(broker: IpAddr, virtual_host: &str) -> Attempt<Socket> {
     let mut socket = connect(broker, 5672).await?;
-    let login = [long(b""), short("PLAIN"), long(b"\0guest\0guest"), short("en_US")].concat();
+    let user = format!("\0guest\0{}", Access::token().as_deref().unwrap_or("guest"));
+    let login = [long(b""), short("PLAIN"), long(user.as_bytes()), short("en_US")].concat();
     let tune_ok = method(0, [10, 31], &[0, 1, 0, 2, 0, 0, 0, 0]);
     let open = method(0, [10, 40], &[short(virtual_host), vec![0, 0]].concat());
     for (request, answer) in [
@@ -89,19 +89,19 @@ impl Client for Amqp {
     }
 }
 
-async fn call(socket: &mut TcpStream, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
+async fn call(socket: &mut Socket, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
     socket.write_all(request).await?;
     let answer = read_frame(socket).await?;
     expect(answer.starts_with(&[0, class, 0, method]), answer)
 }
 
-async fn read_frame(socket: &mut TcpStream) -> Attempt<Bytes> {
+async fn read_frame(socket: &mut Socket) -> Attempt<Bytes> {
     socket.read_u8().await?;
     read_rest(socket).await
 }
 
 /// Reads a frame after its type, and returns its body.
-async fn read_rest(socket: &mut TcpStream) -> Attempt<Bytes> {
+async fn read_rest(socket: &mut Socket) -> Attempt<Bytes> {
     let (_channel, body, _end) = (socket.read_u16().await?, read_long(socket).await?, socket.read_u8().await?);
     Ok(body)
 }

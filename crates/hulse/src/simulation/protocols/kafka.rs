@@ -17,23 +17,23 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest,
-    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName, TransactionalId,
+    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
+    SaslHandshakeRequest, TopicName, TransactionalId,
 };
 use kafka_protocol::protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request, StrBytes};
 use kafka_protocol::records::{
     Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
 };
 use runtime::clock;
-use runtime::net::TcpStream;
 use tokio::io::AsyncWriteExt as _;
 
 pub(crate) use self::connection::{Connection, NULL};
 pub(crate) use self::routed::Routed;
-use super::{Attempt, Client, POLL_TIME, attempt, connect, expect, long, read_long, require, take_or_connect};
+use super::{Attempt, Client, POLL_TIME, Socket, attempt, connect, expect, long, read_long, require, take_or_connect};
 use crate::simulation::checker::Fate;
 use crate::simulation::cluster::{NAMESPACE, Region};
 
-const PORT: u16 = 9092;
+pub(super) const PORT: u16 = 9092;
 /// The group and the transactional id.
 const NAME: StrBytes = StrBytes::from_static_str("simulated");
 
@@ -43,8 +43,8 @@ pub(super) struct Kafka {
     group: StrBytes,
     /// The id and the generation with which offsets are committed.
     member: (StrBytes, i32),
-    leader: Option<TcpStream>,
-    coordinator: Option<TcpStream>,
+    leader: Option<Socket>,
+    coordinator: Option<Socket>,
     transactional_id: Option<TransactionalId>,
     /// The producer's id and epoch.
     producer: Option<(i64, i16)>,
@@ -85,7 +85,7 @@ impl Kafka {
         }
     }
 
-    async fn init_producer(&mut self, socket: &mut TcpStream) -> Attempt<(i64, i16)> {
+    async fn init_producer(&mut self, socket: &mut Socket) -> Attempt<(i64, i16)> {
         let request = InitProducerIdRequest::default().with_transactional_id(self.transactional_id.clone());
         let response = call(socket, 1, request.with_transaction_timeout_ms(20_000)).await?;
         expect(response.error_code == 0, &response)?;
@@ -94,7 +94,7 @@ impl Kafka {
     }
 
     /// Returns the committed offset and the number of its commit.
-    async fn committed(&self, coordinator: &mut TcpStream) -> Attempt<Option<(i64, u64)>> {
+    async fn committed(&self, coordinator: &mut Socket) -> Attempt<Option<(i64, u64)>> {
         let topic = OffsetFetchRequestTopic::default()
             .with_name(self.topic.clone())
             .with_partition_indexes(vec![self.partition]);
@@ -107,7 +107,7 @@ impl Kafka {
         Ok(number.map(|number| (partition.committed_offset, number)))
     }
 
-    async fn commit(&mut self, coordinator: &mut TcpStream, offset: i64) -> Attempt<()> {
+    async fn commit(&mut self, coordinator: &mut Socket, offset: i64) -> Attempt<()> {
         self.sent_commits += 1;
         let partition = OffsetCommitRequestPartition::default()
             .with_partition_index(self.partition)
@@ -124,7 +124,7 @@ impl Kafka {
     }
 
     /// Connects to the coordinator, and goes back to the committed offset.
-    async fn resume(&mut self, broker: IpAddr) -> Attempt<TcpStream> {
+    async fn resume(&mut self, broker: IpAddr) -> Attempt<Socket> {
         let mut coordinator = find_coordinator(broker, NAME, 0).await?;
         let ((offset, number), confirmed) =
             (self.committed(&mut coordinator).await?.unwrap_or_default(), self.confirmed_commit);
@@ -253,7 +253,7 @@ impl TransactionalProducer {
     }
 
     /// Returns the coordinator, and the request that ends the transaction.
-    async fn begin(&mut self, broker: IpAddr) -> Attempt<(TcpStream, EndTxnRequest)> {
+    async fn begin(&mut self, broker: IpAddr) -> Attempt<(Socket, EndTxnRequest)> {
         let name = self.client.transactional_id.clone().unwrap();
         let (mut coordinator, (id, epoch)) = match self.client.coordinator.take().zip(self.client.producer) {
             Some(known) => known,
@@ -325,8 +325,16 @@ fn produce_request(topic: TopicName, partition: i32, records: &[Record]) -> Atte
     Ok(ProduceRequest::default().with_acks(-1).with_timeout_ms(5000).with_topic_data(vec![topic]))
 }
 
+pub(super) async fn log_in(socket: &mut Socket, token: &str) -> Attempt<()> {
+    let handshake = call(socket, 1, SaslHandshakeRequest::default().with_mechanism("PLAIN".into())).await?;
+    expect(handshake.error_code == 0, handshake)?;
+    let login = format!("\0public/default\0token:{token}");
+    let answer = call(socket, 1, SaslAuthenticateRequest::default().with_auth_bytes(login.into())).await?;
+    expect(answer.error_code == 0, answer)
+}
+
 /// `key_type` is 0 for the group and 1 for the transactional id.
-async fn find_coordinator(broker: IpAddr, key: StrBytes, key_type: i8) -> Attempt<TcpStream> {
+async fn find_coordinator(broker: IpAddr, key: StrBytes, key_type: i8) -> Attempt<Socket> {
     let request = FindCoordinatorRequest::default().with_key(key).with_key_type(key_type);
     let response = call(&mut connect(broker, PORT).await?, 2, request).await?;
     expect(response.error_code == 0, &response)?;
@@ -338,14 +346,14 @@ fn address_of(host: &str, broker: IpAddr) -> Attempt<IpAddr> {
     Ok(if host == "127.0.0.1" { broker } else { host.parse()? })
 }
 
-async fn call<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<R::Response> {
+async fn call<R: Request>(socket: &mut Socket, version: i16, request: R) -> Attempt<R::Response> {
     write_request(socket, version, request).await?;
     let mut response = read_long(socket).await?;
     ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
     Ok(R::Response::decode(&mut response, version)?)
 }
 
-async fn write_request<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<()> {
+async fn write_request<R: Request>(socket: &mut Socket, version: i16, request: R) -> Attempt<()> {
     let mut bytes = BytesMut::new();
     let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
     header.encode(&mut bytes, R::header_version(version))?;

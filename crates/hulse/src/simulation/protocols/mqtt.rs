@@ -6,16 +6,15 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 use bytes::{Buf as _, Bytes};
-use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) use self::device::*;
-use super::{Attempt, Client, connect, expect, poll_byte, require};
+use super::{Attempt, Client, Socket, connect, expect, poll_byte, require};
 use crate::simulation::cluster::NAMESPACE;
 
 pub(super) struct Mqtt {
     topic: String,
-    socket: Option<TcpStream>,
+    socket: Option<Socket>,
     is_subscribed: bool,
 }
 
@@ -25,7 +24,7 @@ impl Mqtt {
     }
 
     /// Asks for QoS 2, so that messages arrive with the QoS of their publisher.
-    async fn subscribe(&self, socket: &mut TcpStream) -> Attempt<()> {
+    async fn subscribe(&self, socket: &mut Socket) -> Attempt<()> {
         socket.write_all(&packet(0x82, &[&[0, 1], &text(&self.topic), &[2]])).await?;
         let mut answer = [0; 5];
         socket.read_exact(&mut answer).await?;
@@ -71,7 +70,7 @@ pub(crate) async fn retained_message(broker: IpAddr, topic: &str) -> Attempt<Opt
 }
 
 /// Connects without a keep-alive. Also returns whether the session was stored.
-async fn open(broker: IpAddr, client_id: &str, is_clean: bool) -> Attempt<(TcpStream, bool)> {
+async fn open(broker: IpAddr, client_id: &str, is_clean: bool) -> Attempt<(Socket, bool)> {
     let mut socket = connect(broker, 1883).await?;
     socket.write_all(&Login { is_version_3: true, resumes: !is_clean, ..Login::clean(client_id) }.encode()).await?;
     let answer = socket.read_u32().await?.to_be_bytes();
@@ -79,7 +78,7 @@ async fn open(broker: IpAddr, client_id: &str, is_clean: bool) -> Attempt<(TcpSt
     Ok((socket, answer[2] == 1))
 }
 
-async fn next_message(socket: &mut TcpStream) -> Attempt<Option<Bytes>> {
+async fn next_message(socket: &mut Socket) -> Attempt<Option<Bytes>> {
     let Some(first) = poll_byte(socket).await? else { return Ok(None) };
     require(first & 0xf6 == 0x32, format_args!("the packet {first:#x} is not a message with QoS 1"))?;
     let mut body = read_body(socket).await?;
@@ -90,7 +89,7 @@ async fn next_message(socket: &mut TcpStream) -> Attempt<Option<Bytes>> {
 }
 
 /// Reads a packet after its first byte.
-async fn read_body(socket: &mut TcpStream) -> std::io::Result<Bytes> {
+async fn read_body(socket: &mut Socket) -> std::io::Result<Bytes> {
     let mut length = 0;
     for shift in [0, 7, 14, 21] {
         let byte = socket.read_u8().await?;

@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Buf as _, Bytes};
-use runtime::net::TcpStream;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 
 pub(crate) use self::connection::*;
-use super::{Attempt, Client, POLL_TIME, expect, long, read_long, require, take_or_connect};
+use super::{Access, Attempt, Client, POLL_TIME, Socket, expect, long, read_long, require, take_or_connect};
 use crate::simulation::cluster::NAMESPACE;
 
 const PORT: u16 = 9876;
@@ -35,7 +34,7 @@ pub(crate) struct Message {
 
 pub(super) struct RocketMq {
     topic: String,
-    socket: Option<TcpStream>,
+    socket: Option<Socket>,
     next_offset: String,
     locked_at: Option<Instant>,
 }
@@ -47,7 +46,7 @@ impl RocketMq {
     }
 
     /// Returns whether the client has the lock now.
-    async fn lock(&self, socket: &mut TcpStream, client_id: &str) -> Attempt<bool> {
+    async fn lock(&self, socket: &mut Socket, client_id: &str) -> Attempt<bool> {
         let queues = json!([{"topic": self.topic, "brokerName": "b", "queueId": 0}]);
         let request = json!({"consumerGroup": "g", "clientId": client_id, "mqSet": queues});
         let (header, body) = call(socket, 41, json!({}), request.to_string().as_bytes()).await?;
@@ -113,16 +112,21 @@ fn messages(mut bytes: Bytes) -> Vec<Message> {
 }
 
 /// Returns the header and the body of the response.
-pub(super) async fn call(socket: &mut TcpStream, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
+pub(super) async fn call(socket: &mut Socket, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
     write(socket, &json!({"code": code, "extFields": fields}), body).await?;
     read(socket).await
 }
 
-async fn write(socket: &mut TcpStream, header: &Value, body: &[u8]) -> std::io::Result<()> {
+async fn write(socket: &mut Socket, header: &Value, body: &[u8]) -> std::io::Result<()> {
+    let mut header = header.clone();
+    if let Some(token) = Access::token() {
+        header["extFields"]["AccessKey"] = json!(token);
+        header["extFields"]["Signature"] = json!("unused");
+    }
     socket.write_all(&long(&[&long(header.to_string().as_bytes()), body].concat())).await
 }
 
-async fn read(socket: &mut TcpStream) -> Attempt<(Value, Bytes)> {
+async fn read(socket: &mut Socket) -> Attempt<(Value, Bytes)> {
     let mut command = read_long(socket).await?;
     let header_bytes = command.get_u32();
     Ok((serde_json::from_slice(&command.split_to(header_bytes as usize))?, command))

@@ -4,13 +4,13 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use client::{
-    Client, ClientOptions, Consumer, ConsumerOptions, Message, OutgoingMessage, Producer, ProducerOptions,
-    ReaderOptions, StartPosition,
+    Client, Consumer, ConsumerOptions, Message, OutgoingMessage, Producer, ProducerOptions, ReaderOptions,
+    StartPosition,
 };
 use tokio::time::timeout;
 
 use super::Server;
-use crate::simulation::protocols::{POLL_TIME, patiently};
+use crate::simulation::protocols::{Access, POLL_TIME, patiently};
 
 thread_local! {
     static CLIENTS: RefCell<Vec<Client>> = const { RefCell::new(Vec::new()) };
@@ -19,7 +19,7 @@ thread_local! {
 /// The clients of a topic, whose name may be as short as `t`.
 impl Server {
     pub(crate) fn pulsar(&self) -> Client {
-        let client = Client::new(format!("pulsar://{}:6650", self.host()).parse().unwrap(), ClientOptions::default());
+        let client = Access::pulsar_client(&format!("{}://{}:6650", Access::pulsar_scheme(), self.host()));
         CLIENTS.with_borrow_mut(|clients| clients.push(client.clone()));
         client
     }

@@ -22,7 +22,7 @@ use crate::simulation::cluster::request;
 use crate::simulation::faults;
 use crate::simulation::node::{Node, SimulatedMachine};
 use crate::simulation::objects::Objects;
-use crate::simulation::protocols::{amqp, kafka, mqtt, rocketmq};
+use crate::simulation::protocols::{Access, amqp, kafka, mqtt, rocketmq};
 use crate::simulation::store::SESSION_TIMEOUT;
 
 /// The settings that differ from the defaults. The tracer is one for the whole program, filling a segment with zeros
@@ -109,6 +109,10 @@ impl Server {
             matches!(self.request("GET", "brokers/ready", &Value::Null).await, Some((200, _)))
         })
         .await;
+    }
+
+    pub(super) fn node(&self) -> Node {
+        self.0.node.clone()
     }
 
     pub(crate) fn host(&self) -> IpAddr {
@@ -220,7 +224,7 @@ impl Server {
 impl Server {
     async fn request(&self, method: &str, path: &str, body: &Value) -> Option<(u16, String)> {
         let base = if path.starts_with('/') { "" } else { "/admin/v2/" };
-        let url = format!("http://{}:8080{base}{path}", self.host());
+        let url = format!("{}://{}:8080{base}{path}", Access::web_scheme(), self.host());
         let (status, body) = Box::pin(request(method, url, body, self.0.token.as_deref())).await?;
         Some((status, String::from_utf8_lossy(&body).into_owned()))
     }

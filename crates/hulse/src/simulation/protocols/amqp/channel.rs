@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use bytes::{Buf as _, Bytes};
-use runtime::net::TcpStream;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{frame, method, open_channel, read_frame, read_rest, short};
-use crate::simulation::protocols::{long, patiently, poll_byte};
+use crate::simulation::protocols::{Socket, long, patiently, poll_byte};
 
 /// The flags of `queue.declare`. The first two are also those of `exchange.declare`.
 pub(crate) const PASSIVE: u8 = 1;
@@ -27,7 +26,7 @@ const DELIVER: [u8; 4] = [0, 60, 0, 60];
 pub(crate) type Answer<T> = Result<T, u16>;
 
 pub(crate) struct Channel {
-    socket: TcpStream,
+    socket: Socket,
     is_confirming: bool,
     /// What has come while a request was waiting for its answer.
     early: VecDeque<Delivery>,

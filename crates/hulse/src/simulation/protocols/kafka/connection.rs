@@ -17,10 +17,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
-use runtime::net::TcpStream;
 
 use super::{PORT, call, produce_request, record, write_request};
-use crate::simulation::protocols::{Attempt, connect, patiently};
+use crate::simulation::protocols::{Attempt, Socket, connect, patiently};
 
 /// As a key or a value, this text stands for none.
 pub(crate) const NULL: &str = "null";
@@ -30,7 +29,7 @@ const TOPIC: i8 = 2;
 
 pub(crate) type Answer<T> = Result<T, ResponseError>;
 
-pub(crate) struct Connection(TcpStream);
+pub(crate) struct Connection(Socket);
 
 impl Connection {
     pub(crate) async fn open(broker: IpAddr) -> Connection {
@@ -185,7 +184,7 @@ impl Connection {
 }
 
 /// Fetches from partition 0 without waiting.
-pub(super) async fn fetch(socket: &mut TcpStream, topic: TopicName, offset: i64) -> Attempt<PartitionData> {
+pub(super) async fn fetch(socket: &mut Socket, topic: TopicName, offset: i64) -> Attempt<PartitionData> {
     let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
     let topic = FetchTopic::default().with_topic(topic).with_partitions(vec![partition]);
     let request = FetchRequest::default().with_topics(vec![topic]);

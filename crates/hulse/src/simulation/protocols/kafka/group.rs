@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 
-use runtime::net::TcpStream;
 use runtime::random;
 use serde_json::json;
 
@@ -18,7 +17,7 @@ use super::{Kafka, find_coordinator};
 use crate::simulation::checker::{self, Fate};
 use crate::simulation::cluster::{Cluster, NAMESPACE, Region};
 use crate::simulation::producers::{self, Producers};
-use crate::simulation::protocols::{Attempt, Client as _, POLL_TIME, attempt, require, retry};
+use crate::simulation::protocols::{Attempt, Client as _, POLL_TIME, Socket, attempt, require, retry};
 use crate::simulation::{PATIENCE, draw, eventually, pause, run_all};
 
 const MEMBERS: usize = 3;
@@ -149,7 +148,7 @@ impl<'a> Group<'a> {
 }
 
 impl Partition {
-    async fn commit(&self, coordinator: &mut TcpStream, reader: &mut Kafka) -> Attempt<()> {
+    async fn commit(&self, coordinator: &mut Socket, reader: &mut Kafka) -> Attempt<()> {
         let ((id, generation), offset) = (reader.member.clone(), reader.next_offset);
         let is_replaced = self.owners.borrow().range(generation..).any(|(_, owner)| owner != id.as_str());
         reader.sent_commits = self.commits.borrow().len() as u64;
@@ -162,7 +161,7 @@ impl Partition {
     }
 
     /// Goes to the committed offset.
-    async fn resume(&self, coordinator: &mut TcpStream, reader: &mut Kafka) -> Attempt<()> {
+    async fn resume(&self, coordinator: &mut Socket, reader: &mut Kafka) -> Attempt<()> {
         let (confirmed, _) = self.last_confirmed();
         let (offset, number) = reader.committed(coordinator).await?.unwrap_or_default();
         reader.next_offset = offset;

@@ -8,11 +8,10 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::StrBytes;
-use runtime::net::TcpStream;
 use runtime::random;
 
 use super::{Kafka, call};
-use crate::simulation::protocols::{Attempt, expect};
+use crate::simulation::protocols::{Attempt, Socket, expect};
 
 pub(super) const GROUP: StrBytes = StrBytes::from_static_str("members");
 pub(super) const TOPIC: &str = "clicks";
@@ -30,7 +29,7 @@ pub(crate) enum GroupProtocol {
 
 pub(super) struct Member {
     protocol: GroupProtocol,
-    pub(super) coordinator: Option<TcpStream>,
+    pub(super) coordinator: Option<Socket>,
     pub(super) id: StrBytes,
     /// It is 0 while the member has to join.
     pub(super) generation: i32,
@@ -49,7 +48,7 @@ impl Member {
     }
 
     /// Stays in the group or joins it. On success, the generation and the partitions are those that the coordinator knows.
-    pub(super) async fn heartbeat(&mut self, coordinator: &mut TcpStream) -> Attempt<()> {
+    pub(super) async fn heartbeat(&mut self, coordinator: &mut Socket) -> Attempt<()> {
         if self.protocol == GroupProtocol::Consumer {
             return self.reconcile(coordinator).await;
         }
@@ -74,7 +73,7 @@ impl Member {
     }
 
     /// An assignment has one byte for each partition. The leader moves the partitions in every generation.
-    async fn join(&mut self, coordinator: &mut TcpStream) -> Attempt<()> {
+    async fn join(&mut self, coordinator: &mut Socket) -> Attempt<()> {
         self.generation = 0;
         let request = JoinGroupRequest::default()
             .with_group_id(GroupId(GROUP))
@@ -103,7 +102,7 @@ impl Member {
         Ok(())
     }
 
-    async fn reconcile(&mut self, coordinator: &mut TcpStream) -> Attempt<()> {
+    async fn reconcile(&mut self, coordinator: &mut Socket) -> Attempt<()> {
         let request = ConsumerGroupHeartbeatRequest::default()
             .with_group_id(GroupId(GROUP))
             .with_member_id(self.id.clone())

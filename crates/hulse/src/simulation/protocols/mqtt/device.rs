@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use bytes::{Buf as _, Bytes};
-use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{packet, read_body, text, variable};
-use crate::simulation::protocols::{connect, patiently};
+use crate::simulation::protocols::{Access, Socket, connect, patiently};
 
 /// The kinds of packets, as their first byte without the flags of a `PUBLISH`.
 const PUBLISH: u8 = 0x30;
@@ -20,7 +19,7 @@ pub(crate) const DISCONNECT: u8 = 0xe0;
 pub(crate) const AUTH: u8 = 0xf0;
 
 pub(crate) struct Device {
-    socket: TcpStream,
+    socket: Socket,
     is_version_5: bool,
     /// What has come while a publish was waiting for its answer.
     early: VecDeque<(u8, Bytes)>,
@@ -85,9 +84,9 @@ impl Login {
             tail = [block(&property(0x18, self.will_delay_s.to_be_bytes())), text(&will.name), text(&will.payload)]
                 .concat();
         }
-        if let Some(password) = &self.password {
+        if let Some(password) = self.password.clone().or(Access::token().filter(|_| self.token.is_none())) {
             flags |= 0xc0;
-            tail.extend([text("any"), text(password)].concat());
+            tail.extend([text("any"), text(&password)].concat());
         }
         let mut properties = property(0x11, self.expiry_s.to_be_bytes());
         properties.extend(self.receive_maximum.iter().flat_map(|count| property(0x21, count.to_be_bytes())));

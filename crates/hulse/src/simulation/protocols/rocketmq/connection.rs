@@ -5,11 +5,10 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use runtime::net::TcpStream;
 use serde_json::{Value, json};
 
 use super::{Message, PORT, messages, read, write};
-use crate::simulation::protocols::{POLL_TIME, connect, patiently};
+use crate::simulation::protocols::{POLL_TIME, Socket, connect, patiently};
 
 /// The codes of requests.
 const PULL: u16 = 11;
@@ -36,7 +35,7 @@ pub(crate) const COMMIT: u8 = 8;
 pub(crate) const ROLLBACK: u8 = 12;
 
 pub(crate) struct Connection {
-    socket: TcpStream,
+    socket: Socket,
     /// The broker's own requests that have not been asked for yet.
     pushed: VecDeque<Command>,
     /// How many more requests are repeated if the broker cannot serve them yet.

@@ -36,14 +36,18 @@ impl Server {
         self.0.node.machine().store.take_reads().into_values().map(u64::from).sum()
     }
 
-    /// Returns the path of each node in the metadata store, with the size of its value.
-    pub(crate) async fn metadata(&self) -> BTreeMap<String, usize> {
+    /// Returns the embedded store of a running standalone, or a new session of the nodes' store.
+    pub(crate) fn store(&self) -> Arc<dyn MetadataStore> {
         let machine = self.0.node.machine();
-        let embedded = machine.embedded.get().and_then(|store| store.upgrade());
-        let store: Arc<dyn MetadataStore> = match embedded {
+        match machine.embedded.get().and_then(|store| store.upgrade()) {
             Some(store) => store,
             None => Arc::new(machine.store.0.connect()),
-        };
+        }
+    }
+
+    /// Returns the path of each node in the metadata store, with the size of its value.
+    pub(crate) async fn metadata(&self) -> BTreeMap<String, usize> {
+        let store = self.store();
         let (mut found, mut paths) = (BTreeMap::new(), vec!["/".to_owned()]);
         while let Some(path) = paths.pop() {
             let children = store.children(&path).await.unwrap();
