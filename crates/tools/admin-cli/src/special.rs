@@ -358,25 +358,12 @@ impl<S: Server> VerbContext<'_, S> {
     async fn offload(&mut self) -> Result<(), Failure> {
         let limit = self.invocation.values.get("size-threshold").and_then(Value::as_i64).unwrap_or(0);
         let stats = self.get("/{persistent}/internalStats?metadata=false").await?;
-        let ledgers = stats["ledgers"].as_array().cloned().unwrap_or_default();
-        let Some((_, closed)) = ledgers.split_last() else {
-            return Err(Failure::Failed("Topic doesn't have any data".to_owned()));
-        };
-        let mut kept = stats["currentLedgerSize"].as_i64().unwrap_or(0);
-        let mut first_kept = ledgers.len() - 1;
-        for (at, ledger) in closed.iter().enumerate().rev() {
-            kept += ledger["size"].as_i64().unwrap_or(0);
-            if kept > limit {
-                break;
-            }
-            first_kept = at;
-        }
         let topic = self.invocation.topic()?;
-        if first_kept == 0 {
+        let Some(first_kept) = first_ledger_to_keep(&stats, limit) else {
             self.print_line("Nothing to offload");
             return Ok(());
-        }
-        let id = json!({"ledgerId": ledgers[first_kept]["ledgerId"], "entryId": 0, "partitionIndex": -1});
+        };
+        let id = json!({"ledgerId": first_kept, "entryId": 0, "partitionIndex": -1});
         self.send("PUT", self.invocation.path("/{persistent}/offload"), Some(id)).await?;
         self.print_line(&format!("Offload triggered for {topic} which keep {limit} bytes on bookkeeper"));
         Ok(())
@@ -612,4 +599,53 @@ fn offload_progress(status: &Value) -> Option<String> {
     let number = |name: &str| status["progress"][name].as_u64();
     let [done, total] = [number("bytesDone")?, number("bytes")?].map(crate::verify::megabytes);
     Some(format!("{} of {} ledgers, {done} of {total}", number("ledgersDone")?, number("ledgers")?))
+}
+
+/// Returns the id before which ledgers must be offloaded so that at most `limit_bytes` stay, if any must. `stats` are a
+/// topic's internal statistics.
+fn first_ledger_to_keep(stats: &Value, limit_bytes: i64) -> Option<i64> {
+    let (last, earlier) = stats["ledgers"].as_array()?.split_last()?;
+    let mut first_kept = last["ledgerId"].as_i64()?;
+    let mut kept_bytes = stats["currentLedgerSize"].as_i64().unwrap_or(0);
+    // An open ledger is listed without entries. It stays, as does the last ledger of a terminated topic.
+    if last["entries"].as_i64() > Some(0) && stats["state"] != "Terminated" {
+        kept_bytes = last["size"].as_i64().unwrap_or(0);
+        if kept_bytes > limit_bytes {
+            return Some(first_kept + 1);
+        }
+    }
+    for ledger in earlier.iter().rev() {
+        kept_bytes += ledger["size"].as_i64().unwrap_or(0);
+        if kept_bytes > limit_bytes {
+            return Some(first_kept);
+        }
+        first_kept = ledger["ledgerId"].as_i64()?;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_ledgers_beyond_the_limit_are_offloaded() {
+        let closed = |id: i64| json!({"ledgerId": id, "entries": 1, "size": 10});
+        let open = json!({"ledgerId": 9, "entries": 0, "size": 0});
+        let written = json!({"ledgers": [closed(3), closed(5), open], "currentLedgerSize": 10});
+        let idle = json!({"ledgers": [closed(3), closed(5)]});
+        let terminated = json!({"ledgers": [closed(3), closed(5)], "state": "Terminated"});
+        for (stats, limit_bytes, expected) in [
+            (&written, 0, Some(9)),
+            (&written, 20, Some(5)),
+            (&written, 30, None),
+            (&idle, 0, Some(6)),
+            (&idle, 10, Some(5)),
+            (&idle, 20, None),
+            (&terminated, 0, Some(5)),
+            (&json!({"ledgers": []}), 0, None),
+        ] {
+            assert_eq!(first_ledger_to_keep(stats, limit_bytes), expected, "{stats} {limit_bytes}");
+        }
+    }
 }
