@@ -23,6 +23,16 @@ pub(crate) enum Command {
     Standalone(standalone::Args),
     /// Run a node of a cluster: broker, storage and auto-recovery in this process, with ZooKeeper or etcd for metadata
     Node(node::Args),
+    /// Follow a topic as JSON lines, decoded by its schema, without leaving a subscription
+    Tail(cli_tools::lines::TailArguments),
+    /// Publish the lines of standard input, or the output of `hulse tail`
+    Publish(cli_tools::lines::PublishArguments),
+    /// Show who is behind, by how many messages and seconds: subscriptions, groups, queues and sessions
+    Lag(admin_cli::consumers::LagArguments),
+    /// Deliver a topic's messages again from a point in time, after a preview
+    Replay(admin_cli::consumers::ReplayArguments),
+    /// Add, list and switch the clusters that the commands talk to
+    Context(cli_tools::context::Arguments),
     /// Take a consistent backup of a standalone service's data, even while it runs
     Backup(backup::Args),
     /// Back up the metadata of a cluster, or restore it and recover what was written since
@@ -94,6 +104,23 @@ pub fn main(commit: &str) -> ExitCode {
     match Cli::parse_from(&words).command {
         Command::Standalone(args) => exit_code(standalone::run(args)),
         Command::Node(args) => exit_code(node::run(args)),
+        Command::Tail(arguments) => {
+            logging::start_for_tool();
+            cli_tools::lines::tail(&arguments)
+        }
+        Command::Publish(arguments) => {
+            logging::start_for_tool();
+            cli_tools::lines::publish(&arguments)
+        }
+        Command::Lag(arguments) => {
+            logging::start_for_tool();
+            admin_cli::consumers::lag(&arguments)
+        }
+        Command::Replay(arguments) => {
+            logging::start_for_tool();
+            admin_cli::consumers::replay(&arguments)
+        }
+        Command::Context(arguments) => cli_tools::context::run(&arguments),
         Command::Backup(args) => {
             logging::start_for_tool();
             exit_code(backup::run(&args))

@@ -26,10 +26,6 @@ pub enum ConfError {
     File { path: PathBuf, source: std::io::Error },
     #[error("cannot parse line {line} of {}: expected KEY=VALUE", path.display())]
     Line { path: PathBuf, line: usize },
-    #[error("context `{name}` does not exist (known: {known}): write its client.conf to {}", path.display())]
-    Context { name: String, path: PathBuf, known: String },
-    #[error("both a configuration file and a context are given: specify only one of them")]
-    FileAndContext,
     /// A security-relevant key is set that this client does not implement.
     #[error("{key} is not supported: {hint}")]
     Unsupported { key: &'static str, hint: &'static str },
@@ -73,38 +69,6 @@ impl ClientConf {
             Ok(bytes) => Self::parse(&bytes).map_err(|line| ConfError::Line { path, line }),
             Err(source) => Err(ConfError::File { path, source }),
         }
-    }
-
-    /// Like [`find`](Self::find), but also supports a context, given as `context` or in `$HULSE_CONTEXT`. Context
-    /// `NAME` is the file `NAME.conf` in the user's contexts directory. Arguments take precedence over environment
-    /// variables.
-    ///
-    /// # Errors
-    /// The errors of `find`, [`ConfError::Context`] if the context does not exist, and [`ConfError::FileAndContext`] if
-    /// both arguments are given. It never falls back to another cluster's configuration.
-    pub fn choose(file: Option<&Path>, context: Option<&str>, variables: &[&str]) -> Result<Self, ConfError> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let name = match (file, context, variable("HULSE_CONTEXT")) {
-            (Some(_), Some(_), _) => return Err(ConfError::FileAndContext),
-            (Some(_), None, _) | (None, None, None) => return Self::find(file, variables),
-            (None, Some(name), _) => name.to_owned(),
-            (None, None, Some(name)) => name,
-        };
-        let default_config_home = || std::env::home_dir().unwrap_or_default().join(".config");
-        let folder = variable("XDG_CONFIG_HOME").map_or_else(default_config_home, PathBuf::from).join("hulse/contexts");
-        let path = folder.join(format!("{name}.conf"));
-        if path.exists() {
-            return Self::find(Some(&path), &[]);
-        }
-        let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
-        let mut names: Vec<String> =
-            files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".conf")?.to_owned())).collect();
-        names.sort_unstable();
-        Err(ConfError::Context {
-            name,
-            path,
-            known: if names.is_empty() { "none".to_owned() } else { names.join(", ") },
-        })
     }
 
     /// Parses the contents of a file. The error is the number of the first invalid line.

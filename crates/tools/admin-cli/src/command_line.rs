@@ -66,7 +66,7 @@ pub(crate) const GLOBAL_OPTIONS: [(&str, bool, &str); 11] = [
         true,
         "Configuration file in client.conf format (default: $PULSAR_CLIENT_CONF, then conf/client.conf)",
     ),
-    ("--context", true, "Read ~/.config/hulse/contexts/TEXT.conf as the configuration file (default: $HULSE_CONTEXT)"),
+    ("--context", true, "Use a cluster that `hulse context` lists (default: $HULSE_CONTEXT, then the current context)"),
     ("--auth-plugin", true, "Authentication plugin: token, basic, tls, oauth2, or Pulsar's class name"),
     ("--auth-params", true, "Authentication parameters, such as token:TEXT or file:///PATH"),
     ("--request-timeout", true, "Request timeout in seconds (default 300)"),

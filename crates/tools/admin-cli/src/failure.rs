@@ -16,6 +16,8 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Conf(#[from] client::ConfError),
     #[error(transparent)]
+    Cluster(#[from] cli_tools::connection_args::ClusterError),
+    #[error(transparent)]
     Credentials(#[from] client::CredentialsError),
     /// The server's response does not have the expected format.
     #[error("cannot read the server's answer: {0}")]

@@ -24,6 +24,22 @@ const COUNTERPARTS: [(&str, &str); 5] = [
 
 /// Returns a sentence that tells the user what to do about `failure`, if anything is known.
 pub(crate) async fn next_step(invocation: &Invocation, failure: &Failure, server: &mut impl Server) -> Option<String> {
+    match (for_any_request(failure), failure) {
+        (Some(text), _) => Some(text.to_owned()),
+        (None, Failure::Refused { status, reason }) => refusal_hint(invocation, *status, reason, server).await,
+        (None, _) => None,
+    }
+}
+
+/// Says which topic a verb creates, if its name in `arguments` can be misread.
+pub(crate) fn note_on_new_topic(invocation: &Invocation, arguments: &[String]) -> Option<String> {
+    let topic = invocation.topic().ok().filter(|_| invocation.verb.names[0].starts_with("create"))?;
+    let typed = arguments.iter().find(|word| values::topic(word).is_ok_and(|named| named == topic))?;
+    cli_tools::topic_name_note(typed)
+}
+
+/// Returns the advice that does not depend on what was requested.
+pub(crate) fn for_any_request(failure: &Failure) -> Option<&'static str> {
     let text = match failure {
         Failure::Request(RequestError::Connect { .. }) => {
             "Start a server with `hulse standalone`, or name another with --admin-url http://HOST:8080."
@@ -41,10 +57,9 @@ pub(crate) async fn next_step(invocation: &Invocation, failure: &Failure, server
         Failure::Refused { status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, .. } => {
             "Use the credentials of a role that may do this: `hulse admin --auth-plugin token --auth-params file:///PATH …`."
         }
-        Failure::Refused { status, reason } => return refusal_hint(invocation, *status, reason, server).await,
         _ => return None,
     };
-    Some(text.to_owned())
+    Some(text)
 }
 
 /// `reason` is the message of the TLS library.

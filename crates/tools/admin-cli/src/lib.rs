@@ -11,6 +11,7 @@
 //!
 //! - To change a verb's options, request or output, start in `verbs/`.
 //! - To change `hulse verify`, which shares the connection options, start in `verify.rs`.
+//! - To change `hulse lag` or `hulse replay`, start in `consumers.rs`.
 //! - To change a verb that makes several requests, start in `special.rs`.
 //! - To change the advice that follows an error, start in `hints.rs`.
 //! - To change how verbs are compared with `pulsar-admin`, start in `tests/e2e/admin_cases.py` and
@@ -18,6 +19,7 @@
 
 mod command_line;
 mod connectors;
+pub mod consumers;
 mod failure;
 mod finalizing;
 mod functions;
@@ -45,6 +47,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cli_tools::connection_args::ClusterError;
+use cli_tools::contexts;
 use client::ClientConf;
 
 use crate::command_line::{GlobalOptions, Invocation, ParsedCommand};
@@ -102,6 +106,12 @@ fn parse_and_execute(arguments: &[String], out: &mut String, hint: &mut Option<S
     };
     let format = global_options.format()?;
     let mut server = global_options.server()?;
+    if invocation.verb.names[0] == "localrun" {
+        local_run::check_cluster(arguments, &global_options.conf()?)?;
+    }
+    if let Some(note) = hints::note_on_new_topic(&invocation, arguments) {
+        cli_tools::print_error(&format!("note: {note}"));
+    }
     if let Some(question) = invocation.verb.question.filter(|_| !invocation.flag("force"))
         && !confirm(question)?
     {
@@ -177,10 +187,13 @@ impl GlobalOptions {
         }
     }
 
+    fn conf(&self) -> Result<ClientConf, ClusterError> {
+        Ok(contexts::choose(self.get("--conf-file").map(Path::new), self.get("--context"), &["PULSAR_CLIENT_CONF"])?)
+    }
+
     /// Builds the HTTP client. Command-line options override `client.conf`.
     fn server(&self) -> Result<HttpServer, Failure> {
-        let mut conf =
-            ClientConf::choose(self.get("--conf-file").map(Path::new), self.get("--context"), &["PULSAR_CLIENT_CONF"])?;
+        let mut conf = self.conf()?;
         if self.get("--auth-plugin").is_some() {
             // The parameters in the file belong to a different plugin.
             conf.set("authParams", Some(String::new()));

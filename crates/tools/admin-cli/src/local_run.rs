@@ -32,6 +32,17 @@ pub(crate) fn file(given: &str) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
+/// As in Pulsar, `localrun` takes the brokers' address only from its own option. This refuses the option's default,
+/// `localhost`, if the configuration names another cluster.
+pub(crate) fn check_cluster(arguments: &[String], conf: &ClientConf) -> Result<(), Failure> {
+    let names_brokers =
+        |word: &String| word.starts_with("--broker-service-url") || word.starts_with("--brokerServiceUrl");
+    if arguments.iter().any(names_brokers) || conf.service_url().is_some_and(cli_tools::contexts::is_default_address) {
+        return Ok(());
+    }
+    Err(usage("`localrun` does not take its brokers from a context or configuration file: give --broker-service-url"))
+}
+
 /// Returns after SIGINT or SIGTERM.
 pub(crate) async fn run(
     invocation: &Invocation,

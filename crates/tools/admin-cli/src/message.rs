@@ -8,7 +8,6 @@ use serde_json::{Map, Value, json};
 use crate::failure::Failure;
 use crate::print::line;
 use crate::server::Reply;
-use crate::values;
 
 /// A single message, which may be part of a batch. All times are in Unix milliseconds.
 #[derive(Debug)]
@@ -43,7 +42,7 @@ pub(crate) fn print(out: &mut String, reply: &Reply, as_json: bool) -> Result<()
 /// Parses the messages of the entry in `reply`.
 pub(crate) fn read(reply: &Reply) -> Result<Vec<Message>, Failure> {
     let headers = &reply.headers;
-    let time = |name| header(headers, name).and_then(|text| values::date(&text).or_else(|| text.parse().ok()));
+    let time = |name| header(headers, name).and_then(|text| cli_tools::time::date(&text).or_else(|| text.parse().ok()));
     let properties = header(headers, "x-pulsar-property").and_then(|text| serde_json::from_str(&text).ok());
     let entry = |batch_index, payload, event_time, properties| Message {
         position: header(headers, "x-pulsar-message-id").unwrap_or_default(),

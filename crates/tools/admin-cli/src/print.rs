@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub(crate) use cli_tools::aligned;
 use cli_tools::escape_value;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -224,21 +225,6 @@ fn table(text: &str) -> String {
         Err(_) => vec![vec![text.to_owned()]],
     };
     aligned(&rows)
-}
-
-/// Formats rows of cells in aligned columns.
-pub(crate) fn aligned(rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(|cell| escape_value(cell)).collect()).collect();
-    let width = |column: usize| {
-        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..rows.iter().map(Vec::len).max().unwrap_or(0)).map(width).collect();
-    let mut out = String::new();
-    for row in &rows {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        line(&mut out, cells.join("  ").trim_end());
-    }
-    out
 }
 
 /// Flattens nested objects into keys of the form `a.b`.

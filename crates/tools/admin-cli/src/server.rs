@@ -4,6 +4,8 @@ use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use cli_tools::connection_args::ClusterError;
+use cli_tools::contexts::MissingAddress;
 use client::{ClientConf, Credentials};
 use http_client::header::HeaderValue;
 use http_client::{HeaderMap, HttpResponse, Limits, Method, RequestError, StatusCode, header};
@@ -103,7 +105,8 @@ impl HttpServer {
 
     /// Creates a client for the address, the credentials and the TLS settings of a `client.conf`.
     pub(crate) fn of_conf(conf: &ClientConf, timeout: Duration) -> Result<Self, Failure> {
-        let url = conf.value("webServiceUrl").or(conf.value("serviceUrl")).unwrap_or("http://localhost:8080");
+        let missing = ClusterError::Address(MissingAddress { key: "webServiceUrl", option: "--admin-url" });
+        let url = conf.value("webServiceUrl").or(conf.value("serviceUrl")).ok_or(missing)?;
         let credentials = conf.credentials()?;
         let tls = match url.split_once("://") {
             Some(("https", _)) => Some(conf.tls(&credentials)?),

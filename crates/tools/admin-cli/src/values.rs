@@ -34,9 +34,9 @@ pub(crate) enum Kind {
     Minutes,
     /// A duration, converted to milliseconds.
     Millis,
-    /// A duration before now, converted to Unix milliseconds.
+    /// Like [`Kind::Date`], but a plain number is the seconds before now.
     Ago,
-    /// A timestamp such as `2021-06-28T16:53:08Z`, converted to Unix milliseconds.
+    /// A time such as `2021-06-28T16:53:08Z` or `3h`, converted to Unix milliseconds.
     Date,
     /// A comma-separated list. If choices are given, only these are allowed as items.
     List(&'static str),
@@ -163,10 +163,14 @@ impl Kind {
             }),
             Kind::Millis => seconds(text)?.checked_mul(1000).map(Value::from).ok_or_else(|| wrong("a shorter time")),
             Kind::Ago => {
-                let time = seconds(text)?.checked_mul(1000).and_then(|ms| now_ms.checked_sub(ms));
+                let seconds = match seconds(text) {
+                    Ok(seconds) => seconds,
+                    Err(expected) => return point_in_time(text, now_ms).map_err(|_| expected),
+                };
+                let time = seconds.checked_mul(1000).and_then(|ms| now_ms.checked_sub(ms));
                 time.map(Value::from).ok_or_else(|| wrong("a shorter time"))
             }
-            Kind::Date => date(text).map(Value::from).ok_or_else(|| wrong("a time like 2021-06-28T16:53:08Z")),
+            Kind::Date => point_in_time(text, now_ms),
             Kind::List(choices) => {
                 let items = text.split(',').filter(|item| !item.is_empty());
                 let items: Result<Vec<Value>, String> = items
@@ -212,6 +216,10 @@ impl Kind {
 
 pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
     TopicName::parse(&cli_tools::stored_topic_name(text)).map_err(|error| error.to_string())
+}
+
+fn point_in_time(text: &str, now_ms: i64) -> Result<Value, String> {
+    cli_tools::time::parse(text, now_ms).map(Value::from)
 }
 
 /// Converts a package name to the path `type/tenant/namespace/name[/version]`.
@@ -280,45 +288,6 @@ fn seconds(text: &str) -> Result<i64, String> {
     time.ok_or_else(|| "expected a time like 30, 100m, 3h, 2d or 5w".to_owned())
 }
 
-/// Parses an ISO 8601 date and time with a UTC offset into Unix milliseconds.
-pub(crate) fn date(text: &str) -> Option<i64> {
-    let (day, rest) = text.split_once('T')?;
-    let (time, offset) = match rest.strip_suffix('Z') {
-        Some(time) => (time, 0),
-        None => {
-            let at = rest.rfind(['+', '-'])?;
-            let (hours, minutes) = rest.get(at + 1..)?.split_once(':')?;
-            let minutes = number(hours, 2, 18)? * 60 + number(minutes, 2, 59)?;
-            (&rest[..at], if rest[at..].starts_with('-') { -minutes } else { minutes })
-        }
-    };
-    let mut day = day.split('-');
-    let (year, month, date) = (number(day.next()?, 4, 9999)?, number(day.next()?, 2, 12)?, number(day.next()?, 2, 31)?);
-    let (time, fraction) = time.split_once('.').unwrap_or((time, ""));
-    let mut time = time.split(':');
-    let (hour, minute) = (number(time.next()?, 2, 23)?, number(time.next()?, 2, 59)?);
-    let second = time.next().map_or(Some(0), |second| number(second, 2, 59))?;
-    if day.next().is_some()
-        || time.next().is_some()
-        || month == 0
-        || date == 0
-        || !fraction.bytes().all(|b| b.is_ascii_digit())
-    {
-        return None;
-    }
-    let millis = fraction.bytes().chain(*b"000").take(3).fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
-    // Years start in March here, so that the leap day is the last day of the year.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + date - 1 - 719_468;
-    Some(((days * 24 + hour) * 60 + minute - offset) * 60_000 + second * 1000 + millis)
-}
-
-/// Parses a number of exactly `digits` digits that is at most `most`.
-fn number(text: &str, digits: usize, most: i64) -> Option<i64> {
-    let is_plain = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|number| is_plain && *number <= most)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -352,6 +321,9 @@ mod tests {
         check("minutes", "-1", "-1");
         check("millis", "1s", "1000");
         check("ago", "1m", "9940000");
+        check("ago", "60", "9940000");
+        check("ago", "1970-01-01T00:00:05Z", "5000");
+        check("date", "1m", "9940000");
         check("count", "0", "! expected a whole number above 0");
         check("int", "3000000000", "! expected a whole number of 32 bits");
         check("longs", "1,2", "[1,2]");
@@ -366,20 +338,5 @@ mod tests {
         check("persistent", "non-persistent://a/b/c", "! expected a persistent topic");
         check("package", "sink://a/b/c@1", r#""sink://a/b/c@1""#);
         check("package", "a/b/c", "! expected function://, sink:// or source:// and TENANT/NAMESPACE/NAME[@VERSION]");
-    }
-
-    #[test]
-    fn dates() {
-        for (text, expected) in [
-            ("1970-01-01T00:00:00Z", Some(0)),
-            ("2021-06-28T16:53:08Z", Some(1_624_899_188_000)),
-            ("2021-06-28T16:53:08.123456789+08:00", Some(1_624_870_388_123)),
-            ("2000-02-29T23:59:59.9-00:30", Some(951_870_599_900)),
-            ("2021-06-28", None),
-            ("2021-13-01T00:00:00Z", None),
-            ("2021-06-28T16:53:08", None),
-        ] {
-            assert_eq!(date(text), expected, "{text}");
-        }
     }
 }

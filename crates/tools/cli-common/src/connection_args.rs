@@ -7,6 +7,7 @@ use clap::Args;
 use client::{Client, ClientConf, ClientOptions, ConfError, ServiceUrl, UrlError};
 use thiserror::Error;
 
+use crate::contexts::{self, ContextError, MissingAddress};
 use crate::secret::Secret;
 
 /// Connection, TLS and authentication options. All tools accept the option names of both `pulsar-client` and
@@ -16,7 +17,7 @@ pub struct ConnectionArgs {
     /// Configuration file in the format of Pulsar's `client.conf` [default: $PULSAR_CLIENT_CONF, then conf/client.conf]
     #[arg(long, global = true, value_name = "FILE")]
     conf_file: Option<PathBuf>,
-    /// Read ~/.config/hulse/contexts/NAME.conf as the configuration file [default: $HULSE_CONTEXT]
+    /// Use a cluster that `hulse context` lists [default: $HULSE_CONTEXT, then the current context]
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
     /// Authentication plugin: token, basic, tls, oauth2, or Pulsar's class name
@@ -26,7 +27,7 @@ pub struct ConnectionArgs {
     /// file:///PATH for a token, or authParams in `client.conf`
     #[arg(long, global = true, value_name = "TEXT")]
     auth_params: Option<Secret>,
-    /// PEM file with the trusted CA certificates for pulsar+ssl:// addresses [default: the system's trust store]
+    /// PEM file with the trusted CA certificates for TLS [default: the system's trust store]
     #[arg(long, alias = "tlsTrustCertsFilePath", global = true, value_name = "FILE")]
     trust_cert_file: Option<String>,
     /// Do not verify the server's TLS certificate (insecure; for testing only)
@@ -88,9 +89,11 @@ pub enum ClusterError {
     Url(#[from] UrlError),
     #[error(transparent)]
     Conf(#[from] ConfError),
+    #[error(transparent)]
+    Context(#[from] ContextError),
+    #[error(transparent)]
+    Address(#[from] MissingAddress),
 }
-
-const DEFAULT_URL: &str = "pulsar://localhost:6650";
 
 impl ConnectionArgs {
     /// Combines the options with the configuration file. `url` is the service URL from the command line, and
@@ -106,7 +109,7 @@ impl ConnectionArgs {
 
     /// The first step of [`cluster`](Self::cluster): reads the configuration file and applies the options to it.
     pub fn conf(&self, url: Option<&str>, variables: &[&str]) -> Result<ClientConf, ClusterError> {
-        let mut conf = ClientConf::choose(self.conf_file.as_deref(), self.context.as_deref(), variables)?;
+        let mut conf = contexts::choose(self.conf_file.as_deref(), self.context.as_deref(), variables)?;
         let text = |flag: Option<bool>| flag.map(|flag| flag.to_string());
         conf.set("brokerServiceUrl", url.map(str::to_owned));
         if self.auth_plugin.is_some() {
@@ -123,7 +126,8 @@ impl ConnectionArgs {
 
     /// The second step of [`cluster`](Self::cluster).
     pub fn cluster_of(&self, conf: &ClientConf) -> Result<Cluster, ClusterError> {
-        let url: ServiceUrl = conf.service_url().unwrap_or(DEFAULT_URL).parse()?;
+        let missing = MissingAddress { key: "brokerServiceUrl", option: "the service URL as an option" };
+        let url: ServiceUrl = conf.service_url().ok_or(missing)?.parse()?;
         let mut options = conf.options(&url)?;
         options.listener = self.listener_name.clone();
         Ok(Cluster { url, options })

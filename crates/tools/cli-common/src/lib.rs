@@ -4,6 +4,7 @@
 //! [`connection_args::ConnectionArgs`] first. The tests are beside each module.
 
 pub mod connection_args;
+pub mod contexts;
 pub mod secret;
 pub mod sql;
 pub mod terminal;

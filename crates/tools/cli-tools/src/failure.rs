@@ -1,6 +1,7 @@
 //! The tools' error type. An error is printed as one line, followed by a hint on how to fix it.
 
 use std::io::ErrorKind;
+use std::process::ExitCode;
 
 use authentication::signing::BadKey;
 use client::schema::SchemaError;
@@ -11,13 +12,16 @@ use thiserror::Error as ThisError;
 
 use crate::chain;
 use crate::connection_args::ClusterError;
-use crate::terminal::shell_word;
+use crate::contexts::ContextError;
+use crate::terminal::{print_error, shell_word};
 
 /// The reason why a tool failed.
 #[derive(Debug, ThisError)]
 pub(crate) enum Failure {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
+    #[error(transparent)]
+    Context(#[from] ContextError),
     #[error(transparent)]
     Key(#[from] BadKey),
     #[error(transparent)]
@@ -58,12 +62,19 @@ impl Failure {
     }
 }
 
+/// Converts the result of `hulse COMMAND` to its exit code, and prints a failure.
+pub(crate) fn exit_code(command: &str, result: Result<(), Failure>) -> ExitCode {
+    let Err(failure) = result else { return ExitCode::SUCCESS };
+    print_error(&format!("hulse {command}: {}", failure.explain()));
+    ExitCode::FAILURE
+}
+
 fn hint_for(failure: &Failure) -> Option<String> {
     let open = match failure {
         Failure::Open(open) => open,
         Failure::Send(SendError::Ended(open)) | Failure::Receive(ReceiveError::Ended(open)) => open,
         Failure::Send(SendError::TooLarge { .. }) => {
-            return Some("Send it in smaller pieces, or raise maxMessageSize of the server. `hulse client produce` can split it with --chunking.".to_owned());
+            return Some("Send it in smaller pieces, or raise maxMessageSize of the server. `hulse publish` and `hulse client produce` can split it with --chunking.".to_owned());
         }
         _ => return None,
     };

@@ -1,4 +1,5 @@
-//! The command-line tools `hulse client` and `hulse perf`, which work with any Pulsar server, and `hulse tokens`.
+//! The command-line tools that are clients of Pulsar's binary protocol (`hulse tail`, `publish`, `client` and `perf`),
+//! and those that prepare their settings (`hulse context` and `tokens`).
 //!
 //! This crate implements the options and output of `pulsar-client`, `pulsar-perf` and `pulsar tokens` (Pulsar 4.0.1) on
 //! top of the crates `client` and `authentication`. Options for features that are not implemented yet (schemas,
@@ -9,6 +10,8 @@
 //! `tests/e2e/test_tools.py` tests the real binary.
 //!
 //! - To change an option or an output line, start in the module of that command under `client`, `perf` or `tokens`.
+//! - To change the JSON lines of `hulse tail` and `hulse publish`, start in `lines::format`. These commands and
+//!   `hulse context` are tested in `tests/e2e/operations/test_everyday.py`.
 //! - To add a single-dash option with several letters (`-xy`), start in `options`.
 //! - To change the connection, TLS and authentication options, including those that are rejected, start in `cli-common`.
 
@@ -19,20 +22,25 @@
 )]
 
 pub mod client;
+pub mod context;
 mod failure;
+pub mod lines;
 mod options;
+mod output;
 pub mod perf;
 mod rate_schedule;
 mod runtime;
+pub mod time;
 pub mod tokens;
 mod topic_argument;
 
-use cli_common::{connection_args, secret, terminal};
+use cli_common::{secret, terminal};
 
-pub use cli_common::{chain, sql};
+pub use cli_common::{chain, connection_args, contexts, sql};
 pub use options::{expand_program_name, long_options};
-pub use terminal::{ContentOutput, escape_value, print_error, print_line, shell_word};
-pub use topic_argument::stored_topic_name;
+pub use output::Output;
+pub use terminal::{ContentOutput, aligned, escape_value, print_error, print_line, shell_word};
+pub use topic_argument::{stored_topic_name, topic_name_note};
 
 #[cfg(test)]
 mod tests {

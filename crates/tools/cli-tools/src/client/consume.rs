@@ -62,8 +62,8 @@ pub struct Arguments {
     /// First move the subscription, for all its consumers, to earliest, latest or the message LEDGER:ENTRY
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     seek: Option<String>,
-    /// First move the subscription to the first message published at or after this time, in Unix milliseconds
-    #[arg(long, value_name = "MILLISECONDS", conflicts_with = "seek")]
+    /// First move the subscription to the first message published at or after this time: Unix milliseconds, 10m or 2030-06-28T16:53:08Z
+    #[arg(long, value_name = "TIME", value_parser = crate::time::argument_or_milliseconds, conflicts_with = "seek")]
     start_timestamp: Option<u64>,
     /// Acknowledge all messages in one transaction of at most a minute: all of them, or none if interrupted
     #[arg(long, conflicts_with = "negative_ack")]
@@ -215,7 +215,7 @@ async fn subscribe(client: &Client, arguments: &Arguments) -> Result<Consumer, F
             let pattern = TopicPattern::parse(&arguments.topic);
             topics.patterns.push(pattern.map_err(|error| Failure::Usage(error.to_string()))?);
         }
-        false => topics.names.push(crate::stored_topic_name(&arguments.topic)),
+        false => topics.names.push(crate::topic_argument::with_note(&arguments.topic)),
     }
     let defaults = ConsumerOptions::default();
     let options = ConsumerOptions {

@@ -12,8 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use crate::connection_args::ConnectionArgs;
-use crate::failure::Failure;
-use crate::terminal::print_error;
+use crate::failure::{Failure, exit_code};
 
 /// The options shared by all subcommands of `hulse client`.
 #[derive(Debug, Args)]
@@ -43,13 +42,7 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `hulse client`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(arguments: Arguments) -> ExitCode {
-    match execute(&arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            print_error(&format!("hulse client: {}", failure.explain()));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("client", execute(&arguments))
 }
 
 fn execute(Arguments { url, access, command }: &Arguments) -> Result<(), Failure> {

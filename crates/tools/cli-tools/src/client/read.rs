@@ -30,8 +30,8 @@ pub struct Arguments {
     /// Include the message given by --start-message-id
     #[arg(short = 'i', long)]
     start_message_id_inclusive: bool,
-    /// Start at the first message that was published at or after this time, in Unix milliseconds
-    #[arg(long, value_name = "MILLISECONDS", conflicts_with = "start_message_id")]
+    /// Start at the first message that was published at or after this time: Unix milliseconds, 10m or 2030-06-28T16:53:08Z
+    #[arg(long, value_name = "TIME", value_parser = crate::time::argument_or_milliseconds, conflicts_with = "start_message_id")]
     start_timestamp: Option<u64>,
     /// Number of messages to read; 0: unlimited
     #[arg(short, long, value_name = "COUNT", default_value_t = 1)]

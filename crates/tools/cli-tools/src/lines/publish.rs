@@ -1,0 +1,231 @@
+//! `hulse publish`: publishes each line of standard input as a message.
+
+use std::io::IsTerminal as _;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use client::{OutgoingMessage, Producer, ProducerOptions, Receipt, SendError};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::Notify;
+
+use super::format::{Line, Payloads};
+use super::input::{InputLine, standard_input};
+use super::{Target, parts_of};
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::runtime::StopSignal;
+use crate::terminal::{print_error, print_line};
+use crate::topic_argument::topic_name_note;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = r#"Each line is one message, and empty lines are skipped. If the topic has a schema, values are encoded with it.
+The exit code is 0 only if the server has confirmed every message.
+
+Examples:
+  echo hello | hulse publish orders
+  hulse publish orders -k ann -H source=import < orders.txt
+  printf 'ann:tea\nbob:coffee\n' | hulse publish orders -K :
+  echo '{"key":"ann","headers":{"a":"1"},"value":{"item":"tea"}}' | hulse publish orders --input json
+  hulse tail orders --no-follow | hulse publish orders-copy"#
+)]
+pub struct PublishArguments {
+    /// Key of each message that has none of its own
+    #[arg(short, long, value_name = "KEY")]
+    key: Option<String>,
+    /// Split each line into key and value at the first occurrence of this text; \t is a tab
+    #[arg(short = 'K', long, value_name = "TEXT", value_parser = separator, conflicts_with_all = ["key", "input"])]
+    key_separator: Option<String>,
+    /// Header (property) of each message that has none of this name; it can be repeated
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
+    /// What a line is [default: json if `hulse tail` has printed the first line, else text]
+    #[arg(short, long, value_name = "FORMAT", value_enum)]
+    input: Option<Input>,
+    /// Split messages that are larger than the server's limit into chunks, which consumers put together again
+    #[arg(long)]
+    chunking: bool,
+    /// Output format of the result
+    #[arg(short, long, value_name = "FORMAT", value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Input {
+    /// The value of a message
+    Text,
+    /// An object with `value`, and optionally `key`, `headers` and `eventTime`
+    Json,
+}
+
+/// What the server has answered so far.
+#[derive(Default)]
+struct Receipts {
+    outcomes: Mutex<Outcomes>,
+    failed: Notify,
+}
+
+#[derive(Default)]
+struct Outcomes {
+    confirmed: u64,
+    /// The first line that was not confirmed, and the reason.
+    failure: Option<(u64, SendError)>,
+}
+
+pub(super) async fn run(arguments: &PublishArguments) -> Result<(), Failure> {
+    let topic = arguments.target.name()?;
+    let client = arguments.target.client()?;
+    if let Some(note) = topic_name_note(&arguments.target.topic)
+        && parts_of(&client, &topic).await?.is_none()
+    {
+        return Err(Failure::Usage(format!("{topic} does not exist, and was not created\n{note}")));
+    }
+    let schema = client.schema(topic.as_str(), None).await?;
+    let payloads = Payloads::of(schema.as_ref())
+        .map_err(|error| Failure::Run(format!("cannot use the schema of {topic}: {error}")))?;
+    let receipts = Arc::new(Receipts::default());
+    let noting = Arc::clone(&receipts);
+    let options = ProducerOptions {
+        schema,
+        chunk_bytes: arguments.chunking.then_some(usize::MAX),
+        one_key_per_batch: true,
+        on_receipt: Some(Arc::new(move |receipt: &Receipt| noting.note(receipt))),
+        ..ProducerOptions::default()
+    };
+    let producer = client.producer(topic.as_str(), options).await?;
+    let mut stop = StopSignal::listen()?;
+    if std::io::stdin().is_terminal() {
+        print_error("Type one message in each line, and end with Ctrl+D.");
+    }
+    // When the first branch is dropped, only lines that were not yet queued are left out.
+    let queued = tokio::select! {
+        queued = queue_lines(arguments, &payloads, &producer) => queued,
+        () = receipts.failed.notified() => Ok(()),
+        () = stop.requested() => Err(Failure::Run("interrupted before the end of the input".to_owned())),
+    };
+    producer.close().await;
+    client.close().await;
+
+    let Outcomes { confirmed, failure } = std::mem::take(&mut *receipts.outcomes.lock());
+    print_line(&match (arguments.output, confirmed) {
+        (Output::Json, _) => json!({ "topic": topic.as_str(), "published": confirmed }).to_string(),
+        (Output::Table, 1) => format!("Published 1 message to {topic}"),
+        (Output::Table, _) => format!("Published {confirmed} messages to {topic}"),
+    });
+    match failure {
+        Some((number, error)) => Err(at_line(number, &Failure::Send(error).explain())),
+        None => queued,
+    }
+}
+
+/// Stops at the first line that cannot be published.
+async fn queue_lines(arguments: &PublishArguments, payloads: &Payloads, producer: &Producer) -> Result<(), Failure> {
+    let unreadable = |source| Failure::File { doing: "read", path: "standard input".to_owned(), source };
+    let mut groups = standard_input().map_err(Failure::Start)?;
+    let mut input = arguments.input.or(arguments.key_separator.as_ref().map(|_| Input::Text));
+    while let Some(group) = groups.recv().await {
+        for InputLine { number, text } in group.map_err(unreadable)? {
+            let input = *input.get_or_insert_with(|| if Line::is_from_tail(&text) { Input::Json } else { Input::Text });
+            if input == Input::Json && text.trim_ascii().is_empty() {
+                continue;
+            }
+            let message = arguments.message(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
+            let queued = producer.queue(OutgoingMessage { tag: Some(number), ..message }).await;
+            queued.map_err(|error| at_line(number, &Failure::Send(error).explain()))?;
+        }
+    }
+    Ok(())
+}
+
+impl PublishArguments {
+    fn message(&self, input: Input, text: Bytes, payloads: &Payloads) -> Result<OutgoingMessage, String> {
+        let mut message = match (input, &self.key_separator) {
+            (Input::Json, _) => Line::parse(&text)?.into_message(payloads)?,
+            (Input::Text, None) => payloads.of_text(text)?.into(),
+            (Input::Text, Some(separator)) => {
+                let at = text.windows(separator.len()).position(|part| part == separator.as_bytes());
+                let at = at.ok_or_else(|| format!("the separator {separator:?} is missing"))?;
+                let key = std::str::from_utf8(&text[..at]).map_err(|_| "the key is not UTF-8")?;
+                OutgoingMessage {
+                    key: (!key.is_empty()).then(|| key.to_owned()),
+                    ..payloads.of_text(text.slice(at + separator.len()..))?.into()
+                }
+            }
+        };
+        message.key = message.key.or_else(|| self.key.clone());
+        let is_new = |(name, _): &&(String, String)| message.properties.iter().all(|(own, _)| own != name);
+        let added: Vec<_> = self.headers.iter().filter(is_new).cloned().collect();
+        message.properties.extend(added);
+        Ok(message)
+    }
+}
+
+impl Receipts {
+    fn note(&self, receipt: &Receipt) {
+        let mut outcomes = self.outcomes.lock();
+        match &receipt.outcome {
+            Ok(_) => outcomes.confirmed += u64::from(receipt.messages),
+            Err(error) => {
+                let number = receipt.tags.first().map_or(0, |(number, _)| *number);
+                if outcomes.failure.as_ref().is_none_or(|(first, _)| number < *first) {
+                    outcomes.failure = Some((number, error.clone()));
+                }
+                self.failed.notify_one();
+            }
+        }
+    }
+}
+
+fn at_line(number: u64, reason: &str) -> Failure {
+    Failure::Run(format!("line {number}: {reason}"))
+}
+
+fn header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn separator(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("expected at least one character") } else { Ok(text.replace(r"\t", "\t")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Only {
+        #[command(flatten)]
+        arguments: PublishArguments,
+    }
+
+    #[test]
+    fn options_add_keys_and_headers() {
+        for (options, input, line, expected) in [
+            ("-K :", Input::Text, "a:b:c", r#"Some("a") [] b"b:c""#),
+            ("-K :", Input::Text, ":b", r#"None [] b"b""#),
+            (r"-K \t", Input::Text, "a\t", r#"Some("a") [] b"""#),
+            ("-K ::", Input::Text, "a:b", r#"the separator "::" is missing"#),
+            ("-k a -H x=1,2=3", Input::Text, "b", r#"Some("a") [("x", "1,2=3")] b"b""#),
+            (
+                "-k a -H x=1 -H y=1",
+                Input::Json,
+                r#"{"key":"own","headers":{"x":"own"},"value":"b"}"#,
+                r#"Some("own") [("x", "own"), ("y", "1")] b"b""#,
+            ),
+        ] {
+            let arguments = Only::parse_from(["publish", "t"].into_iter().chain(options.split(' '))).arguments;
+            let shown = match arguments.message(input, Bytes::from(line), &Payloads::Plain) {
+                Ok(message) => format!("{:?} {:?} {:?}", message.key, message.properties, message.payload),
+                Err(reason) => reason,
+            };
+            assert_eq!(shown, expected, "{options}");
+        }
+    }
+}
