@@ -154,8 +154,15 @@ async fn pause(range_ms: Range<u64>) {
 }
 
 #[test]
-fn clients_of_brokers_and_bookies_survive_one_history() {
-    History::new(async |seed| history(seed, runtime::cores(), None).await).check([0]);
+fn clients_of_brokers_and_bookies_survive_one_history_that_its_seed_repeats() {
+    let history = History::new(async |seed| history(seed, runtime::cores(), None).await);
+    for seed in chosen_seeds().unwrap_or(0..1) {
+        let first = history.play(seed, "");
+        assert!(first.result.is_ok() && first.failures.is_empty(), "seed {seed}: {first:?}");
+        if cfg!(target_os = "linux") {
+            assert_eq!(first, history.play(seed, ""), "seed {seed} gives two histories");
+        }
+    }
 }
 
 #[test]
