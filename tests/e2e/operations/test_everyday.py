@@ -159,6 +159,7 @@ def test_a_copy_of_kafka_records_is_the_same(server, user):
             return [(m.key(), m.value(), m.headers(), m.timestamp()) for m in kafka_support.consume(consumer, 5)]
 
     assert records("copy") == records("t")
+    assert "line 2: it is from `hulse tail`" in user.refused("publish", "mixed", given=f"# A title\n{lines}")
 
 
 class Order(Record):

@@ -23,7 +23,7 @@ pub fn parse(text: &str, now_ms: i64) -> Result<i64, String> {
         "now" | "latest" => Some(now_ms),
         _ => match UNITS.iter().find_map(age) {
             Some(age_ms) => Some(now_ms - age_ms),
-            None => whole(text).filter(|_| text.len() == 13).or_else(|| date(&text.replacen(' ', "T", 1))),
+            None => whole(text).filter(|_| text.len() == 13).or_else(|| date(text)),
         },
     };
     time.ok_or_else(|| EXPECTED.to_owned())
@@ -53,12 +53,13 @@ pub fn text(unix_ms: u64) -> String {
 
 /// Parses an ISO 8601 date and time with a UTC offset into Unix milliseconds.
 pub fn date(text: &str) -> Option<i64> {
-    let (day, rest) = text.split_once('T')?;
+    let (day, rest) = text.split_once(['T', ' '])?;
     let (time, offset) = match rest.strip_suffix('Z') {
         Some(time) => (time, 0),
         None => {
             let at = rest.rfind(['+', '-'])?;
-            let (hours, minutes) = rest.get(at + 1..)?.split_once(':')?;
+            let (hours, minutes) = rest.get(at + 1..)?.split_at_checked(2)?;
+            let minutes = minutes.strip_prefix(':').unwrap_or(minutes);
             let minutes = number(hours, 2, 18)? * 60 + number(minutes, 2, 59)?;
             (&rest[..at], if rest[at..].starts_with('-') { -minutes } else { minutes })
         }
@@ -144,6 +145,7 @@ mod tests {
             ("2021-06-28T16:53:08Z", Some(1_624_899_188_000)),
             ("2021-06-28T16:53:08.123456789+08:00", Some(1_624_870_388_123)),
             ("2000-02-29T23:59:59.9-00:30", Some(951_870_599_900)),
+            ("2021-06-28 18:53:08+0200", Some(1_624_899_188_000)),
             ("2021-06-28", None),
             ("2021-02-29T00:00:00Z", None),
             ("2021-06-31T00:00:00Z", None),

@@ -72,9 +72,16 @@ impl Line {
         serde_json::from_slice(text).map_err(|error| error.to_string().replace("line 1 column", "column"))
     }
 
-    /// Returns whether `hulse tail` has printed this line, even if another version of it.
+    /// Returns whether a line begins exactly as those of `hulse tail` do, whatever has happened to its rest.
+    pub(super) fn begins_like_tail(text: &[u8]) -> bool {
+        let Some(rest) = text.strip_prefix(br#"{"topic":""#) else { return false };
+        let (topic, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'"').unwrap_or(0));
+        rest.starts_with(br#"","id":""#) && topic.windows(3).any(|part| part == b"://")
+    }
+
+    /// Returns whether a line comes from `hulse tail`, also if another program has reformatted it.
     pub(super) fn is_from_tail(text: &[u8]) -> bool {
-        let Ok(Value::Object(fields)) = serde_json::from_slice(text) else { return false };
+        let Ok(Value::Object(fields)) = serde_json::from_slice(text) else { return Self::begins_like_tail(text) };
         let is_text = |name: &&str| fields.get(*name).is_some_and(Value::is_string);
         fields.get("topic").and_then(Value::as_str).is_some_and(|topic| topic.contains("://"))
             && ["id", "time"].iter().all(is_text)
@@ -392,5 +399,7 @@ mod tests {
         assert!(Line::is_from_tail(br#"{"topic":"persistent://a/b/c","id":"1:2","time":"x","value":null}"#));
         assert!(!Line::is_from_tail(br#"{"topic":"sports","id":"7","time":"noon","value":1}"#));
         assert!(!Line::is_from_tail(br#"{"key":"k","value":1}"#));
+        // A damaged line must be refused, not published as text.
+        assert!(Line::is_from_tail(br#"{"topic":"persistent://a/b/c","id":"1:2","time":"x","value":NaN}"#));
     }
 }

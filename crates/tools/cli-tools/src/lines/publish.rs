@@ -127,11 +127,17 @@ async fn queue_lines(arguments: &PublishArguments, payloads: &Payloads, producer
     let unreadable = |source| Failure::File { doing: "read", path: "standard input".to_owned(), source };
     let mut groups = standard_input().map_err(Failure::Start)?;
     let mut input = arguments.input.or(arguments.key_separator.as_ref().map(|_| Input::Text));
+    let is_guessed = input.is_none();
     while let Some(group) = groups.recv().await {
         for InputLine { number, text } in group.map_err(unreadable)? {
             let input = *input.get_or_insert_with(|| if Line::is_from_tail(&text) { Input::Json } else { Input::Text });
             if input == Input::Json && text.trim_ascii().is_empty() {
                 continue;
+            }
+            if is_guessed && input == Input::Text && Line::begins_like_tail(&text) {
+                let reason =
+                    "it is from `hulse tail`, but the first line is not: give `--input text` or `--input json`";
+                return Err(at_line(number, reason));
             }
             let message = arguments.message(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
             let queued = producer.queue(OutgoingMessage { tag: Some(number), ..message }).await;
