@@ -76,9 +76,9 @@ def test_the_claim_the_key_and_the_doubt_are_read(nodes):
 def test_a_ledger_with_lost_entries_is_offloaded(nodes):
     (node,) = nodes.all
     assert read(node, "gap", 8) == [0, 1, 2, 6, 7, 8]
-    first, *_, current = node.get(f"{TOPICS}/gap/internalStats")["ledgers"]
+    first, *_ = node.get(f"{TOPICS}/gap/internalStats")["ledgers"]
     assert first["entries"] == 9
-    assert node.call("PUT", f"{TOPICS}/gap/offload", {"ledgerId": current["ledgerId"], "entryId": 0})[0] == 204
+    assert node.call("PUT", f"{TOPICS}/gap/offload", {"ledgerId": 2**62, "entryId": 0})[0] == 204
     admin(node, "offload-status", "-w", "gap")
     until(lambda: nodes.stored(b"/ledgers/00/0000/L%04d" % first["ledgerId"]) is None, 120)
     unload(node, "gap")

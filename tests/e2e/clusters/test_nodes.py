@@ -86,7 +86,7 @@ def test_three_nodes_form_a_cluster_and_go_on_without_one(tmp_path):
         first.kill9()
         first.start(wait=False)
         until(lambda: first.log_text().count("messaging service is ready") == 2, 120)
-        status, reason = first.call("PUT", "/admin/v2/persistent/public/default/alone")
+        status, reason = first.call("GET", "/admin/v2/brokers/health")
         assert status >= 500 and "bookies are needed" in reason, reason
 
         second.start()

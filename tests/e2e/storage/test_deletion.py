@@ -185,8 +185,8 @@ def test_a_new_topic_inherits_nothing(store):
 def test_the_ledgers_of_an_interrupted_deletion_go_only_if_their_topic_has(store):
     broker, ledgers = store.broker(), {}
     for name in ("gone", "kept"):
-        ask(broker, "PUT", path := f"/admin/v2/persistent/public/default/{name}")
-        ledgers[name] = broker.get(f"{path}/internalStats")["ledgers"][0]["ledgerId"]
+        with contextlib.closing(pulsar.Client(broker.url)) as client:
+            ledgers[name] = client.create_producer(name).send(b"x").ledger_id()
     broker.stop()
     # Records are read in the order of their names.
     for number, name in enumerate(("kept", "gone")):

@@ -44,6 +44,8 @@ pub(crate) struct Appender {
     next_entry_at_last_check: EntryId,
     /// The last confirmed entry at the previous tick.
     confirmed_at_last_tick: EntryId,
+    /// Whether an entry was confirmed between the two previous ticks.
+    was_confirming: bool,
     /// Whether the next entry tells the bookies that those before it will not be read again.
     pub(crate) is_caught_up: bool,
     /// The entry that the consumers have to acknowledge to be caught up, and the ticks that are left for that.
@@ -93,6 +95,7 @@ impl Appender {
             explicit_lac_at: 0,
             next_entry_at_last_check: EntryId(0),
             confirmed_at_last_tick: EntryId::NONE,
+            was_confirming: false,
             is_caught_up: false,
             catch_up_to: EntryId::NONE,
             catch_up_ticks: 0,
@@ -110,6 +113,21 @@ impl Appender {
 
     pub(crate) fn replicas(&self) -> usize {
         self.writer.quorums().write()
+    }
+
+    /// Sets whether the following entries may be written into the [reserve](ledger::reserve) of full disks.
+    #[inline]
+    pub(crate) fn use_reserve(&mut self, uses_reserve: bool) {
+        self.writer.uses_reserve = uses_reserve;
+    }
+
+    pub(crate) fn ack_quorum(&self) -> usize {
+        self.writer.quorums().ack()
+    }
+
+    /// Whether no entry has been confirmed for at least the time between two ticks.
+    pub(crate) fn is_quiet(&self) -> bool {
+        !self.was_confirming && self.confirmed_at_last_tick == self.writer.last_confirmed()
     }
 
     pub(crate) fn last_confirmed(&self) -> EntryId {
@@ -258,6 +276,7 @@ impl Appender {
     /// retries the ensemble change while failed bookies have no replacement.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         let confirmed_before = std::mem::replace(&mut self.confirmed_at_last_tick, self.writer.last_confirmed());
+        self.was_confirming = confirmed_before != self.confirmed_at_last_tick;
         if confirmed_before.next() < self.writer.next_entry()
             && let Some(slot) = self.ensemble.replaceable_slow_slot()
         {

@@ -81,6 +81,8 @@ pub struct ManagedLedgerConfig {
     /// If this is not 0, a message is confirmed when its ack quorum holds it in memory, and a power loss of all bookies can
     /// take those of this many milliseconds. Specific to Hulse.
     pub write_cache_ms: u32,
+    /// Whether the log is written while the disks are full, into their [reserve](ledger::reserve). Specific to Hulse.
+    pub uses_reserve: bool,
 }
 
 impl Default for ManagedLedgerConfig {
@@ -112,6 +114,7 @@ impl Default for ManagedLedgerConfig {
             max_messages_per_entry: None,
             required_cursor: None,
             write_cache_ms: 0,
+            uses_reserve: false,
         }
     }
 }

@@ -147,6 +147,8 @@ impl Attachment<'_> {
                 "newer messages have the same offsets: consume them, create the topic again, and attach before clients publish",
             ));
         }
+        // The next owner then reads the index from the last entry, which may be among the attached ones.
+        list.info.properties.retain(|property| property.key != crate::LAST_LEDGER);
         // The cursors go first, so that no crash leaves the ledgers listed as consumed.
         self.rewind_all(context, first).await?;
         let value =

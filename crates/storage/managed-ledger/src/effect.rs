@@ -106,10 +106,10 @@ pub enum Effect {
     /// [`ManagedLedger::last_confirmed`](crate::ManagedLedger::last_confirmed) has advanced, so tailing readers can
     /// continue.
     NewEntries,
-    /// A write failed, and adds fail until [`Effect::WritesResumed`]. Disconnect the producers, so that they resend in
-    /// order.
+    /// A write or the creation of a ledger failed, and adds fail until [`Effect::WritesResumed`]. Disconnect the
+    /// producers, so that they resend in order.
     WritesInterrupted {
-        cause: BookieError,
+        cause: WriteFailure,
     },
     WritesResumed,
     /// Another broker now owns this managed ledger, or its metadata is inconsistent. It accepts no more adds or
@@ -136,6 +136,17 @@ pub type Effects = Vec<Effect>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CursorId(pub u64);
 
+/// Why a managed ledger refuses adds for now.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum WriteFailure {
+    /// An add has failed.
+    #[error(transparent)]
+    Add(BookieError),
+    /// There is no open ledger, and none could be created.
+    #[error(transparent)]
+    NoLedger(Arc<LedgerError>),
+}
+
 /// Why an add was not confirmed. Only `OutcomeUnknown` means that the entry may be stored.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AddError {
@@ -147,7 +158,7 @@ pub enum AddError {
     NotWritten(#[source] BookieError),
     /// The managed ledger is recovering from a failed write. Nothing was written, and a later retry can succeed.
     #[error("nothing was written: a write before it failed, and writing has not resumed")]
-    Recovering(#[source] BookieError),
+    Recovering(#[source] WriteFailure),
     /// Another broker owns the managed ledger. Entries that were already sent to a bookie fail with
     /// [`AddError::OutcomeUnknown`] instead.
     #[error("the managed ledger has another owner: {reason}")]

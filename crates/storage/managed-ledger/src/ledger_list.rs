@@ -17,13 +17,15 @@ use crate::remainder::Remainder;
 #[derive(Clone, Debug)]
 pub struct LedgerIter<'a>(vec_deque::Iter<'a, (LedgerId, LedgerSummary)>);
 
-/// The ledgers in order. The last one is open unless the managed ledger is terminated; only confirmed entries count.
+/// The ledgers in order. There may be none, and the last one may be open; only confirmed entries count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LedgerList {
     /// Sorted by ledger id. Most lists are short, and a `BTreeMap` node would allocate space for eleven elements.
     ledgers: VecDeque<(LedgerId, LedgerSummary)>,
     /// The number of them that are thinned.
     thinned: usize,
+    /// The id that follows that of every ledger that was ever listed. No later ledger has a lower one.
+    next_id: i64,
 }
 
 /// The size and state of one ledger in a [`LedgerList`].
@@ -55,6 +57,7 @@ impl Iterator for LedgerIter<'_> {
 
 impl LedgerList {
     pub(crate) fn insert(&mut self, ledger: LedgerId, summary: LedgerSummary) {
+        self.note_used(ledger);
         self.thinned += usize::from(summary.remainder.is_some());
         match self.find(ledger) {
             Ok(index) => {
@@ -74,6 +77,21 @@ impl LedgerList {
         if let Some((_, removed)) = self.find(ledger).ok().and_then(|index| self.ledgers.remove(index)) {
             self.thinned -= usize::from(removed.remainder.is_some());
         }
+    }
+
+    /// Records that all later ledgers have a higher id than this one.
+    pub(crate) fn note_used(&mut self, ledger: LedgerId) {
+        self.next_id = self.next_id.max(ledger.0.saturating_add(1));
+    }
+
+    /// Returns the highest id that was ever listed or noted, or -1.
+    pub(crate) fn highest_id(&self) -> LedgerId {
+        LedgerId(self.next_id - 1)
+    }
+
+    /// Returns the last ledger, which may be empty.
+    pub(crate) fn newest(&self) -> Option<(LedgerId, &LedgerSummary)> {
+        self.iter().next_back()
     }
 
     /// Returns the number of thinned ledgers.
@@ -136,20 +154,22 @@ impl LedgerList {
         self.iter().map(|(_, part)| part.count()).sum()
     }
 
-    /// Returns the last entry. If there are no entries, returns the position before the first entry of the last ledger.
+    /// Returns the last entry. If there are no entries, returns the position before the first entry of the last ledger,
+    /// or without a ledger, [`LedgerList::start`].
     pub(crate) fn last(&self) -> Position {
         let with_entries = self.iter().rev().find(|(_, part)| part.entries > 0);
         match with_entries.or(self.iter().next_back()) {
             Some((ledger, part)) => Position { ledger, entry: EntryId(part.entries as i64 - 1) },
-            None => Position::EARLIEST,
+            None => self.start(),
         }
     }
 
-    /// Returns the position before the first entry.
+    /// Returns the position before the first entry. Without a ledger, it lies after all entries that were trimmed and
+    /// before all that will be added.
     pub(crate) fn start(&self) -> Position {
         match self.iter().next() {
             Some((ledger, _)) => Position { ledger, entry: EntryId::NONE },
-            None => Position::EARLIEST,
+            None => Position::new(self.next_id, -1),
         }
     }
 
@@ -183,7 +203,8 @@ impl LedgerList {
             Some((ledger, part)) if ledger > position.ledger => {
                 Position { ledger, entry: EntryId(part.entries as i64) }
             }
-            _ => position,
+            Some(_) => position,
+            None => position.max(self.start().next_entry()),
         }
     }
 
@@ -209,9 +230,9 @@ impl LedgerList {
         self.get(position.ledger).is_some_and(|part| part.contains(position.entry.0))
     }
 
-    /// Whether a ledger is missing although later ones are listed.
+    /// Whether a ledger is missing although later ones are listed, or all are trimmed.
     pub(crate) fn is_trimmed(&self, ledger: LedgerId) -> bool {
-        self.find(ledger).is_err_and(|index| index < self.ledgers.len())
+        self.find(ledger).is_err_and(|index| index < self.ledgers.len() || ledger < self.start().ledger)
     }
 
     /// Counts the entries after `after`, up to and including `through`.
@@ -407,6 +428,15 @@ mod tests {
         }
         line.remove(LedgerId(5));
         assert_eq!(line.thinned(), 0);
+    }
+
+    #[test]
+    fn a_list_without_ledgers_lies_between_the_trimmed_ones_and_the_next() {
+        let mut line = ledger_list(&[(7, 3)]);
+        line.remove(LedgerId(7));
+        assert_eq!((line.last(), line.start()), (Position::new(8, -1), Position::new(8, -1)));
+        assert_eq!(line.following(Position::new(7, 0)), Position::new(8, 0));
+        assert_eq!([7, 8].map(|ledger| line.is_trimmed(LedgerId(ledger))), [true, false]);
     }
 
     #[test]

@@ -21,6 +21,11 @@
 //! - An acknowledgement whose [`Effect::AckDone`] reported `Ok` is durable.
 //! - A ledger is listed in `ManagedLedgerInfo` before an add to it is confirmed, and is removed from there before it is
 //!   deleted.
+//! - Only adding needs a bookie that accepts entries. The first add creates a ledger, and a cursor that cannot have one
+//!   is stored in its node. So opening, reading, acknowledging, trimming and deleting work while all disks are full.
+//! - Every owner writes the node when it opens. A former owner's open ledger is fenced by then, and a ledger that it
+//!   creates later cannot be listed.
+//! - The last listed ledger is on bookies unless the log is terminated, because Pulsar drops it from the list otherwise.
 //! - The message index never decreases. With [`ManagedLedgerConfig::max_messages_per_entry`], no value is given out
 //!   twice, even after entries were lost; see `next_index`.
 //! - An object in tiered storage is named in `ManagedLedgerInfo` before it exists, and a ledger leaves its bookies only
@@ -34,7 +39,7 @@
 //! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
 //! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
 //!   them.
-//! - To change what a full disk does to a topic, start at `Writing::Refusing` in `managed_ledger` and `Next::InNode` in
+//! - To change what a full disk does to a topic, start at `Interruption` in `managed_ledger` and `Next::InNode` in
 //!   `cursor`.
 //! - To change how lost entries are handled, start at `replay` in `managed_ledger::opening` for cursors, and at
 //!   [`ManagedLedger::skip_lost`] for readers.
@@ -90,13 +95,15 @@ pub use config::{
     quorums_of_policy,
 };
 pub use cursor::{Ack, CursorCounts, CursorStats, InitialPosition, NewCursor, OBSOLETE_LEDGER};
-pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
+pub use effect::{
+    AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError, WriteFailure,
+};
 pub use entry::Entry;
 pub use expired::Expired;
 pub use find::Scanned;
 pub use ledger_list::LedgerIter;
 pub use managed_ledger::creation::{CREATED_MS, node_property};
-pub use managed_ledger::info::NEXT_INDEX;
+pub use managed_ledger::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger};
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::upkeep::after;
 pub use managed_ledger::write_cache::{LostTails, WriteCacheStats};

@@ -18,7 +18,7 @@ pub(crate) fn rollover_is_due(config: &ManagedLedgerConfig, entries: u64, bytes:
 }
 
 /// Returns the ledgers to delete, oldest first. `slowest` is the mark-delete position of the slowest durable cursor, or
-/// `None` if there is no durable cursor. The last ledger is never deleted.
+/// `None` if there is no durable cursor. The last ledger stays if it is empty, because deleting it would free nothing.
 ///
 /// A closed, consumed ledger is deleted if it is older than the retention time, or if the topic still has the retention
 /// size without it and the ledgers chosen before it. The search ends at the first ledger that stays.
@@ -28,11 +28,11 @@ pub(crate) fn trimmable(
     retention: Retention,
     unix_ms: u64,
 ) -> Vec<LedgerId> {
-    let count = ledger_list.len();
+    let count = ledger_list.len() - usize::from(ledger_list.newest().is_some_and(|(_, part)| part.entries == 0));
     let total = std::cell::LazyCell::new(|| ledger_list.bytes());
     let mut chosen_bytes = 0;
     let mut chosen = Vec::new();
-    for (ledger, part) in ledger_list.iter().take(count.saturating_sub(1)) {
+    for (ledger, part) in ledger_list.iter().take(count) {
         let Some(closed_ms) = part.closed_ms else { break };
         let consumed = slowest.is_none_or(|mark_delete| {
             ledger < mark_delete.ledger

@@ -24,7 +24,7 @@ use crate::appender::{Appender, WriterResponse};
 use crate::cache::{CacheBudget, EntryCache};
 use crate::config::{ManagedLedgerConfig, Retention};
 use crate::discarding::{DiscardCounts, Gate, Permit, Reason, Unit};
-use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
+use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now, WriteFailure};
 use crate::expired::{EXPIRED, Expired};
 use crate::formats::KeyValue;
 use crate::ledger_list::{LedgerIter, LedgerList};
@@ -94,6 +94,8 @@ pub struct ManagedLedger {
     unknown: OnDemand<Vec<u8>>,
     /// Version of the metadata node, which the next compare-and-set expects.
     info_version: i64,
+    /// See [`info::LAST_LEDGER`].
+    token: u64,
     /// The head in that version of the node, if the list is paged; see [`stored_list`](crate::stored_list).
     head: Option<Arc<Head>>,
     /// The compare-and-set of `ManagedLedgerInfo` that is in flight or waiting for a retry. There is at most one at a
@@ -113,6 +115,7 @@ pub struct ManagedLedger {
     shadow: Option<Box<Shadow>>,
 
     writing: Writing,
+    interruption: Option<Box<Interruption>>,
     /// A next ledger that the node may list although it has taken no adds; see [`overlap`].
     listed_ahead: Option<LedgerId>,
     /// When the managed ledger was created, in Unix milliseconds.
@@ -125,7 +128,7 @@ pub struct ManagedLedger {
     /// Adds that were sent to the open ledger and are not confirmed yet, in order.
     adding: VecDeque<PendingAdd>,
     /// Adds that are waiting for the next ledger, in order.
-    queued: OnDemand<VecDeque<NewEntry>>,
+    queued: OnDemand<VecDeque<Add>>,
     /// Index of the next message to be sent.
     sent_index: u64,
     /// Index of the next message to be confirmed.
@@ -161,6 +164,12 @@ pub struct ManagedLedger {
 
 /// The state of the write path.
 enum Writing {
+    /// All listed ledgers are closed, and nothing has asked for a new one.
+    Idle,
+    /// All listed ledgers are closed, and a new one is being created. Adds are queued.
+    Creating,
+    /// That ledger exists, and waits until the node can be written. Adds are queued.
+    Created(Box<Appender>),
     /// Adds are sent to this ledger.
     Open {
         appender: Box<Appender>,
@@ -168,7 +177,7 @@ enum Writing {
         opened_ms: u64,
         roll: Roll,
     },
-    /// The open ledger is being sealed and the next one recorded in `ManagedLedgerInfo`. Adds are queued.
+    /// The end of the open ledger, the next ledger, or both are being recorded in `ManagedLedgerInfo`. Adds are queued.
     Switching,
     /// A write failed, and this ledger is being recovered to find its last entry. Adds are rejected.
     Recovering {
@@ -176,15 +185,6 @@ enum Writing {
         /// The last confirmed entry and the length at which to close the ledger, or `None` if another client fenced it.
         confirmed: Option<(EntryId, u64)>,
         step: Recovery,
-        cause: Box<BookieError>,
-    },
-    /// Recovery is complete and this is the next ledger, but adds are rejected until its bookies accept entries.
-    /// Consumed ledgers are still trimmed, which is how a full disk regains free space.
-    Refusing {
-        appender: Box<Appender>,
-        cause: Box<BookieError>,
-        /// When to check the bookies again, in monotonic milliseconds; `None` while a check is running.
-        check_at: Option<u64>,
     },
     /// This is the managed ledger of a shadow topic, which never takes adds.
     Borrowing,
@@ -193,6 +193,23 @@ enum Writing {
     Fenced {
         reason: String,
     },
+}
+
+/// The time after a failure in which adds are rejected. It ends when bookies accept entries and a ledger is open; if
+/// producers reconnected earlier, they would fail and reconnect endlessly. Consumed ledgers are still trimmed, which is
+/// how a full disk regains free space.
+struct Interruption {
+    cause: WriteFailure,
+    check: Check,
+}
+
+/// Progress of finding out whether bookies accept entries again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// The next check is due at this time (monotonic milliseconds).
+    At(u64),
+    Running,
+    Passed,
 }
 
 /// Progress of the rollover to the next ledger.
@@ -209,16 +226,17 @@ enum Roll {
 enum Recovery {
     /// The failed ledger is being closed to determine its last entry.
     Finding,
-    /// The last entry is known.
+    /// The last entry is known, and waits until the node can be written.
     Found(Recovered),
-    /// The next ledger is being created.
-    Creating(Recovered),
-    /// The next ledger exists, and waits until the node can be written.
-    Created(Recovered, Box<Appender>),
-    /// The next ledger is being recorded in `ManagedLedgerInfo`; see `info_put`.
-    Recording,
     /// A step failed, and recovery restarts at this time (monotonic milliseconds).
     RetryAt(u64),
+}
+
+/// An add that has not been sent yet.
+struct Add {
+    entry: NewEntry,
+    /// See [`ManagedLedger::add_from_reserve`].
+    from_reserve: bool,
 }
 
 /// An add that was sent to the open ledger and is not confirmed yet.
@@ -230,6 +248,7 @@ struct PendingAdd {
     messages: u32,
     /// Size of the payload including the broker entry metadata.
     bytes: usize,
+    from_reserve: bool,
 }
 
 const RETRY_MS: u64 = 1000;
@@ -392,7 +411,29 @@ impl ManagedLedger {
     pub fn is_writable(&self) -> bool {
         self.closing.is_none()
             && self.terminating.is_empty()
-            && matches!(self.writing, Writing::Open { .. } | Writing::Switching)
+            && self.interruption.is_none()
+            && matches!(
+                self.writing,
+                Writing::Idle | Writing::Creating | Writing::Created(_) | Writing::Open { .. } | Writing::Switching
+            )
+    }
+
+    /// Returns why adds are rejected until [`Effect::WritesResumed`], if they are.
+    #[must_use]
+    pub fn write_failure(&self) -> Option<&WriteFailure> {
+        self.interruption.as_ref().map(|interruption| &interruption.cause)
+    }
+
+    /// Starts creating a ledger if none is open, so that the first add need not wait for all of that.
+    pub fn expect_adds(&mut self, out: &mut Effects) {
+        if matches!(self.writing, Writing::Idle) && self.is_writable() {
+            self.create_ledger(out);
+        }
+    }
+
+    fn create_ledger(&mut self, out: &mut Effects) {
+        self.writing = Writing::Creating;
+        run(out, Purpose::NextLedger, self.data_ledger());
     }
 
     /// Returns the sizes, write state and ledgers for topic statistics.
@@ -404,9 +445,10 @@ impl ManagedLedger {
             pending_adds: self.adding.len() + self.queued.len(),
             cached_bytes: self.cache.bytes(),
             state: match &self.writing {
-                Writing::Open { .. } | Writing::Borrowing => WriteState::Open,
-                Writing::Switching => WriteState::Switching,
-                Writing::Recovering { .. } | Writing::Refusing { .. } => WriteState::Recovering,
+                Writing::Recovering { .. } => WriteState::Recovering,
+                _ if self.interruption.is_some() => WriteState::Recovering,
+                Writing::Idle | Writing::Open { .. } | Writing::Borrowing => WriteState::Open,
+                Writing::Creating | Writing::Created(_) | Writing::Switching => WriteState::Switching,
                 Writing::Terminated => WriteState::Terminated,
                 Writing::Closed => WriteState::Closed,
                 Writing::Fenced { .. } => WriteState::Fenced,
@@ -424,27 +466,47 @@ impl ManagedLedger {
 
     /// Appends an entry. [`Effect::Added`] or [`Effect::AddFailed`] follows, in the order of the adds, now or later.
     pub fn add(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
-        assert!(entry.messages > 0, "an entry holds at least one message");
+        self.accept(now, Add { entry, from_reserve: false }, out);
+    }
+
+    /// Works like [`ManagedLedger::add`] for a small entry without which no space can be freed, such as the end of a
+    /// transaction. It may use the [reserve](ledger::reserve) of full disks, and is also accepted between
+    /// [`Effect::WritesInterrupted`] and [`Effect::WritesResumed`], once the failed ledger is recovered.
+    pub fn add_from_reserve(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
+        self.accept(now, Add { entry, from_reserve: true }, out);
+    }
+
+    #[inline]
+    fn accept(&mut self, now: Now, add: Add, out: &mut Effects) {
+        assert!(add.entry.messages > 0, "an entry holds at least one message");
         let refused = match &self.writing {
             _ if !self.terminating.is_empty() => AddError::Terminated,
             _ if self.closing.is_some() => AddError::Closed,
-            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => {
-                return self.queued.push_back(entry);
+            writing
+                if let Some(interruption) = &self.interruption
+                    && (!add.from_reserve || matches!(writing, Writing::Recovering { .. })) =>
+            {
+                AddError::Recovering(interruption.cause.clone())
             }
-            Writing::Switching => return self.queued.push_back(entry),
-            Writing::Open { .. } if !self.queued.is_empty() || !self.has_room_for(now, &entry) => {
-                self.queued.push_back(entry);
+            Writing::Idle => {
+                self.queued.push_back(add);
+                return self.create_ledger(out);
+            }
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => {
+                return self.queued.push_back(add);
+            }
+            Writing::Creating | Writing::Created(_) | Writing::Switching => return self.queued.push_back(add),
+            Writing::Open { .. } if !self.queued.is_empty() || !self.has_room_for(now, &add.entry) => {
+                self.queued.push_back(add);
                 return self.send_queued(now, out);
             }
-            Writing::Open { .. } => return self.send(now, entry, out),
-            Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
-                AddError::Recovering((**cause).clone())
-            }
+            Writing::Open { .. } => return self.send(now, add, out),
+            Writing::Recovering { .. } => unreachable!("a failed write interrupts the adds"),
             Writing::Terminated => AddError::Terminated,
             Writing::Closed | Writing::Borrowing => AddError::Closed,
             Writing::Fenced { reason } => AddError::Fenced { reason: reason.clone() },
         };
-        out.push(Effect::AddFailed { token: entry.token, error: refused });
+        out.push(Effect::AddFailed { token: add.entry.token, error: refused });
     }
 
     /// Whether adds wait for the next ledger, which is ready. They do not begin to wait behind another write of the
@@ -454,10 +516,11 @@ impl ManagedLedger {
     }
 
     /// Sends an entry to the open ledger.
-    fn send(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
+    fn send(&mut self, now: Now, Add { entry, from_reserve }: Add, out: &mut Effects) {
         let Writing::Open { appender, .. } = &mut self.writing else {
             unreachable!("the caller checked that the ledger is open")
         };
+        appender.use_reserve(from_reserve || self.config.uses_reserve);
         let first_index = self.sent_index;
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
@@ -483,6 +546,7 @@ impl ManagedLedger {
             first_index,
             messages: entry.messages,
             bytes,
+            from_reserve,
         });
     }
 
@@ -564,7 +628,6 @@ impl ManagedLedger {
         for add in self.adding.drain(..) {
             out.push(Effect::AddFailed { token: add.token, error: error.clone() });
         }
-        self.fail_queued(&AddError::Recovering(cause.clone()), out);
         // If the ledger was fenced, the client that fenced it decides its last entry. Otherwise it ends at the last
         // confirmed entry.
         let confirmed = match &self.writing {
@@ -576,20 +639,33 @@ impl ManagedLedger {
         // If the ledger failed while still empty, as on a full disk, wait before creating another.
         let failed_empty = self.ledger_list.get(ledger).is_none_or(|part| part.entries == 0);
         let step = if failed_empty { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
-        let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
+        let recovering = Writing::Recovering { ledger, confirmed, step };
         let unused_ledger = match std::mem::replace(&mut self.writing, recovering) {
             Writing::Open { roll: Roll::Ready(next), .. } if self.listed_ahead.is_none() => Some(next.ledger()),
             _ => None,
         };
         out.extend(unused_ledger.map(delete_ledger));
-        out.push(Effect::WritesInterrupted { cause });
+        self.interrupt(WriteFailure::Add(cause), now.monotonic_ms, out);
         if !failed_empty {
             run(out, Purpose::Recover, Work::Recover { ledger, confirmed });
         }
     }
 
+    /// Rejects the queued adds and new ones. An interruption that goes on keeps its first cause.
+    fn interrupt(&mut self, cause: WriteFailure, check_at_ms: u64, out: &mut Effects) {
+        self.fail_queued(&AddError::Recovering(cause.clone()), out);
+        let check = Check::At(check_at_ms);
+        match &mut self.interruption {
+            Some(interruption) => interruption.check = check,
+            None => {
+                self.interruption = Some(Box::new(Interruption { cause: cause.clone(), check }));
+                out.push(Effect::WritesInterrupted { cause });
+            }
+        }
+    }
+
     fn fail_queued(&mut self, error: &AddError, out: &mut Effects) {
-        let failed = |entry: NewEntry| Effect::AddFailed { token: entry.token, error: error.clone() };
+        let failed = |add: Add| Effect::AddFailed { token: add.entry.token, error: error.clone() };
         out.extend(self.queued.take_all().into_iter().map(failed));
     }
 
@@ -677,6 +753,7 @@ impl ManagedLedger {
             self.trim(now, out);
         }
         self.drive_writing(now, out);
+        self.drive_interruption(now, out);
         self.drive_held(now, out);
         self.drive_cursors(now, out);
         self.drive_terminating(now, out);
@@ -707,35 +784,52 @@ impl ManagedLedger {
                 }
             }
             Writing::Open { roll: Roll::Ready(_), .. } if self.info_put.is_none() => self.advance_rollover(now, out),
-            Writing::Refusing { check_at, .. } if check_at.is_some_and(|at| at <= now.monotonic_ms) => {
-                *check_at = None;
-                run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
+            Writing::Idle if !self.queued.is_empty() => self.create_ledger(out),
+            Writing::Created(_) if self.info_put.is_none() => {
+                let Writing::Created(next) = std::mem::replace(&mut self.writing, Writing::Switching) else { return };
+                self.put_switched(None, Some(next), None, out);
             }
             Writing::Recovering { ledger, confirmed, step, .. } => match std::mem::replace(step, Recovery::Finding) {
                 Recovery::RetryAt(at) if at <= now.monotonic_ms => {
                     run(out, Purpose::Recover, Work::Recover { ledger: *ledger, confirmed: *confirmed });
                 }
-                Recovery::Found(found) => {
-                    *step = Recovery::Creating(found);
-                    run(out, Purpose::NextLedger, self.data_ledger());
-                }
-                Recovery::Created(found, next) if self.info_put.is_none() => {
-                    *step = Recovery::Recording;
-                    self.record_recovered(now, found, next, out);
-                }
+                Recovery::Found(found) if self.info_put.is_none() => self.record_recovered(now, found, out),
                 other => *step = other,
             },
             _ => {}
         }
     }
 
+    /// Takes the next step towards [`Effect::WritesResumed`].
+    fn drive_interruption(&mut self, now: Now, out: &mut Effects) {
+        let is_ending = self.closing.is_some() || !self.terminating.is_empty();
+        let Some(interruption) = self.interruption.as_mut().filter(|_| !is_ending) else { return };
+        if self.config.uses_reserve && matches!(interruption.check, Check::At(at) if at <= now.monotonic_ms) {
+            interruption.check = Check::Passed;
+        }
+        match (interruption.check, &self.writing) {
+            (Check::At(at), Writing::Idle | Writing::Open { .. }) if at <= now.monotonic_ms => {
+                interruption.check = Check::Running;
+                run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
+            }
+            (Check::Passed, Writing::Idle) => self.create_ledger(out),
+            (Check::Passed, Writing::Open { .. }) => {
+                self.interruption = None;
+                out.push(Effect::WritesResumed);
+            }
+            (Check::At(_) | Check::Running | Check::Passed, _) => {}
+        }
+    }
+
     /// Returns the task that creates the next ledger for the topic's entries.
     fn data_ledger(&self) -> Work {
-        // Create the ledger even on bookies that reject entries, because consumed entries can be trimmed only once
-        // their ledger is sealed.
+        let mut custom = opening::custom_metadata(&self.config, &self.name, None);
+        custom.extend(self.queued.iter().any(|add| add.from_reserve).then(ledger::reserve::request));
         Work::CreateLedger {
+            // Adds may be waiting for the first ledger, so it takes a reserved id if there is one.
+            previous: matches!(self.writing, Writing::Creating).then(|| self.ledger_list.highest_id()),
             quorums: self.config.quorums,
-            custom: opening::custom_metadata(&self.config, &self.name, None),
+            custom,
             only_if_writable: false,
         }
     }
@@ -774,9 +868,13 @@ impl ManagedLedger {
                     out.push(Effect::NewEntries);
                 }
             }
-            (Purpose::Resume, Outcome::Writable(result)) => self.resume(now, result.is_ok(), out),
+            (Purpose::Resume, Outcome::Writable(result)) => {
+                if let Some(interruption) = self.interruption.as_mut().filter(|one| one.check == Check::Running) {
+                    interruption.check =
+                        if result.is_ok() { Check::Passed } else { Check::At(now.monotonic_ms + RETRY_MS) };
+                }
+            }
             (Purpose::Info, Outcome::InfoPut(result)) => self.info_was_put(now, result, out),
-            (Purpose::CloseLedger, Outcome::Closed(result)) => self.ledger_was_closed(result, out),
             (Purpose::Read { first }, Outcome::Read(Err(error))) if error.lost().is_some() => {
                 self.read_found_nothing(now, first, error, out);
             }
@@ -806,6 +904,14 @@ impl ManagedLedger {
         created: Result<Box<Appender>, ledger::LedgerError>,
         out: &mut Effects,
     ) {
+        // A creation that began before a write failed can end after a later one.
+        let created = created.and_then(|next| match next.ledger() {
+            ledger if ledger > self.ledger_list.highest_id() => Ok(next),
+            ledger => {
+                out.push(delete_ledger(ledger));
+                Err(ledger::LedgerError::Exists { ledger })
+            }
+        });
         match &created {
             Ok(_) => self.failed_ledgers.succeeded(),
             Err(error) if self.failed_ledgers.failed() => {
@@ -815,15 +921,19 @@ impl ManagedLedger {
         }
         match (&mut self.writing, created) {
             (Writing::Open { roll: roll @ Roll::Creating, .. }, Ok(next)) => *roll = Roll::Ready(next),
-            (Writing::Open { roll: roll @ Roll::Creating, .. }, Err(_)) => {
+            (Writing::Open { roll: roll @ Roll::Creating, appender, .. }, Err(error)) => {
                 *roll = Roll::RetryAt(now.monotonic_ms + RETRY_MS);
+                // No ledger can take entries, so ending this one costs nothing, and lets it be trimmed.
+                let is_useless = appender.is_quiet()
+                    && matches!(error, ledger::LedgerError::NotEnoughBookies(lack) if lack.available < appender.ack_quorum());
+                if is_useless && self.is_drained() && self.queued.is_empty() && self.info_put.is_none() {
+                    self.switch(now, out);
+                }
             }
-            (Writing::Recovering { step, .. }, created) if matches!(step, Recovery::Creating(_)) => {
-                let Recovery::Creating(found) = *step else { return };
-                *step = match created {
-                    Ok(next) => Recovery::Created(found, next),
-                    Err(_) => Recovery::RetryAt(now.monotonic_ms + RETRY_MS),
-                };
+            (Writing::Creating, Ok(next)) => self.writing = Writing::Created(next),
+            (Writing::Creating, Err(error)) => {
+                self.writing = Writing::Idle;
+                self.interrupt(WriteFailure::NoLedger(Arc::new(error)), now.monotonic_ms + RETRY_MS, out);
             }
             // The ledger is no longer needed, because a write failed or the managed ledger was fenced in the meantime.
             (_, Ok(next)) => out.push(delete_ledger(next.ledger())),
@@ -832,7 +942,7 @@ impl ManagedLedger {
     }
 
     /// Starts sending adds to the new ledger, once it is recorded in `ManagedLedgerInfo`.
-    fn open_for_adds(&mut self, now: Now, mut appender: Box<Appender>, out: &mut Effects) {
+    fn start_adding(&mut self, now: Now, mut appender: Box<Appender>, out: &mut Effects) {
         self.assert_drained();
         appender.cleanup.named();
         self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
@@ -856,34 +966,6 @@ impl ManagedLedger {
         assert_eq!(self.sent_index, self.confirmed_index, "`{name}` has given out indexes that are not confirmed");
     }
 
-    /// Called after a failed write, once the next ledger is recorded. Adds resume only when its bookies accept entries;
-    /// if producers reconnected earlier, they would fail and reconnect endlessly.
-    pub(super) fn open_when_writable(&mut self, appender: Box<Appender>, out: &mut Effects) {
-        let Writing::Recovering { cause, .. } = &self.writing else {
-            unreachable!("the caller checked that recovery is in progress")
-        };
-        let cause = cause.clone();
-        self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
-        self.writing = Writing::Refusing { appender, cause, check_at: None };
-        run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
-    }
-
-    /// Handles the result of checking whether the bookies accept entries.
-    fn resume(&mut self, now: Now, is_writable: bool, out: &mut Effects) {
-        match std::mem::replace(&mut self.writing, Writing::Closed) {
-            Writing::Refusing { appender, .. } if is_writable => {
-                self.open_for_adds(now, appender, out);
-                out.push(Effect::WritesResumed);
-            }
-            Writing::Refusing { appender, cause, .. } => {
-                let check_at = Some(now.monotonic_ms + RETRY_MS);
-                self.writing = Writing::Refusing { appender, cause, check_at };
-            }
-            // The managed ledger was fenced or closed in the meantime.
-            other => self.writing = other,
-        }
-    }
-
     /// Fails all pending operations and rejects new ones, because another broker owns this managed ledger.
     fn fence(&mut self, reason: String, out: &mut Effects) {
         if matches!(self.writing, Writing::Fenced { .. } | Writing::Closed) {
@@ -899,6 +981,7 @@ impl ManagedLedger {
         }
         self.fail_queued(&AddError::Fenced { reason: reason.clone() }, out);
         self.writing = Writing::Fenced { reason: reason.clone() };
+        self.interruption = None;
         self.abandon_info_writes(&CursorError::Fenced { reason: reason.clone() }, out);
         self.fence_offloader(out);
         self.fail_cursors(&reason, out);
@@ -941,7 +1024,7 @@ pub enum WriteState {
     Open,
     /// Adds are queued for the next ledger.
     Switching,
-    /// Adds fail until the ledger whose write failed has been recovered and bookies accept entries again.
+    /// Adds fail until bookies accept entries again and a new ledger is open.
     Recovering,
     Terminated,
     Closed,

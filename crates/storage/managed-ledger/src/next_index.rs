@@ -130,9 +130,7 @@ pub(crate) async fn had_single_copy_before(
     path: String,
     open: [Option<LedgerId>; 2],
 ) -> Result<bool, LedgerError> {
-    let node = context.ledgers.store().get(&path).await;
-    let node = node.map_err(|source| LedgerError::Metadata { doing: "read", path, source })?;
-    let before = node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId);
+    let before = stored_id(context, path).await?;
     for ledger in open {
         if let Some(ledger) = ledger
             && Some(ledger) < before
@@ -142,6 +140,25 @@ pub(crate) async fn had_single_copy_before(
         }
     }
     Ok(false)
+}
+
+/// Works like [`had_single_copy_before`] for a [settled](crate::is_settled) log whose highest ledger id is `last`. If its
+/// node is an older copy too, the log may have had later ledgers.
+pub(crate) async fn was_settled_before(
+    context: &Context,
+    path: String,
+    last: LedgerId,
+    config: &ManagedLedgerConfig,
+) -> Result<bool, LedgerError> {
+    let has_single_copies = config.quorums.map_or(context.ledgers.has_single_copies(), |quorums| quorums.ack() <= 1);
+    Ok(has_single_copies && Some(last) < stored_id(context, path).await?)
+}
+
+/// Reads a node that holds a ledger id.
+async fn stored_id(context: &Context, path: String) -> Result<Option<LedgerId>, LedgerError> {
+    let node = context.ledgers.store().get(&path).await;
+    let node = node.map_err(|source| LedgerError::Metadata { doing: "read", path, source })?;
+    Ok(node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId))
 }
 
 async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {

@@ -68,7 +68,6 @@ pub(crate) enum Purpose {
     Resume,
     /// Writes the `ManagedLedgerInfo` in `info_put`.
     Info,
-    CloseLedger,
     Read {
         first: Position,
     },
@@ -97,6 +96,8 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) enum Work {
     CreateLedger {
+        /// See [`create_ledger`].
+        previous: Option<LedgerId>,
         /// See [`ManagedLedgerConfig::quorums`].
         quorums: Option<Quorums>,
         /// The custom metadata of the new ledger.
@@ -116,12 +117,6 @@ pub(crate) enum Work {
         ledger: LedgerId,
         /// The writer's last confirmed entry and the ledger's length, or `None` if the ledger was fenced.
         confirmed: Option<(EntryId, u64)>,
-    },
-    /// Closes a ledger that this process writes.
-    Close {
-        ledger: LedgerId,
-        last: EntryId,
-        length: u64,
     },
     PutInfo(Arc<InfoWork>),
     /// Writes a cursor's node by compare-and-set.
@@ -190,7 +185,6 @@ pub(crate) enum Outcome {
     EnsembleChanged(EnsembleChangeOutcome),
     Writable(Result<(), LedgerError>),
     Recovered(Result<Recovered, LedgerError>),
-    Closed(Result<(), LedgerError>),
     InfoPut(Result<Written, PutError>),
     Put(Result<Stat, PutError>),
     /// The new node of a cursor, and the version that the managed ledger's node had afterwards.
@@ -237,10 +231,10 @@ impl Task {
     /// runtime.
     pub async fn run(self, context: &Context) -> TaskResult {
         let outcome = match self.work {
-            Work::CreateLedger { quorums, custom, only_if_writable } => {
+            Work::CreateLedger { previous, quorums, custom, only_if_writable } => {
                 let refused = if only_if_writable { check_writable(context, quorums).err() } else { None };
                 Outcome::Created(match refused {
-                    None => create_ledger(context, None, quorums, custom).await,
+                    None => create_ledger(context, previous, quorums, custom).await,
                     Some(error) => Err(error),
                 })
             }
@@ -258,7 +252,6 @@ impl Task {
                 }
                 Outcome::Recovered(recover(context, ledger, confirmed).await)
             }
-            Work::Close { ledger, last, length } => Outcome::Closed(context.ledgers.close(ledger, last, length).await),
             Work::PutInfo(work) => Outcome::InfoPut(Box::pin(work.run(context)).await),
             Work::Put { path, value, expected } => {
                 Outcome::Put(put(&*context.metadata, &path, value, expected).await.map_err(PutError::Put))
@@ -375,7 +368,7 @@ pub(crate) async fn read(
 }
 
 /// Writes a node by compare-and-set, and may be repeated after an unknown outcome. If the node already holds `value`,
-/// the write counts as successful, because every value names a ledger or a version that no other writer uses.
+/// the write counts as successful, because every value names a ledger, a version or a token that no other writer uses.
 ///
 /// The node must also have the version that this write gives it. A new owner rewrites a cursor's node with the same
 /// value, and the previous owner would escape that fence by adopting the new version.

@@ -4,6 +4,7 @@
 mod carrying;
 mod catch_up;
 mod corruption;
+mod first_ledger;
 mod fixture;
 mod gaps;
 mod handover;

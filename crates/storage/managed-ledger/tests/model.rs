@@ -240,7 +240,8 @@ fn reopen(model: &mut Model, fixture: &mut Fixture) -> (ManagedLedger, Driver) {
     for subscription in model.subscriptions.values_mut() {
         subscription.receipts.clear();
     }
-    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    let mut ml = if model.next_token.is_multiple_of(3) { fixture.open() } else { fixture.open_idle() };
+    let mut driver = Driver::default();
     model.check(fixture, &mut driver, &mut ml);
     *fixture.store.fault_rate.lock() = fault_rate;
     (ml, driver)
@@ -265,7 +266,7 @@ fn play(seed: u64) -> Model {
         confirmed_receipts: 0,
         ledgers_seen: BTreeSet::new(),
     };
-    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    let (mut ml, mut driver) = (fixture.open_idle(), Driver::default());
     for name in SUBSCRIPTIONS {
         let new = NewCursor {
             name: name.to_owned(),

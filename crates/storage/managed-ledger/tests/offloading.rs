@@ -213,6 +213,8 @@ impl World {
     }
 
     fn check_named_data_exists(&self) {
+        let last = self.listed().pop();
+        assert!(last.is_none_or(|last| self.is_on_bookies(last.ledger_id)), "Pulsar would drop the last ledger");
         for info in self.listed() {
             let context = info.offload_context.unwrap_or_default();
             let object = context.uuid().and_then(|uuid| self.storage.objects.lock().get(&uuid).map(Vec::len));
@@ -309,6 +311,22 @@ fn a_crash_at_any_write_loses_nothing_and_leaves_nothing() {
             crashes += 1;
         }
         assert!(crashes >= 20, "only {crashes} writes were tried");
+    }
+}
+
+#[test]
+fn the_last_ledger_leaves_its_bookies_only_with_a_successor() {
+    let mut world = World::new(1, 0);
+    let mut owner = world.open();
+    (0..ENTRIES_PER_LEDGER).for_each(|token| owner.driver.add_published(&world.fixture, &mut owner.ml, token, 1000));
+    // The owner crashes before its rollover.
+    owner.driver.deliver(&world.fixture, &mut owner.ml, usize::MAX);
+    world.configure(offloading());
+    for places in ["o", "ob"] {
+        let mut owner = Owner { ml: world.fixture.open_idle(), driver: Driver::default() };
+        (0..2).for_each(|_| world.pass(&mut owner));
+        assert_eq!((world.listed().len(), &*world.places()), (2, places));
+        assert_eq!(world.read_all(&mut owner).len() as u64, ENTRIES_PER_LEDGER);
     }
 }
 

@@ -260,8 +260,7 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
     fixture.bookie.set_read_only(true);
     add(&fixture, &mut ml, &mut driver, 3..5);
     assert_eq!(settle(&mut fixture, &mut ml, &mut driver), ["!3", "!4", "interrupted"]);
-    // The next ledger exists, but writes do not resume yet.
-    assert_eq!(ledger_ids(&fixture), [0, 1]);
+    assert_eq!(ledger_ids(&fixture), [0]);
     let mut out = Effects::new();
     driver.add(&fixture, &mut ml, 5, 1);
     let refused = driver.seen.pop();
@@ -272,7 +271,7 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
         driver.tick(&fixture, &mut ml);
         assert_eq!(settle(&mut fixture, &mut ml, &mut driver), [""; 0]);
     }
-    assert_eq!(ledger_ids(&fixture), [0, 1], "no further unusable ledgers are created");
+    assert_eq!(ledger_ids(&fixture), [0], "no unusable ledgers are created");
     // Acknowledging and trimming still work, and free disk space.
     ml.ack(fixture.now, id, &Ack::Cumulative { position: Position::new(0, 2), remaining: vec![] }, Some(9), &mut out);
     driver.take(&mut out);
@@ -280,7 +279,7 @@ fn on_a_full_disk_adds_are_refused_and_what_is_consumed_is_trimmed() {
     fixture.advance_clock(1000);
     driver.tick(&fixture, &mut ml);
     settle(&mut fixture, &mut ml, &mut driver);
-    assert_eq!(ledger_ids(&fixture), [1]);
+    assert_eq!(ledger_ids(&fixture), [0; 0]);
     fixture.bookie.set_read_only(false);
     fixture.advance_clock(1000);
     driver.tick(&fixture, &mut ml);
@@ -345,7 +344,8 @@ fn acknowledgements_go_into_the_node_while_no_cursor_ledger_can_be_created() {
 #[test]
 fn a_topic_whose_last_entries_are_lost_opens_and_continues_after_them() {
     // The index counts two messages per readable entry and one per lost entry. With no readable entry it is unknown.
-    for (kept, index) in [(0, 0), (1, 5), (3, 7)] {
+    // A close that has also written the node has stored it.
+    for (writes, kept, index) in [(1, 0, 0), (1, 1, 5), (1, 3, 7), (2, 0, 8)] {
         let mut fixture = Fixture::new(1, ManagedLedgerConfig { max_entries_per_ledger: 1000, ..small() });
         let (mut ml, mut driver) = (fixture.open(), Driver::default());
         let _hold = cursor(&mut fixture, &mut ml, &mut driver, "s", true);
@@ -354,7 +354,9 @@ fn a_topic_whose_last_entries_are_lost_opens_and_continues_after_them() {
         let mut out = Effects::new();
         ml.close(fixture.now, 9, &mut out);
         driver.take(&mut out);
+        *fixture.store.writes_left.lock() = writes;
         assert_eq!(settle(&mut fixture, &mut ml, &mut driver), ["closed"]);
+        *fixture.store.writes_left.lock() = u64::MAX;
         (kept..4).for_each(|entry| fixture.bookie.lose(LedgerId(0), EntryId(entry)));
         let (mut ml, mut driver) = (fixture.open(), Driver::default());
         assert_eq!(ml.last_confirmed(), Position::new(0, 3));
@@ -495,7 +497,7 @@ fn an_opening_gives_way_to_another_owner_but_not_to_the_creation_of_its_node() {
         let fixture = Fixture::new(1, small());
         let options =
             OpenOptions { owner: 7, create_if_missing: true, config: None, properties: vec![], now: fixture.now };
-        let mut opening = Box::pin(ManagedLedger::open(&fixture.context, NAME, options));
+        let mut opening = Box::pin(ManagedLedger::open_for_adds(&fixture.context, NAME, options));
         // The second poll finds that there is no node.
         *fixture.store.yields.lock() = true;
         (0..2).for_each(|_| assert!(opening.as_mut().now_or_never().is_none()));
@@ -822,12 +824,10 @@ fn new_ledgers_use_the_ensemble_size_of_the_policy() {
     // The error says that the cluster has too few bookies.
     let options =
         |config| OpenOptions { owner: 7, create_if_missing: true, config, properties: vec![], now: fixture.now };
-    let error =
-        block_on(ManagedLedger::open(&fixture.context, NAME, options(Some(config(quorums(5, 2, 2)))))).err().unwrap();
-    assert!(
-        ledger::ErrorChain(&error).to_string().contains("5 bookies are needed, but only 4 are writable"),
-        "{error}"
-    );
+    let options = options(Some(config(quorums(5, 2, 2))));
+    let ml = block_on(ManagedLedger::open_for_adds(&fixture.context, NAME, options)).unwrap();
+    let error = ml.write_failure().unwrap();
+    assert!(ledger::ErrorChain(error).to_string().contains("5 bookies are needed, but only 4 are writable"), "{error}");
 }
 
 #[test]

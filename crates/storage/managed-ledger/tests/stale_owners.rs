@@ -158,10 +158,10 @@ fn only_the_ledgers_that_a_stale_owner_has_prepared_in_vain_are_abandoned() {
         if is_cursor {
             let ack = Ack::Individual { position: stale.last_confirmed(), remaining: vec![] };
             stale.ack(fixture.now, stale.cursor_named("s").unwrap(), &ack, Some(2), &mut out);
-            driver.take(&mut out);
         } else {
-            driver.add(&fixture, &mut stale, 2, 1);
+            stale.request_rollover(&mut out);
         }
+        driver.take(&mut out);
         driver.settle(&mut fixture, &mut stale);
         drop(stale);
         let newest = block_on(fixture.context.ledgers.list()).unwrap().pop().unwrap();

@@ -10,7 +10,7 @@ use ledger::ExplicitLac;
 
 #[derive(Default)]
 pub(crate) struct Storage {
-    /// Whether adds are refused. Fences, explicit LACs and deletions are still accepted.
+    /// Whether adds are refused, other than those for the reserve. Fences, explicit LACs and deletions are still accepted.
     pub(crate) is_read_only: bool,
     ledgers: BTreeMap<LedgerId, StoredLedger>,
     /// The deleted ledgers, which a late request must not create again.
@@ -39,7 +39,7 @@ impl Storage {
         if !op.recovery && self.ledgers.get(&ledger).is_some_and(|stored| stored.is_fenced) {
             return Err(BookieError::Fenced { ledger });
         }
-        if self.is_read_only {
+        if self.is_read_only && !op.bytes.uses_reserve() {
             return Err(BookieError::ReadOnly { ledger, reason: "the disk is full".into() });
         }
         let bytes = op.bytes.to_bytes();

@@ -81,7 +81,8 @@ impl CoordinatorDriver {
     ) -> Result<Self, BrokerError> {
         let (topic, began_ms) = (log_topic(id), clock::unix_ms());
         let (log, mut state_machine, forgotten) =
-            recover(&transactions.router, transactions.shards.new_outbox(), id, max_active).await?;
+            recover(&transactions.router, &transactions.ledgers, transactions.shards.new_outbox(), id, max_active)
+                .await?;
         let reserved = state_machine.newest().map_or(0, |newest| newest + 1) + ID_RESERVATION_SIZE;
         reserve(&transactions.router, &topic, reserved).await?;
         transactions.issued_ids.lock().record(id, state_machine.newest());

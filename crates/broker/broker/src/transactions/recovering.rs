@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::ErrorChain;
+use ledger::{ErrorChain, Ledgers};
 use managed_ledger::Position;
 use topics::{Outbox, TopicRequest, Unacked, from_txn_position, to_txn_position};
 use transactions::Coordinator;
@@ -22,6 +22,7 @@ use crate::routing::TopicRouter;
 /// has an entry of its own, because entries can only be acknowledged whole.
 pub(super) async fn recover(
     router: &TopicRouter,
+    ledgers: &Ledgers,
     outbox: Arc<Outbox>,
     id: u64,
     max_active: Option<usize>,
@@ -41,8 +42,10 @@ pub(super) async fn recover(
             properties.await?.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
         }
     };
-    let stats = router.ask_topic(&topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await?;
-    let newest = newest.max(stats.ledgers.last().and_then(|ledger| bound_of_lost_sequences(ledger.ledger_id)));
+    let unused_id = ledgers.allocate_id().await;
+    let unused_id =
+        unused_id.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, ErrorChain(&error).to_string()))?;
+    let newest = newest.max(bound_of_lost_sequences(unused_id.0));
     let (mut records, mut is_batched) = (Vec::new(), false);
     for Unacked { entry, remaining } in &needed {
         let mut of_entry = read(&entry.payload(), &entry.position)?;

@@ -101,10 +101,17 @@ impl<G: ShardRuntime> Shard<G> {
                 properties: initial_properties(&policies),
                 now,
             };
+            let is_producer = |(_, request): &(_, TopicRequest)| matches!(request, TopicRequest::CreateProducer { .. });
+            let expects_adds =
+                matches!(self.names.get(&name), Some(TopicSlot::Loading(waiting)) if waiting.iter().any(is_producer));
             let has_transactions = self.env.config.transactions.is_some();
             self.runtime.spawn(TaskKind::Critical("opening a topic"), async move {
                 let opened = async {
-                    let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
+                    let log_name = name.managed_ledger_name();
+                    let ledger = Box::new(match expects_adds {
+                        true => ManagedLedger::open_for_adds(&context, &log_name, options).await?,
+                        false => ManagedLedger::open(&context, &log_name, options).await?,
+                    });
                     if ledger.version() == 0 {
                         Box::pin(yield_to_scalable(&context, &name)).await?;
                         if grant.partitions > 0 && ledger.next_index() == 0 {

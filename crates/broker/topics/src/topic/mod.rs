@@ -51,11 +51,11 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bookkeeper_proto::{AddDone, BookieError, LedgerId};
+use bookkeeper_proto::{AddDone, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
 use ledger::ErrorChain;
 use managed_ledger::discarding::{DiscardCounts, Permit, Unit};
-use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position};
+use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, WriteFailure};
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
 use rustc_hash::FxHashMap;
@@ -250,7 +250,7 @@ enum State {
     Open,
     /// A write failed. Producers are closed as soon as their publishes are answered, and new ones are rejected with
     /// this cause until writes are possible again, so that resent messages arrive in order.
-    Interrupted(Box<BookieError>),
+    Interrupted(Box<WriteFailure>),
     /// The backlog exceeds its quota. Producers are closed as soon as their publishes are answered, so that nothing is
     /// stored twice. New producers are rejected while the quota is exceeded.
     DisconnectingProducers,
@@ -278,6 +278,7 @@ impl Topic {
         // An epoch that does not parse was not written by a broker, so numbering restarts.
         let epoch = ledger.property(publishing::EPOCH_PROPERTY).and_then(|epoch| epoch.parse().ok());
         let latencies = NamespaceLatencies::of(name.namespace_str());
+        let failure = ledger.managed().and_then(ManagedLedger::write_failure).cloned();
         let mut topic = Self {
             sealing: Sealing::new(&name),
             traces: TopicTraces::new(&name, &ledger, ctx),
@@ -288,8 +289,8 @@ impl Topic {
             pin: grant.pin.clone(),
             policies,
             partition,
+            state: failure.map_or(State::Open, |cause| State::Interrupted(Box::new(cause))),
             ledger,
-            state: State::Open,
             dirty: false,
             is_dispatch_queued: false,
             timer_request_ms: None,
@@ -421,14 +422,19 @@ impl Topic {
 
     /// Fails unless the topic accepts new producers and consumers.
     fn check_open(&self) -> Result<(), BrokerError> {
-        let refuse = |why: String| {
-            let message = format!("Topic {} is {why}", self.name);
-            Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
-        };
+        let refuse = |kind, why: String| Err(BrokerError::new(kind, format!("Topic {} is {why}", self.name)));
         match &self.state {
             State::Open | State::DisconnectingProducers => Ok(()),
-            State::Interrupted(cause) => refuse(format!("temporarily unavailable: {}", ErrorChain(&**cause))),
-            State::Draining { .. } | State::Closing(_) | State::Closed => refuse("already fenced".to_owned()),
+            State::Interrupted(cause) => {
+                let kind = match **cause {
+                    WriteFailure::Add(_) => BrokerErrorKind::ServiceNotReady,
+                    WriteFailure::NoLedger(_) => BrokerErrorKind::Persistence,
+                };
+                refuse(kind, format!("temporarily unavailable: {}", ErrorChain(&**cause)))
+            }
+            State::Draining { .. } | State::Closing(_) | State::Closed => {
+                refuse(BrokerErrorKind::ServiceNotReady, "already fenced".to_owned())
+            }
         }
     }
 
@@ -637,6 +643,9 @@ impl Topic {
 
     pub(crate) fn on_event(&mut self, event: Event, ctx: &mut ShardContext<'_>) {
         self.ledger.on_event(ctx.now, event, ctx.effects);
+        // These may have had to wait for another write of the node, such as that of a producer's first ledger.
+        self.store_epoch(ctx);
+        self.store_properties(ctx);
     }
 
     /// Takes the next `count` of a bookie's answers.

@@ -262,6 +262,9 @@ impl Topic {
                 self.change_properties(removal, oneshot::channel().0, ctx);
             }
         }
+        if let Some(log) = self.ledger.managed_mut() {
+            log.expect_adds(ctx.effects);
+        }
         let key = ctx.key();
         let producer = Producer {
             producer_id: request.producer_id,

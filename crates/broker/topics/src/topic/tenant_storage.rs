@@ -32,10 +32,11 @@ impl SizeNotes {
     fn note(&mut self, topic: &TopicName, log: &ManagedLedger, compacted_bytes: u64, ctx: &ShardContext<'_>) {
         let limiters = &ctx.env.tenant_limiters;
         let now = (log.last_confirmed(), log.next_position(), compacted_bytes, limiters.census());
-        if self.noted.replace(now) != Some(now)
-            && let Some(last) = log.ledgers().last()
-        {
-            limiters.note_size(topic, LiveSize { ledger: last.ledger.0, ledger_bytes: last.bytes, compacted_bytes });
+        if self.noted.replace(now) != Some(now) {
+            // Without a ledger, the log starts before the lowest id that its next one can have.
+            let last = log.ledgers().last().map(|last| (last.ledger.0, last.bytes));
+            let (ledger, ledger_bytes) = last.unwrap_or((log.start().ledger.0 - 1, 0));
+            limiters.note_size(topic, LiveSize { ledger, ledger_bytes, compacted_bytes });
         }
     }
 }

@@ -1,11 +1,10 @@
 //! Closing and terminating a managed ledger. A close waits for all sent adds to be confirmed, then stores the cursors,
-//! and then seals the open ledger.
-
-use ledger::LedgerError;
+//! and then seals the open ledger and records its end in the node.
 
 use super::*;
 use crate::cursor::Cursor;
 use crate::effect::CloseError;
+use crate::task::PutError;
 
 /// A close in progress. `token` is the caller's identifier of the request.
 pub(super) struct Closing {
@@ -62,10 +61,8 @@ impl ManagedLedger {
     }
 
     pub(super) fn drive_terminating(&mut self, now: Now, out: &mut Effects) {
-        let is_open = matches!(
-            self.writing,
-            Writing::Open { roll: Roll::NotDue | Roll::RetryAt(_), .. } | Writing::Refusing { .. }
-        );
+        let is_open =
+            matches!(self.writing, Writing::Idle | Writing::Open { roll: Roll::NotDue | Roll::RetryAt(_), .. });
         let is_idle = is_open && self.is_drained() && self.queued.is_empty() && self.info_put.is_none();
         if !self.terminating.is_empty() && is_idle {
             self.put_terminated(now, out);
@@ -78,7 +75,13 @@ impl ManagedLedger {
     }
 
     pub(super) fn drive_closing(&mut self, now: Now, out: &mut Effects) {
-        let Some(Closing { token, step: Step::Draining }) = self.closing else { return };
+        let Some(Closing { token, step }) = self.closing else { return };
+        if step == Step::Sealing {
+            if self.info_put.is_none() {
+                self.finish_closing(Ok(()), out);
+            }
+            return;
+        }
         // No node write may be in flight when the close completes. If the topic or a cursor is deleted and created
         // again, its node reuses the same versions, and a late compare-and-set would overwrite the new node.
         if self.is_changing_nodes() {
@@ -91,8 +94,7 @@ impl ManagedLedger {
         if !self.is_drained() || !self.queued.is_empty() || self.info_put.is_some() {
             return;
         }
-        if matches!(self.writing, Writing::Open { roll: Roll::Creating, .. } | Writing::Refusing { check_at: None, .. })
-        {
+        if matches!(self.writing, Writing::Open { roll: Roll::Creating, .. } | Writing::Creating) {
             return;
         }
         let ids: Vec<CursorId> = self.cursors.keys().copied().collect();
@@ -109,14 +111,9 @@ impl ManagedLedger {
         }
         self.drop_next_ledger(out);
         match &self.writing {
-            Writing::Open { appender, .. } | Writing::Refusing { appender, .. } => {
-                let work = Work::Close {
-                    ledger: appender.ledger(),
-                    last: appender.last_confirmed(),
-                    length: appender.length(),
-                };
+            Writing::Open { .. } => {
                 self.closing = Some(Closing { token, step: Step::Sealing });
-                run(out, Purpose::CloseLedger, work);
+                self.switch(now, out);
             }
             _ => self.finish_closing(Ok(()), out),
         }
@@ -136,14 +133,25 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn ledger_was_closed(&mut self, result: Result<(), LedgerError>, out: &mut Effects) {
-        let result = result.map_err(|error| CloseError::Unclean { reason: error.to_string() });
+    /// Whether the write of the node that is in flight is the last step of a close.
+    pub(super) fn is_sealing_for_close(&self) -> bool {
+        matches!(self.closing, Some(Closing { step: Step::Sealing, .. }))
+    }
+
+    /// Ends a close whose last step has failed. If only the node was not written, the next owner takes the end of the
+    /// ledger from its metadata.
+    pub(super) fn sealing_failed(&mut self, error: &PutError, out: &mut Effects) {
+        let result = match error {
+            PutError::Close(error) => Err(CloseError::Unclean { reason: error.to_string() }),
+            PutError::Put(_) => Ok(()),
+        };
         self.finish_closing(result, out);
     }
 
     fn finish_closing(&mut self, result: Result<(), CloseError>, out: &mut Effects) {
         let Some(Closing { token, .. }) = self.closing.take() else { return };
         self.writing = Writing::Closed;
+        self.interruption = None;
         self.fail_terminating(&CloseError::Closed, out);
         self.abandon_info_writes(&CursorError::Closed, out);
         for slot in self.cursors.values_mut() {

@@ -558,7 +558,8 @@ impl ManagedLedger {
                 CursorWork::CreateLedger => {
                     let (quorums, custom) =
                         (self.config.quorums, opening::custom_metadata(&self.config, &self.name, Some(&name)));
-                    run(out, Purpose::CursorLedger(id), Work::CreateLedger { quorums, custom, only_if_writable: true });
+                    let work = Work::CreateLedger { previous: None, quorums, custom, only_if_writable: true };
+                    run(out, Purpose::CursorLedger(id), work);
                 }
                 CursorWork::PutInfo(info) => {
                     let work = Work::Put {

@@ -81,8 +81,8 @@ impl ManagedLedger {
     /// Sends the queued adds for which the open ledger has room, and starts a rollover for the others.
     pub(super) fn send_queued(&mut self, now: Now, out: &mut Effects) {
         let mut queued = self.queued.take_all();
-        while let Some(entry) = queued.pop_front_if(|entry| self.has_room_for(now, entry)) {
-            self.send(now, entry, out);
+        while let Some(add) = queued.pop_front_if(|add| self.has_room_for(now, &add.entry)) {
+            self.send(now, add, out);
         }
         if !queued.is_empty() {
             self.queued = queued.into();

@@ -27,6 +27,28 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 /// restarting when all entries are trimmed.
 pub const NEXT_INDEX: &str = "hulse.next-index";
 
+/// Hulse's property of a node that lists no open ledger, as `ledger:token`. The highest ledger id that the log has used
+/// keeps positions from going back when all ledgers are trimmed. The random token of the owner keeps it from taking
+/// another owner's equal write for its own.
+pub const LAST_LEDGER: &str = "hulse.last-ledger";
+
+/// Whether the node was written after all its ledgers were closed, so that it has their sizes and the exact
+/// [`NEXT_INDEX`]. A broker that does not know [`LAST_LEDGER`] keeps it, but lists an open or a later ledger.
+#[must_use]
+pub fn is_settled(info: &ManagedLedgerInfo) -> bool {
+    let is_closed = |listed: &LedgerInfo| listed.timestamp.unwrap_or(0) > 0 && listed.entries.is_some();
+    last_ledger(info).is_some_and(|last| {
+        info.ledger_info.last().is_none_or(|listed| is_closed(listed) && listed.ledger_id <= last.0)
+    })
+}
+
+/// Returns the ledger id in [`LAST_LEDGER`].
+#[must_use]
+pub fn last_ledger(info: &ManagedLedgerInfo) -> Option<LedgerId> {
+    let property = info.properties.iter().find(|property| property.key == LAST_LEDGER)?;
+    property.value.split_once(':')?.0.parse().ok().map(LedgerId)
+}
+
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
 
@@ -93,13 +115,11 @@ pub enum TrimKeeps {
 
 /// The change that takes effect once the node is written.
 enum InfoChange {
-    /// Ledger `sealed` is closed, or dropped if it was empty, and adds go to `next`.
+    /// The ledger that was open is closed, and adds go to `next` if there is one. The ledgers that `changes` removes are
+    /// empty.
     Switched {
-        sealed: LedgerId,
-        summary: LedgerSummary,
-        next: Box<Appender>,
-        /// Whether the switch ends a recovery rather than an ordinary rollover.
-        recovered: bool,
+        changes: LedgerChanges,
+        next: Option<Box<Appender>>,
     },
     /// The next ledger is listed, and may take adds.
     ListedAhead,
@@ -148,17 +168,17 @@ impl InfoChange {
 }
 
 impl ManagedLedger {
-    /// Closes the drained open ledger and continues in the next one.
+    /// Closes the drained open ledger and continues in the next one if that is ready.
     pub(super) fn switch(&mut self, now: Now, out: &mut Effects) {
         let (full, summary, next) = self.leave_ledger(now);
         let close = (full.ledger(), full.last_confirmed(), full.length());
-        self.put_switched(full.ledger(), summary, next, Some(close), out);
+        self.put_switched(Some((full.ledger(), summary)), next, Some(close), out);
     }
 
     /// Starts the node write that lists `next` as a second open ledger.
     pub(super) fn put_listed_ahead(&mut self, next: LedgerId, out: &mut Effects) {
         self.listed_ahead = Some(next);
-        self.start_put(vec![(next, Some(LedgerSummary::default()))], None, InfoChange::ListedAhead, out);
+        self.start_put(Vec::new(), None, InfoChange::ListedAhead, out);
     }
 
     /// Starts closing the first of two open ledgers.
@@ -169,8 +189,8 @@ impl ManagedLedger {
         self.start_put(changes, Some(close), InfoChange::Sealed { sealed, entries, next }, out);
     }
 
-    /// Records the result of recovery and the next ledger in the node.
-    pub(super) fn record_recovered(&mut self, now: Now, found: Recovered, next: Box<Appender>, out: &mut Effects) {
+    /// Records the result of recovery in the node.
+    pub(super) fn record_recovered(&mut self, now: Now, found: Recovered, out: &mut Effects) {
         let Writing::Recovering { ledger, .. } = self.writing else { return };
         let part = LedgerSummary {
             entries: (found.last.0 + 1) as u64,
@@ -187,31 +207,38 @@ impl ManagedLedger {
         // Adds with an unknown outcome may have been recovered, with the indexes that they were given.
         self.confirmed_index = found.tail.continue_from(self.confirmed_index, &self.config);
         self.sent_index = self.confirmed_index;
-        self.put_switched(ledger, part, next, None, out);
+        self.writing = Writing::Switching;
+        self.put_switched(Some((ledger, part)), None, None, out);
     }
 
-    /// Starts the node write that records ledger `sealed` as closed and `next` as open.
-    fn put_switched(
+    /// Starts the node write that records a ledger as `sealed`, `next` as open, or both. An empty ledger stays listed
+    /// until it has a successor, because the one before it may have left its bookies.
+    pub(super) fn put_switched(
         &mut self,
-        sealed: LedgerId,
-        summary: LedgerSummary,
-        mut next: Box<Appender>,
+        sealed: Option<(LedgerId, LedgerSummary)>,
+        mut next: Option<Box<Appender>>,
         close: Option<(LedgerId, EntryId, u64)>,
         out: &mut Effects,
     ) {
-        next.cleanup.naming(Expected::Version(self.info_version));
-        let recovered = close.is_none();
-        let confirmed = self.ledger_list.get(sealed).map_or(0, |listed| listed.entries);
-        assert!(
-            summary.entries >= confirmed,
-            "ledger {sealed} is sealed with {} of {confirmed} confirmed entries",
-            summary.entries
-        );
-        let kept = (summary.entries > 0).then(|| summary.clone());
-        let mut changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
-        self.listed_ahead.take_if(|listed| *listed == next.ledger());
-        changes.extend(self.listed_ahead.map(|unused| (unused, None)));
-        self.start_put(changes, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
+        let mut changes = LedgerChanges::new();
+        if let Some((sealed, summary)) = sealed {
+            let confirmed = self.ledger_list.get(sealed).map_or(0, |listed| listed.entries);
+            assert!(
+                summary.entries >= confirmed,
+                "ledger {sealed} is sealed with {} of {confirmed} confirmed entries",
+                summary.entries
+            );
+            changes.push((sealed, (summary.entries > 0 || next.is_none()).then_some(summary)));
+        } else if let Some((empty, _)) = self.ledger_list.newest().filter(|(_, part)| part.entries == 0) {
+            changes.push((empty, None));
+        }
+        if let Some(next) = &mut next {
+            next.cleanup.naming(Expected::Version(self.info_version));
+            changes.push((next.ledger(), Some(LedgerSummary::default())));
+            self.listed_ahead.take_if(|listed| *listed == next.ledger());
+        }
+        changes.extend(self.listed_ahead.take().map(|unused| (unused, None)));
+        self.start_put(changes.clone(), close, InfoChange::Switched { changes, next }, out);
     }
 
     /// Deletes the ledgers that all durable cursors have consumed, without waiting for the next
@@ -246,14 +273,7 @@ impl ManagedLedger {
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
     /// asks for that.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
-        if self.info_put.is_some()
-            || self.closing.is_some()
-            || !self.queued.is_empty() && self.held_until_ms.is_none()
-            || self.listed_ahead.is_some()
-            || !matches!(
-                self.writing,
-                Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
-            )
+        if self.info_put.is_some() || self.closing.is_some() || self.is_fenced_or_closed() || self.is_about_to_switch()
         {
             return;
         }
@@ -298,7 +318,9 @@ impl ManagedLedger {
         if let Some(slowest) = slowest {
             ledgers.extend(self.trimmable_after(now, slowest, retention, out));
         }
-        ledgers.retain(|ledger| !self.borrows(*ledger));
+        // The last ledger of a terminated log stays, because Pulsar expects one.
+        let last = self.ledger_list.newest().filter(|_| self.terminated.is_some()).map(|(last, _)| last);
+        ledgers.retain(|ledger| !self.borrows(*ledger) && Some(*ledger) != last);
         if self.config.required_cursor.is_some_and(|name| self.cursor_named(name).is_none()) {
             ledgers.clear();
         }
@@ -318,6 +340,19 @@ impl ManagedLedger {
         let changes = ledgers.iter().map(|&ledger| (ledger, None)).collect();
         let deletions = self.deletions_of(&ledgers);
         self.start_put(changes, None, InfoChange::Trimmed { ledgers, permits, tokens, deletions }, out);
+    }
+
+    /// Whether adds wait for a write of the node that is about to begin, and that a trim would delay. One that depends on
+    /// adds which make no progress does not count, because the trim may be what they need.
+    fn is_about_to_switch(&self) -> bool {
+        match &self.writing {
+            Writing::Open { appender, .. } if appender.is_quiet() && !self.adding.is_empty() => false,
+            Writing::Open { .. } => {
+                !self.queued.is_empty() && self.held_until_ms.is_none() || self.listed_ahead.is_some()
+            }
+            Writing::Created(_) | Writing::Recovering { step: Recovery::Found(_), .. } => true,
+            _ => false,
+        }
     }
 
     /// Starts the node write that names a remainder.
@@ -420,7 +455,8 @@ impl ManagedLedger {
         let ready = matches!(
             self.writing,
             Writing::Open { roll: Roll::NotDue | Roll::RetryAt(_), .. }
-                | Writing::Refusing { .. }
+                | Writing::Idle
+                | Writing::Creating
                 | Writing::Borrowing
                 | Writing::Terminated
         );
@@ -437,27 +473,34 @@ impl ManagedLedger {
         matches!(self.info_put.as_deref(), Some(InfoPut { change: InfoChange::Terminated { .. }, .. }))
     }
 
-    /// Closes the drained open ledger and records the termination in the node.
+    /// Closes the drained open ledger, if there is one, and records the termination in the node.
     pub(super) fn put_terminated(&mut self, now: Now, out: &mut Effects) {
         self.assert_drained();
-        let (Writing::Open { appender, .. } | Writing::Refusing { appender, .. }) =
-            std::mem::replace(&mut self.writing, Writing::Switching)
-        else {
-            unreachable!("the caller checked that a ledger is open");
-        };
-        let ledger = appender.ledger();
-        let close = (ledger, appender.last_confirmed(), appender.length());
-        if let Some(part) = self.ledger_list.get_mut(ledger) {
-            part.closed_ms = Some(now.unix_ms);
+        let (mut changes, mut close) = (LedgerChanges::new(), None);
+        if let Writing::Open { appender, .. } = std::mem::replace(&mut self.writing, Writing::Switching) {
+            let ledger = appender.ledger();
+            close = Some((ledger, appender.last_confirmed(), appender.length()));
+            if let Some(part) = self.ledger_list.get_mut(ledger) {
+                part.closed_ms = Some(now.unix_ms);
+            }
+            changes.push((ledger, self.ledger_list.get(ledger).cloned()));
         }
         let at = self.ledger_list.last();
-        let changes = vec![(ledger, self.ledger_list.get(ledger).cloned())];
-        self.start_put(changes, Some(close), InfoChange::Terminated { at }, out);
+        self.start_put(changes, close, InfoChange::Terminated { at }, out);
     }
 
-    pub(super) fn info_of(&self, mut ledger_info: Vec<LedgerInfo>, terminated: Option<Position>) -> ManagedLedgerInfo {
+    /// `is_open` says whether the node lists an open ledger.
+    pub(super) fn info_of(
+        &self,
+        mut ledger_info: Vec<LedgerInfo>,
+        terminated: Option<Position>,
+        is_open: bool,
+    ) -> ManagedLedgerInfo {
         let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
+        if !is_open && !self.is_shadow() {
+            set(&mut properties, LAST_LEDGER, format!("{}:{:016x}", self.ledger_list.highest_id().0, self.token));
+        }
         if self.created_ms > 0 {
             set(&mut properties, CREATED_MS, self.created_ms.to_string());
         }
@@ -481,12 +524,18 @@ impl ManagedLedger {
 
     fn start_put(
         &mut self,
-        ledgers: LedgerChanges,
+        mut ledgers: LedgerChanges,
         close: Option<(LedgerId, EntryId, u64)>,
         change: InfoChange,
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "only one write to the metadata node may be in flight");
+        ledgers.extend(self.listed_ahead.map(|next| (next, Some(LedgerSummary::default()))));
+        let is_open = match &change {
+            InfoChange::Switched { next, .. } => next.is_some(),
+            InfoChange::Sealed { .. } => true,
+            _ => self.ledger_list.newest().is_some_and(|(_, part)| part.closed_ms.is_none()),
+        };
         // The write of a paged list has only the changed ledgers, so its cost does not depend on the list's length.
         let is_whole = self.head.as_ref().is_none_or(|head| head.may_fit_again(self.ledger_list.len()));
         let mut written = if is_whole { self.ledger_list.clone() } else { LedgerList::default() };
@@ -503,7 +552,7 @@ impl ManagedLedger {
             }
         }
         let terminated = if let InfoChange::Terminated { at } = change { Some(at) } else { self.terminated };
-        let mut info = self.info_of(written.to_infos(), terminated);
+        let mut info = self.info_of(written.to_infos(), terminated, is_open);
         let mut needed_bytes = None;
         if let InfoChange::Properties { changes, .. } = &change {
             let size = |info: &ManagedLedgerInfo| prost::encoding::message::encoded_len_repeated(3, &info.properties);
@@ -512,7 +561,7 @@ impl ManagedLedger {
             needed_bytes = (size(&info) > before.max(HEAD_ROOM_BYTES)).then(|| size(&info) + HEAD_ROOM_BYTES);
         }
         let mut value = self.value_of(&info);
-        if matches!(change, InfoChange::ListedAhead) {
+        if self.listed_ahead.is_some() {
             value = [&value[..], overlap::MARKER].concat().into();
         }
         let content =
@@ -565,6 +614,7 @@ impl ManagedLedger {
                 self.failed_puts.succeeded();
                 self.apply_info_change(now, put.change, out);
             }
+            Err(error) if self.is_sealing_for_close() => self.sealing_failed(&error, out),
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 self.fence(format!("metadata node {} was changed by another client", self.path()), out);
             }
@@ -602,22 +652,30 @@ impl ManagedLedger {
                 tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries, %next, "ledger sealed");
                 self.trim(now, out);
             }
-            InfoChange::Switched { sealed, summary, next, recovered } => {
-                let before = self.last_confirmed();
-                let empty = summary.entries == 0;
-                replace(&mut self.ledger_list, sealed, &summary);
-                out.extend(self.listed_ahead.take().map(delete_ledger));
-                if empty {
-                    out.push(delete_ledger(sealed));
-                }
-                tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries = summary.entries, next = %next.ledger(), "ledger sealed");
-                if recovered {
-                    self.open_when_writable(next, out);
-                    if self.last_confirmed() != before {
-                        out.push(Effect::NewEntries);
+            InfoChange::Switched { changes, next } => {
+                let (start, end) = (self.start(), self.last_confirmed());
+                for (ledger, summary) in changes {
+                    let Some(summary) = summary else {
+                        self.ledger_list.remove(ledger);
+                        out.push(delete_ledger(ledger));
+                        continue;
+                    };
+                    if summary.closed_ms.is_some() && self.closing.is_none() {
+                        let next = next.as_ref().map(|next| next.ledger().0);
+                        tracing::info!(managed_ledger = %self.name, %ledger, entries = summary.entries, next, "ledger sealed");
                     }
-                } else {
-                    self.open_for_adds(now, next, out);
+                    self.ledger_list.insert(ledger, summary);
+                }
+                if self.start() != start {
+                    self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));
+                }
+                // Recovery may have found entries whose outcome was unknown.
+                if self.entries_after(end) > 0 {
+                    out.push(Effect::NewEntries);
+                }
+                match next {
+                    Some(next) => self.start_adding(now, next, out),
+                    None => self.writing = Writing::Idle,
                 }
                 self.trim(now, out);
             }
@@ -640,6 +698,7 @@ impl ManagedLedger {
             InfoChange::Terminated { at } => {
                 self.terminated = Some(at);
                 self.writing = Writing::Terminated;
+                self.interruption = None;
                 self.fail_queued(&AddError::Terminated, out);
                 let tokens = self.terminating.take_all().into_iter();
                 out.extend(tokens.map(|token| Effect::Terminated { token, result: Ok(at) }));
@@ -653,17 +712,8 @@ impl ManagedLedger {
     }
 }
 
-/// Updates a ledger in the list, or removes it if it has no entries.
-fn replace(ledger_list: &mut LedgerList, ledger: LedgerId, summary: &LedgerSummary) {
-    if summary.entries == 0 {
-        ledger_list.remove(ledger);
-    } else {
-        ledger_list.insert(ledger, summary.clone());
-    }
-}
-
 fn change(properties: &mut Vec<KeyValue>, changes: &[(String, Option<String>)]) {
-    for (key, value) in changes.iter().filter(|(key, _)| key != NEXT_INDEX) {
+    for (key, value) in changes.iter().filter(|(key, _)| key != NEXT_INDEX && key != LAST_LEDGER) {
         match value {
             Some(value) => set(properties, key, value.clone()),
             None => properties.retain(|property| property.key != *key),

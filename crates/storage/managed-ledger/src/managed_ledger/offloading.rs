@@ -13,6 +13,8 @@
 //!
 //! So every object is named before it exists, a complete copy is never missing, and the copy on bookies outlives the
 //! verification. `offload::deletions` explains why nothing is left over.
+//!
+//! Pulsar drops the last ledger from the list if bookies do not have it. So that one gets an empty successor first.
 
 use std::collections::BTreeSet;
 
@@ -253,6 +255,9 @@ impl ManagedLedger {
             return;
         }
         let Some(mut offloader) = self.offloader.take() else { return };
+        if self.ledger_list.newest().is_some_and(|(_, part)| part.offloaded().is_some()) {
+            self.expect_adds(out);
+        }
         // The write in flight may be a trim, after which an upload of its ledgers would leave objects behind.
         if matches!(offloader.step, Step::Choosing) && self.info_put.is_none() {
             offloader.step = self.choose(&mut offloader, now, out);
@@ -306,7 +311,9 @@ impl ManagedLedger {
         // Freeing the bookies comes before the next upload, so that their disks empty while a long backlog moves.
         if let Some(lag) = config.deletion_lag.filter(|_| offloader.verifications.is_due(now.monotonic_ms)) {
             let is_later = |(ledger, _): &(LedgerId, _)| Some(*ledger) > offloader.unverified;
-            for (ledger, part) in unsettled().filter(is_later).chain(unsettled()) {
+            let last = self.ledger_list.newest().filter(|_| self.terminated.is_none()).map(|(last, _)| last);
+            for (ledger, part) in unsettled().filter(is_later).chain(unsettled()).filter(|(one, _)| Some(*one) != last)
+            {
                 let Some(context) = part.offloaded().filter(|context| !context.bookkeeper_deleted()) else { continue };
                 if age(now, context.timestamp() as u64) >= lag {
                     let (copy, transfer) = (self.copy(ledger, context.clone()), Arc::<Transfer>::default());

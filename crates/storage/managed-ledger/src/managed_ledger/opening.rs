@@ -1,4 +1,4 @@
-//! Opening a managed ledger: loads its node, recovers the previous owner's ledger, records a new ledger and loads the
+//! Opening a managed ledger: loads its node, recovers the previous owner's ledger, writes the node and loads the
 //! cursors. This module also deletes managed ledgers.
 
 use std::borrow::Cow;
@@ -13,7 +13,7 @@ use prost::Message;
 use pulsar_proto::topic_name::decode_form;
 
 use super::creation::{self, CREATED_MS};
-use super::info::NEXT_INDEX;
+use super::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger};
 use super::*;
 use crate::acks::Acks;
 use crate::cursor::{Cursor, Persistence};
@@ -25,7 +25,7 @@ use crate::leader_epoch::record_truncation;
 use crate::ledger_list::LedgerSummary;
 use crate::next_index::{
     LedgerTail, MAX_MESSAGES_PER_LEDGER, after_unindexed, before_skipped, had_single_copy_before, has_offsets,
-    record_skipped,
+    record_skipped, was_settled_before,
 };
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
@@ -95,6 +95,13 @@ pub enum OpenError {
     },
 }
 
+/// When a managed ledger that is being opened gets an open ledger.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstLedger {
+    AtFirstAdd,
+    AtOnce,
+}
+
 /// The content of the metadata nodes of a managed ledger and its cursors; see [`ManagedLedger::stored`].
 #[derive(Clone, Debug)]
 pub struct StoredManagedLedger {
@@ -126,6 +133,7 @@ pub(crate) fn custom_metadata(
     custom.extend(cursor.map(|cursor| ("pulsar/cursor".to_owned(), Bytes::from(cursor.to_owned()))));
     custom.extend(config.groups.iter().map(|groups| groups.to_custom_metadata()));
     custom.extend((cursor.is_none() && config.wants_write_cache()).then(ledger::write_cache::request));
+    custom.extend((cursor.is_none() && config.uses_reserve).then(ledger::reserve::request));
     custom
 }
 
@@ -151,27 +159,54 @@ pub(crate) async fn stored_ledgers(store: &dyn MetadataStore, name: &str) -> Res
 impl ManagedLedger {
     /// Opens (or creates) the managed ledger `/managed-ledgers/<name>`.
     ///
-    /// The previous owner's open ledger is fenced and closed, and a new one is created and recorded in the node by
-    /// compare-and-set. On return, no earlier owner can get another add confirmed. The future needs no particular
-    /// runtime.
+    /// The previous owner's open ledger is fenced and closed, and the node is written by compare-and-set. On return, no
+    /// earlier owner can get another add confirmed. No ledger is created, so no bookie has to accept entries. The
+    /// future needs no particular runtime.
     ///
     /// # Errors
     /// After an error the managed ledger is not open, and it is safe to try again.
     pub async fn open(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
-        let error = match Self::open_once(context, name, options.clone()).await {
+        Self::open_with(context, name, options, FirstLedger::AtFirstAdd).await
+    }
+
+    /// Works like [`ManagedLedger::open`], and lists a new ledger with the same write of the node. If none can be
+    /// created, the managed ledger opens with a [`ManagedLedger::write_failure`].
+    ///
+    /// # Errors
+    /// Those of [`ManagedLedger::open`].
+    pub async fn open_for_adds(
+        context: &Context,
+        name: &str,
+        options: OpenOptions,
+    ) -> Result<ManagedLedger, OpenError> {
+        Self::open_with(context, name, options, FirstLedger::AtOnce).await
+    }
+
+    async fn open_with(
+        context: &Context,
+        name: &str,
+        options: OpenOptions,
+        first: FirstLedger,
+    ) -> Result<ManagedLedger, OpenError> {
+        let error = match Self::open_once(context, name, options.clone(), first).await {
             Err(error @ OpenError::Contended { .. }) => error,
             opened => return opened,
         };
         match stored_list::read(&*context.metadata, name).await {
             // The creation of the topic has written its empty node meanwhile, so there is no other owner.
-            Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() => {
-                Self::open_once(context, name, options).await
+            Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() && !is_settled(&node.info) => {
+                Self::open_once(context, name, options, first).await
             }
             Ok(_) | Err(_) => Err(error),
         }
     }
 
-    async fn open_once(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
+    async fn open_once(
+        context: &Context,
+        name: &str,
+        options: OpenOptions,
+        first: FirstLedger,
+    ) -> Result<ManagedLedger, OpenError> {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
         let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
@@ -208,10 +243,16 @@ impl ManagedLedger {
         let stored_index = number(NEXT_INDEX);
         // Users can set this property too, and must not be able to make the index overflow.
         let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
+        // Users could set this property on a new topic.
+        let last_used = last_ledger(&info).filter(|_| stored_index.is_some() && shadow.is_none());
+        let settled = last_used.filter(|_| is_settled(&info));
         // These properties are regenerated whenever the node is written.
-        info.properties.retain(|property| ![NEXT_INDEX, CREATED_MS, overlap::OVERLAP].contains(&&*property.key));
+        info.properties
+            .retain(|property| ![NEXT_INDEX, LAST_LEDGER, CREATED_MS, overlap::OVERLAP].contains(&&*property.key));
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
+        last_used.into_iter().for_each(|ledger| ledger_list.note_used(ledger));
+        let takes_adds = terminated.is_none() && shadow.is_none();
         let mut empty = Vec::new();
         let (mut recovered, mut is_end_unknown) = (None, false);
         // During a rollover, the ledger before the newest is open too.
@@ -224,7 +265,7 @@ impl ManagedLedger {
             let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
             let is_offloaded = ledger_info.offload_context.as_ref().is_some_and(|offload| offload.is_offloaded());
             let has_left = is_offloaded || ledger_info.remainder.is_some();
-            let part = if is_closed && (index + 1 < count || terminated.is_some() || has_left) {
+            let part = if is_closed && (index + 1 < count || terminated.is_some() || has_left || settled.is_some()) {
                 LedgerSummary {
                     entries: ledger_info.entries.unwrap_or(0) as u64,
                     bytes: ledger_info.size.unwrap_or(0) as u64,
@@ -252,9 +293,11 @@ impl ManagedLedger {
                     remainder: None,
                 }
             };
-            if part.entries > 0 {
+            // An empty ledger stays listed until it has a successor.
+            if part.entries > 0 || takes_adds && Some(ledger) == newest {
                 ledger_list.insert(ledger, part);
             } else {
+                ledger_list.note_used(ledger);
                 empty.push(ledger);
             }
         }
@@ -262,7 +305,11 @@ impl ManagedLedger {
         // The index continues after the last entry, even if the previous owner did not store it in the node.
         let last = ledger_list.last();
         let recovered = recovered.filter(|(ledger, _)| *ledger == last.ledger).map(|(_, tail)| tail);
-        let tail = match (recovered, ledger_list.get(last.ledger).map(LedgerSummary::offloaded)) {
+        let tail = match (
+            recovered,
+            ledger_list.get(last.ledger).filter(|part| part.entries > 0).map(LedgerSummary::offloaded),
+        ) {
+            _ if settled.is_some() => LedgerTail { next_index: Some(0), lost_entries: 0 },
             (Some(tail), _) => tail,
             (None, None) => LedgerTail { next_index: Some(last_in_pulsar.map_or(0, |last| last + 1)), lost_entries: 0 },
             // The index was stored when the ledger was thinned.
@@ -300,13 +347,20 @@ impl ManagedLedger {
             record_skipped(&mut info, used..next_index);
         }
         let has_readers = terminated.is_none() && has_offsets(&info);
-        if has_readers && newest.is_some() && (tail.lost_entries == 0 || is_end_unknown) {
-            let is_before = |path| Box::pin(had_single_copy_before(context, path, [listed_open, newest]));
+        // A log without a ledger takes an id, so that its positions follow those of any former one. After a loss it does
+        // so too, so that the next opening does not find the same loss.
+        let mut needs_id = newest.or(last_used).is_none() || has_readers && tail.lost_entries > 0;
+        if has_readers && newest.or(last_used).is_some() && (tail.lost_entries == 0 || is_end_unknown) {
+            let is_before = async |path| match settled {
+                Some(last) => Box::pin(was_settled_before(context, path, last, &config)).await,
+                None => Box::pin(had_single_copy_before(context, path, [listed_open, newest])).await,
+            };
             let has_lost =
                 is_end_unknown || is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
             if has_lost || is_before(LedgersRoot::default().crashed_before()).await.map_err(ledger_error)? {
                 let recorded = record_truncation(&*context.metadata, &mut info, next_index, options.now.unix_ms);
                 Box::pin(recorded).await.map_err(metadata_error)?;
+                needs_id = true;
             }
             if has_lost {
                 tracing::warn!(
@@ -318,15 +372,22 @@ impl ManagedLedger {
             }
         }
 
-        let mut appender = match terminated {
-            Some(_) => None,
-            None if shadow.is_some() => None,
-            None => {
-                let custom = custom_metadata(&config, name, None);
-                let created = task::create_ledger(context, newest, config.quorums, custom).await;
-                Some(created.map_err(ledger_error)?)
+        let (mut appender, mut interruption) = (None, None);
+        if takes_adds && first == FirstLedger::AtOnce {
+            let previous = Some(ledger_list.highest_id()).filter(|_| !needs_id);
+            match task::create_ledger(context, previous, config.quorums, custom_metadata(&config, name, None)).await {
+                Ok(created) => appender = Some(created),
+                Err(error) => {
+                    tracing::warn!(managed_ledger = name, error = %ErrorChain(&error), "cannot create the next ledger, trying again");
+                    let cause = WriteFailure::NoLedger(Arc::new(error));
+                    let check = Check::At(options.now.monotonic_ms + RETRY_MS);
+                    interruption = Some(Box::new(Interruption { cause, check }));
+                }
             }
-        };
+        }
+        if takes_adds && needs_id && appender.is_none() {
+            ledger_list.note_used(context.ledgers.allocate_id().await.map_err(ledger_error)?);
+        }
         let mut opened = ManagedLedger {
             name: name.into(),
             owner: options.owner,
@@ -341,6 +402,7 @@ impl ManagedLedger {
             terminated,
             unknown: unknown.into(),
             info_version: 0,
+            token: context.ledgers.new_token(),
             head,
             info_put: None,
             listed_ahead: None,
@@ -350,7 +412,12 @@ impl ManagedLedger {
             gaps: None,
             markers_up_to: last.ledger,
             offloader: None,
-            writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
+            writing: match (&shadow, terminated) {
+                (Some(_), _) => Writing::Borrowing,
+                (None, Some(_)) => Writing::Terminated,
+                (None, None) => Writing::Idle,
+            },
+            interruption,
             shadow,
             created_ms,
             partitions: 0,
@@ -379,19 +446,23 @@ impl ManagedLedger {
         opened.parse_properties();
         if let Some(appender) = &mut appender {
             appender.cleanup.naming(version);
+            if let Some((unused, _)) = opened.ledger_list.newest().filter(|(_, part)| part.entries == 0) {
+                opened.ledger_list.remove(unused);
+                empty.push(unused);
+            }
             opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
         }
-        // Write the node even for a terminated topic, because the new version fences earlier owners.
-        let value = opened.whole_value().await;
+        // Write the node even if nothing in it changes, because the new version fences earlier owners.
+        let value = opened.whole_value(appender.is_some()).await;
         let put = opened.list_put(Content::Whole { value, before }, version);
         match put.run(&*context.metadata).await {
             Ok(Written { stat, head }) => (opened.info_version, opened.head) = (stat.version, head),
             Err(source) => {
                 // After any other error the node may list the new ledger, so it must not be deleted.
-                if source.is_bad_version()
-                    && let Some(appender) = &appender
-                {
-                    remove(context, appender.ledger()).await;
+                if source.is_bad_version() {
+                    if let Some(appender) = &appender {
+                        remove(context, appender.ledger()).await;
+                    }
                     return Err(OpenError::Contended { name: name.to_owned() });
                 }
                 return Err(metadata_error(source));
@@ -412,7 +483,7 @@ impl ManagedLedger {
     }
 
     /// Encodes the node one ledger at a time, because a copy of a long offloaded list takes many times its encoded size.
-    async fn whole_value(&self) -> Bytes {
+    async fn whole_value(&self, is_open: bool) -> Bytes {
         let mut value = Vec::new();
         for (index, (ledger, summary)) in self.ledger_list.iter().enumerate() {
             if !self.borrows(ledger) {
@@ -420,7 +491,7 @@ impl ManagedLedger {
             }
             pace(index).await;
         }
-        value.extend(self.info_of(Vec::new(), self.terminated).encode_to_vec());
+        value.extend(self.info_of(Vec::new(), self.terminated, is_open).encode_to_vec());
         MANAGED_LEDGER_INFO.with_unknown(value, &self.unknown).into()
     }
 

@@ -44,21 +44,22 @@ impl ManagedLedger {
 
     fn switch_before_sealing(&mut self, now: Now, out: &mut Effects) {
         let (full, summary, next) = self.leave_ledger(now);
+        let next = next.expect("the caller checked that the next ledger is ready");
         self.listed_ahead = None;
         // Trimming and offloading begin with a write of the node, so they wait until the ledger is really closed.
         self.ledger_list.insert(full.ledger(), summary.clone());
         self.put_sealed(&full, summary, next.ledger(), out);
-        self.open_for_adds(now, next, out);
+        self.start_adding(now, next, out);
     }
 
-    /// Ends the adds to the drained open ledger. Returns it, its summary once it is closed, and the next ledger.
-    pub(super) fn leave_ledger(&mut self, now: Now) -> (Box<Appender>, LedgerSummary, Box<Appender>) {
+    /// Ends the adds to the drained open ledger. Returns it, its summary once it is closed, and the next ledger if
+    /// that is ready.
+    pub(super) fn leave_ledger(&mut self, now: Now) -> (Box<Appender>, LedgerSummary, Option<Box<Appender>>) {
         self.assert_drained();
-        let Writing::Open { appender, roll: Roll::Ready(next), .. } =
-            std::mem::replace(&mut self.writing, Writing::Switching)
-        else {
-            unreachable!("the caller checked that the next ledger is ready");
+        let Writing::Open { appender, roll, .. } = std::mem::replace(&mut self.writing, Writing::Switching) else {
+            unreachable!("the caller checked that a ledger is open");
         };
+        let next = if let Roll::Ready(next) = roll { Some(next) } else { None };
         let listed = self.ledger_list.get(appender.ledger()).cloned().unwrap_or_default();
         (appender, LedgerSummary { closed_ms: Some(now.unix_ms), ..listed }, next)
     }

@@ -133,6 +133,10 @@ impl Shadow {
             .iter()
             .filter(|(ledger, _)| !self.borrows(*ledger))
             .for_each(|(own, part)| list.insert(own, part.clone()));
+        // A source without entries announces the position before its next one.
+        if end.entry.is_none() {
+            list.note_used(LedgerId(end.ledger.0.saturating_sub(1)));
+        }
         for listed in &self.of_source.listed {
             let ledger = LedgerId(listed.ledger_id);
             if !self.borrows(ledger) || ledger > end.ledger {

@@ -36,11 +36,10 @@ impl ManagedLedger {
             Roll::NotDue | Roll::Creating => {}
             // The switch follows at once. Until then the writer may still be fenced, which fails the adds in flight.
             Roll::Ready(_) if self.info_put.is_none() => {
-                let again = self.adding.drain(..).zip(appender.unconfirmed_payloads()).map(|(add, payload)| NewEntry {
-                    payload_crc: crc32c::crc32c(&payload),
-                    payload,
-                    messages: add.messages,
-                    token: add.token,
+                let again = self.adding.drain(..).zip(appender.unconfirmed_payloads()).map(|(add, payload)| {
+                    let payload_crc = crc32c::crc32c(&payload);
+                    let entry = NewEntry { payload, payload_crc, messages: add.messages, token: add.token };
+                    Add { entry, from_reserve: add.from_reserve }
                 });
                 self.queued = again.chain(self.queued.take_all()).collect::<VecDeque<_>>().into();
                 self.sent_index = self.confirmed_index;

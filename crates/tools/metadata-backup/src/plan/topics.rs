@@ -8,7 +8,9 @@ use bookkeeper_proto::{LedgerId, LedgerState};
 use broker_types::{Bundles, RESTORED_PROPERTY};
 use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedLedgerInfo};
 use managed_ledger::unknown::MANAGED_LEDGER_INFO;
-use managed_ledger::{CREATED_MS, MAX_MESSAGES_PER_LEDGER, NEXT_INDEX, has_offsets, record_skipped};
+use managed_ledger::{
+    CREATED_MS, LAST_LEDGER, MAX_MESSAGES_PER_LEDGER, NEXT_INDEX, has_offsets, last_ledger, record_skipped,
+};
 use policies::{Policies, TenantInfo};
 use prost::Message;
 use pulsar_proto::TopicName;
@@ -94,6 +96,8 @@ impl Planner<'_> {
             info.properties.push(KeyValue { key: RESTORED_PROPERTY.to_owned(), value: "true".to_owned() });
         }
         if stored.as_ref() != Some(&info) {
+            // The log may have gone on since the backup.
+            info.properties.retain(|property| property.key != LAST_LEDGER);
             let unknown = self.backup.nodes.get(&path).map(|old| MANAGED_LEDGER_INFO.unknown(old)).unwrap_or_default();
             self.plan.nodes.insert(path, MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &unknown).into());
         }
@@ -120,6 +124,10 @@ impl Planner<'_> {
     /// while. If the backup lists ledgers, their higher ids do that.
     fn without_deleted<'l>(&self, info: &ManagedLedgerInfo, labels: &Labels<'l>) -> Labels<'l> {
         let mut labels = labels.clone();
+        if let Some(last) = last_ledger(info).filter(|_| info.ledger_info.is_empty()) {
+            // These were trimmed before the backup.
+            labels.retain(|ledger, label| *ledger > last.0 || label.kind() != LedgerKind::Messages);
+        }
         if info.ledger_info.is_empty() {
             // A topic takes the id of its first ledger before it writes its node, so the backup may begin in between.
             let was_being_created = |ledger: i64, label: &Label| {

@@ -386,11 +386,12 @@ impl Compaction {
     }
 
     fn start_truncating(&mut self, cursor: CursorId, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
-        // The open ledger is kept, so its new messages must still be compacted.
-        let closed_end = match &topic.log.stats().ledgers[..] {
-            [.., closed, _] => Position::new(closed.ledger.0, closed.entries as i64 - 1),
-            [] | [_] => Position::EARLIEST,
-        };
+        // The open ledger is kept, as is the last one of a terminated topic, so its messages must still be compacted.
+        let mut ledgers = topic.log.stats().ledgers;
+        let is_terminated = topic.log.managed().is_some_and(|log| log.terminated().is_some());
+        ledgers.pop_if(|last| last.closed_ms.is_none() || is_terminated);
+        let closed_end =
+            ledgers.last().map_or(Position::EARLIEST, |last| Position::new(last.ledger.0, last.entries as i64 - 1));
         let mark_delete = topic.log.mark_delete(cursor).unwrap_or(Position::EARLIEST);
         let end = closed_end.max(mark_delete).max(self.end()).min(topic.log.last_confirmed());
         topic.log.ack(ctx.now, cursor, &Ack::Cumulative { position: end, remaining: Vec::new() }, None, ctx.effects);
