@@ -8,15 +8,17 @@
 //! segments are merged soon after they were written (`sorting.rs`). The disk's scheduler decides how fast.
 //!
 //! One merge has these steps:
-//! 1. Some sealed segments are chosen as sources (`choice.rs`) and marked, so that they are not freed meanwhile.
+//! 1. Some sealed segments are chosen as sources (`choice.rs`). The merge keeps a handle of each.
 //! 2. Their live entries are written to a file in the sorted tier, ordered by ledger and entry. The file is fsynced and
 //!    read back (`merge.rs`).
 //! 3. The file is durably renamed to its final name. From now on a restart finds the entries there.
-//! 4. Reads switch to the new segment, ledger by ledger (`switch.rs`).
-//! 5. The log thread records the new segment and frees the old ones in one commit (`state_machine/segments.rs`).
+//! 4. The log thread switches reads to the new segment, ledger by ledger (`switch.rs`).
+//! 5. It then records the new segment and frees the old ones in one commit (`state_machine/segments.rs`).
 //!
 //! An interrupted merge leaves either an unfinished file, which the next start removes, or both copies, of which the
 //! older is freed.
+//!
+//! A segment that a backup has yet to copy is not chosen, because its merge would take space and free none.
 //!
 //! **Invariant:** a segment is freed only after the sorted segment that replaces it is durable, directory entry
 //! included, and recorded in the log.
@@ -57,6 +59,7 @@ use self::throttle::CompactionThrottle;
 use crate::format::SegmentId;
 use crate::reader::Shared;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier};
+use crate::state_machine::Change;
 use crate::stats::Counters;
 use crate::{Admission, BookieConfig, BookieReader, IoClass};
 
@@ -177,7 +180,8 @@ impl Compactor {
     /// Does the next unit of work, which reads or writes about a megabyte. Returns how long to wait before the next
     /// step, unless compaction is requested meanwhile.
     pub fn step(&mut self, now: CompactionNow) -> Duration {
-        self.shared.remove_garbage();
+        self.shared.compaction.forward_collection_request();
+        self.shared.remove_garbage().into_iter().for_each(|change| self.shared.post(change));
         if let Some(wait) = self.throttle.wait(now.monotonic) {
             return wait;
         }
@@ -198,12 +202,14 @@ impl Compactor {
         Duration::ZERO
     }
 
-    /// Abandons the merge in progress, if any, and removes its output.
+    /// Abandons the merge in progress, if any, and removes its output. One whose output is durable is completed.
     pub fn abandon(&mut self) {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Merging(merge) => merge.abandon(),
-            // The new segment is already durable, so a restart completes the switch.
-            Phase::Switching(_) | Phase::Idle => {}
+            // The new segment is already durable. The log must know it before the sources are released, or it could drop
+            // tombstones that this segment needs.
+            Phase::Switching(mut switch) => while !switch.step(&self.shared) {},
+            Phase::Idle => {}
             Phase::Stopped => self.phase = Phase::Stopped,
         }
     }
@@ -218,10 +224,16 @@ impl Compactor {
 
     /// Decides what to do next.
     fn begin(&mut self, now: CompactionNow) -> Duration {
+        if self.shared.changes.delay_choice() {
+            return RETRY_INTERVAL;
+        }
+        self.shared.compaction.set_merging(false);
         // Wait until superseded segments are freed, so that the sources of at most one merge exist beside their copy. A
-        // corrupt segment is not waited for, because it may have to stay for its state records.
-        let awaits_freeing =
-            |segment: &Segment| segment.role == CompactionRole::Superseded && segment.corrupt.is_empty();
+        // corrupt segment is not waited for, because it may have to stay for its state records. Nor are the sources of a
+        // merge during which a backup began.
+        let awaits_freeing = |segment: &Segment| {
+            segment.role == CompactionRole::Superseded && segment.corrupt.is_empty() && !segment.file.awaits_backup()
+        };
         if self.shared.state.read().segments.values().any(awaits_freeing) {
             self.shared.compaction.request_collection();
             return RETRY_INTERVAL;
@@ -427,6 +439,7 @@ impl Compactor {
         let is_sorting = matches!(want, Selection::These(_));
         let class = if is_sorting && pressure == 0.0 { IoClass::Sorting } else { IoClass::Compaction };
         let may_slice = is_sorting || want == Selection::Log;
+        self.shared.compaction.set_merging(true);
         self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen, class, may_slice)));
         true
     }
@@ -510,13 +523,11 @@ impl Compactor {
                     self.phase = Phase::Stopped;
                 }
                 merge.abandon();
-                if let MergeError::Source { segment, .. } = &error
-                    && let Some(source) = self.shared.state.write().segments.get_mut(segment)
-                {
-                    source.role = CompactionRole::Quarantined;
+                self.shared.compaction.set_merging(false);
+                if let MergeError::Source { segment, .. } = &error {
+                    self.shared.post(Change::Quarantine(*segment));
                 }
                 self.failed(&error, now.monotonic);
-                self.shared.compaction.request_collection();
             }
         }
     }
@@ -550,9 +561,8 @@ impl Compactor {
 
     fn switch(&mut self, mut switch: Box<Switch>) {
         self.retry_pause = RETRY_INTERVAL;
-        match switch.step(&self.shared) {
-            false => self.phase = Phase::Switching(switch),
-            true => self.shared.compaction.request_collection(),
+        if !switch.step(&self.shared) {
+            self.phase = Phase::Switching(switch);
         }
     }
 }
@@ -573,6 +583,10 @@ impl std::fmt::Debug for Compactor {
 }
 
 fn is_candidate(segment: &Segment) -> bool {
+    can_be_merged(segment) && !segment.file.awaits_backup()
+}
+
+fn can_be_merged(segment: &Segment) -> bool {
     let is_sealed = match segment.index {
         Index::Sealed(_) => true,
         // An unsealed log segment may be the active one.
@@ -610,9 +624,18 @@ pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> 
     candidates.map(|candidate| candidate.gain(threshold)).sum()
 }
 
+/// Whether the segment is dead, or would be merged for its dead bytes if disk space were short.
+pub(crate) fn has_space_to_reclaim(segment: &Segment, config: &CompactionConfig) -> bool {
+    let of_major = config.major.map(|major| pressure::shortage_thresholds(major)[0]);
+    let threshold = of_major.or(config.minor.map(|minor| minor.threshold));
+    segment.live.is_dead() || can_be_merged(segment) && threshold.is_some_and(|it| candidate(segment).gain(it) > 0)
+}
+
 impl Shared {
-    /// Removes the files of freed segments. Files that cannot be removed are retried on the next call.
-    pub(crate) fn remove_garbage(&self) {
+    /// Removes the files of freed segments, and returns the changes for the log to apply. Files that cannot be removed
+    /// are retried on the next call.
+    pub(crate) fn remove_garbage(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
         let mut removed = Vec::new();
         for item in self.garbage.take() {
             let (disk, folder) = self.tier(item.tier);
@@ -635,8 +658,7 @@ impl Shared {
             match disk.sync_dir(folder, point) {
                 Ok(()) => {
                     Counters::add(&self.counters.syncs, 1);
-                    // Take the lock once per segment, because commits and reads wait for it.
-                    gone.iter().for_each(|item| self.state.write().segment_is_gone(&item.mentioned));
+                    changes.extend(gone.into_iter().map(|item| Change::Removed(item.mentioned)));
                 }
                 Err(error) => {
                     tracing::warn!(folder = %folder.display(), %error, "cannot fsync the directory after removing freed segments; will retry");
@@ -644,5 +666,6 @@ impl Shared {
                 }
             }
         }
+        changes
     }
 }

@@ -1,20 +1,21 @@
 //! Copies a snapshot of the log's segment files to another disk, for a backup, while the log keeps running.
 //!
-//! The segments of the snapshot are *pinned*: a segment is neither removed nor recycled until it has been copied, even
-//! if its entries are deleted. The copy opens like the log would after a crash at the time of the snapshot.
+//! The snapshot is a handle of each segment, which is dropped as soon as that segment has been copied. Until then the
+//! segment is neither merged nor freed, even if its entries are deleted. All others are, as at any other time. The copy
+//! opens like the log would after a crash at the time of the snapshot.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use disk::{BLOCK, Disk, FileCopy, OpenMode, SyncPoint};
-use parking_lot::{Mutex, MutexGuard};
 
+use crate::compaction::has_space_to_reclaim;
 use crate::corruption::Trail;
-use crate::format::{SegmentId, SegmentStamp};
 use crate::pieces;
 use crate::reader::Shared;
+use crate::segment_file::BackupHandle;
 use crate::state::{Index, LogState, Segment, Tier};
 use crate::{BookieReader, IoClass};
 
@@ -23,44 +24,19 @@ pub const SYNC_COPIED_CONTENT: SyncPoint = SyncPoint("copied-content");
 /// Makes the names of copied segments durable.
 pub const SYNC_COPIED_NAMES: SyncPoint = SyncPoint("copied-names");
 
-/// The segments that must not be freed yet, each with the number of copies that still need it.
-///
-/// Lock order: this lock is taken before the lock of the log's state.
-#[derive(Default)]
-pub(crate) struct PinnedSegments(Mutex<BTreeMap<SegmentId, u32>>);
-
-impl PinnedSegments {
-    /// While the guard is held, no segment is freed and none is pinned.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<SegmentId, u32>> {
-        self.0.lock()
-    }
-
-    fn unpin(&self, id: SegmentId) {
-        let mut pinned = self.lock();
-        if let Some(copies) = pinned.get_mut(&id) {
-            *copies -= 1;
-            if *copies == 0 {
-                pinned.remove(&id);
-            }
-        }
-    }
-}
-
 /// A copy in progress of a snapshot of the log; see [`BookieReader::copy`].
 pub struct LogCopy {
     shared: Arc<Shared>,
+    /// The copy of the first of `parts`, while it is in progress. Declared first, so that its descriptor is closed before
+    /// the handle is dropped.
+    current: Option<FileCopy>,
     /// The segments still to copy, oldest first, because the oldest are also the first to become dead.
     parts: VecDeque<SegmentToCopy>,
-    /// The copy of the first of `parts`, while it is in progress.
-    current: Option<FileCopy>,
 }
 
-/// A pinned segment that has not been copied completely yet.
+/// A segment that has not been copied completely yet.
 struct SegmentToCopy {
-    id: SegmentId,
-    tier: Tier,
-    name: String,
-    stamp: SegmentStamp,
+    segment: BackupHandle,
     /// Where to stop copying; `None` means at the end of the file.
     end: Option<CopyEnd>,
 }
@@ -73,38 +49,30 @@ struct CopyEnd {
 }
 
 impl BookieReader {
-    /// Pins a snapshot of the log for copying. The snapshot contains every commit that was acknowledged and none that
+    /// Takes a snapshot of the log for copying. The snapshot contains every commit that was acknowledged and none that
     /// is still in flight.
     pub fn copy(&self) -> LogCopy {
-        self.pin(&mut self.shared.pinned_segments.lock(), &self.shared.state.read())
+        self.snapshot(&self.shared.state.read())
     }
 
-    /// Pins snapshots of several logs at one instant, so that none has an entry whose cause another one lacks.
+    /// Takes snapshots of several logs at one instant, so that none has an entry whose cause another one lacks.
     pub fn copy_all(logs: &[BookieReader]) -> Vec<LogCopy> {
-        let mut locks =
-            Vec::from_iter(logs.iter().map(|log| (log.shared.pinned_segments.lock(), log.shared.state.read())));
-        logs.iter().zip(&mut locks).map(|(log, (pinned, state))| log.pin(pinned, state)).collect()
+        let states = Vec::from_iter(logs.iter().map(|log| log.shared.state.read()));
+        logs.iter().zip(&states).map(|(log, state)| log.snapshot(state)).collect()
     }
 
-    fn pin(&self, pinned: &mut BTreeMap<SegmentId, u32>, state: &LogState) -> LogCopy {
+    fn snapshot(&self, state: &LogState) -> LogCopy {
         let newest = state.segments.values().rfind(|segment| segment.tier == Tier::Log);
         let newest = newest.map(|segment| segment.stamp.generation);
-        let part = |(id, segment): (&SegmentId, &Segment)| {
+        let part = |segment: &Segment| {
             // After its last commit, the active segment may hold an unacknowledged or partly written commit.
-            let takes_commits = newest == Some(*id) && matches!(segment.index, Index::Open(_));
+            let takes_commits = newest == Some(segment.stamp.generation) && matches!(segment.index, Index::Open(_));
             SegmentToCopy {
-                id: *id,
-                tier: segment.tier,
-                name: segment.file_name(),
-                stamp: segment.stamp,
+                segment: segment.file.backup_handle(),
                 end: takes_commits.then_some(CopyEnd { offset: segment.end, last_sequence: segment.last_sequence }),
             }
         };
-        let parts: VecDeque<SegmentToCopy> = state.segments.iter().map(part).collect();
-        for part in &parts {
-            *pinned.entry(part.id).or_default() += 1;
-        }
-        LogCopy { shared: self.shared.clone(), parts, current: None }
+        LogCopy { shared: self.shared.clone(), current: None, parts: state.segments.values().map(part).collect() }
     }
 }
 
@@ -117,15 +85,15 @@ impl LogCopy {
         self.parts.iter().map(|part| part.bytes(&self.shared)).sum()
     }
 
-    /// Whether the log is about to run out of disk space while this copy pins segments that could otherwise be freed.
+    /// Whether the log is about to run out of disk space while this copy keeps space from being reclaimed.
     pub fn blocks_needed_space(&self) -> bool {
         let wanted = self.shared.kept_bytes(Tier::Log) + self.shared.config.reserve_bytes;
         if self.shared.disk.available_bytes().is_ok_and(|available| available >= wanted) {
             return false;
         }
         let state = self.shared.state.read();
-        let is_dead = |part: &SegmentToCopy| state.segments.get(&part.id).is_some_and(|segment| segment.live.is_dead());
-        self.parts.iter().any(is_dead)
+        let config = &self.shared.config.compaction;
+        self.parts.iter().any(|part| has_space_to_reclaim(state.segment(&part.segment), config))
     }
 
     /// Copies the next chunk, at most 256 KiB, to the same path on `target` and returns its length in bytes. Returns
@@ -144,7 +112,7 @@ impl LogCopy {
                 return Ok(Some(bytes));
             }
             self.current = None;
-            self.unpin_first();
+            self.parts.pop_front();
         }
         let [log, sorted] = [Tier::Log, Tier::Sorted].map(|tier| self.shared.tier(tier).1);
         // A log's directory exists from the first start on, even if it is empty.
@@ -158,21 +126,6 @@ impl LogCopy {
         }
         Ok(None)
     }
-
-    fn unpin_first(&mut self) {
-        if let Some(part) = self.parts.pop_front() {
-            self.shared.pinned_segments.unpin(part.id);
-            self.shared.compaction.request_collection();
-        }
-    }
-}
-
-impl Drop for LogCopy {
-    fn drop(&mut self) {
-        while !self.parts.is_empty() {
-            self.unpin_first();
-        }
-    }
 }
 
 impl SegmentToCopy {
@@ -180,24 +133,21 @@ impl SegmentToCopy {
         if let Some(CopyEnd { offset, .. }) = self.end {
             return Ok(offset);
         }
-        let (disk, folder) = shared.tier(self.tier);
-        disk.open(&folder.join(&self.name), OpenMode::Read)?.allocated_bytes()
+        self.segment.open(shared, OpenMode::Read)?.allocated_bytes()
     }
 
-    fn begin(&self, shared: &Shared, target: &dyn Disk) -> io::Result<FileCopy> {
-        let (disk, folder) = shared.tier(self.tier);
-        let path: &Path = &folder.join(&self.name);
-        target.create_dir(folder)?;
-        let from = shared.scheduled(self.tier, disk.open(path, OpenMode::Direct)?, IoClass::Offload).shared();
+    fn begin(&self, shared: &Arc<Shared>, target: &dyn Disk) -> io::Result<FileCopy> {
+        target.create_dir(shared.tier(self.segment.tier).1)?;
+        let from = shared.reader(IoClass::Offload).own_file(&self.segment)?;
         let file_bytes = from.len()?;
-        let to = target.create(path, OpenMode::Direct)?;
+        let to = target.create(&self.segment.path(shared), OpenMode::Direct)?;
         let Some(CopyEnd { offset, last_sequence }) = self.end else {
             return Ok(FileCopy::new(from, to, file_bytes, file_bytes));
         };
         // Write an end marker. Without it, corruption of the copy's last commit would look like a write torn by a
         // crash, and acknowledged entries would be reported as absent.
         let next = last_sequence + 1;
-        let end_marker = pieces::end_marker(&self.stamp, next, Trail::starting_at(next), &Arc::default());
+        let end_marker = pieces::end_marker(&self.segment.stamp, next, Trail::starting_at(next), &Arc::default());
         if offset + end_marker.len() as u64 + BLOCK as u64 <= file_bytes {
             to.write_all_at(&end_marker, offset)?;
         }

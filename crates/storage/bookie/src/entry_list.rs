@@ -3,10 +3,9 @@
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 
 use crate::BookieReader;
-use crate::format::SegmentStamp;
 use crate::index::Table;
-use crate::reader::MAX_ATTEMPTS;
 use crate::run_pages::RunRef;
+use crate::segment_file::SegmentHandle;
 use crate::state::Index;
 use crate::summaries::LoadError;
 
@@ -18,7 +17,7 @@ pub struct EntryRun {
 }
 
 /// The location of an index table, or of the run that leads to it, that must be loaded from a segment file.
-type TableLocation = (SegmentStamp, RunRef);
+type TableLocation = (SegmentHandle, RunRef);
 
 impl BookieReader {
     /// Returns the ids of all stored entries as sorted runs that neither overlap nor touch. A listed entry may still
@@ -28,18 +27,18 @@ impl BookieReader {
     /// [`BookieError::NoLedger`], [`BookieError::UnknownLedgerState`], and [`BookieError::ReadFailed`] if an index
     /// cannot be read from its file.
     pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            let (mut runs, to_load) = self.known_runs(ledger)?;
-            match self.load_runs(ledger, &to_load, &mut runs) {
-                // A segment may have been recycled since the lookup. It is then no longer among the ledger's segments.
-                Err(_) if attempt < MAX_ATTEMPTS && self.known_runs(ledger)?.1 != to_load => {}
-                Err(error) => return Err(error),
-                Ok(true) => return Ok(merge(runs)),
-                Ok(false) => {}
+        let (mut runs, to_load) = self.known_runs(ledger)?;
+        for (segment, run) in to_load {
+            let failed = |error| self.failed(ledger, &segment, &error);
+            match self.load_run(ledger, &segment, run) {
+                Ok(Some(run)) if run.is_dense() => runs.push(run.bounds()),
+                Ok(Some(run)) => runs.extend(runs_of(&self.load_table(ledger, &segment, &run).map_err(failed)?)),
+                Ok(None) => {}
+                Err(LoadError::Rebuilt) => return self.list_entries(ledger),
+                Err(LoadError::Failed(error)) => return Err(failed(error)),
             }
         }
+        Ok(merge(runs))
     }
 
     /// Whether the log knows the ledger, deleted or not.
@@ -65,32 +64,12 @@ impl BookieReader {
                 Index::Open(open) => runs.extend(open.get(&ledger).into_iter().flat_map(|run| runs_of(&run.table))),
                 Index::Sealed(sealed) => match sealed.find(ledger) {
                     Some(RunRef::Known(run)) if run.is_dense() => runs.push(run.bounds()),
-                    Some(run) => to_load.push((segment.stamp, run)),
+                    Some(run) => to_load.push((segment.file.handle(), run)),
                     None => {}
                 },
             }
         }
         Ok((runs, to_load))
-    }
-
-    /// Returns `false` if `to_load` was [outdated](LoadError::Outdated).
-    fn load_runs(
-        &self,
-        ledger: LedgerId,
-        to_load: &[TableLocation],
-        runs: &mut Vec<EntryRun>,
-    ) -> Result<bool, BookieError> {
-        for (stamp, run) in to_load {
-            let failed = |error| self.failed(ledger, stamp.generation, &error);
-            match self.load_run(ledger, stamp, *run) {
-                Ok(Some(run)) if run.is_dense() => runs.push(run.bounds()),
-                Ok(Some(run)) => runs.extend(runs_of(&self.load_table(ledger, stamp, &run).map_err(failed)?)),
-                Ok(None) => {}
-                Err(LoadError::Outdated) => return Ok(false),
-                Err(LoadError::Failed(error)) => return Err(failed(error)),
-            }
-        }
-        Ok(true)
     }
 }
 

@@ -7,8 +7,8 @@
 //!
 //! Read [`Request`] and [`BookieStateMachine`] first, then `state_machine/plan.rs` for the decisions, `format.rs` for
 //! the on-disk format, `state.rs` for the in-memory state and `state_machine/segments.rs` for the life cycle of
-//! segments. `tests/` covers the rules, crashes at every byte, corruption, full and failing disks, and a golden log
-//! directory. Table tests are beside the code that makes each decision.
+//! segments. `tests/` covers the rules, crashes at every byte, deletions and merges inside every read, corruption, full
+//! and failing disks, and a golden log directory. Table tests are beside the code that makes each decision.
 //!
 //! The log is a directory of segment files. The *active* segment receives commits until it is full and is then *sealed*
 //! with an index. An entry is *live* until its ledger is deleted, and *dead* afterwards. A segment is freed as a whole
@@ -26,7 +26,9 @@
 //! - "No such entry" is a proof of absence. Corruption, loss and doubt have their own errors.
 //! - A ledger lives in one log directory. Before it is created, every other directory has recorded a higher ledger id,
 //!   so that after the loss of a directory the ledgers that may have been in it can be distinguished from new ones.
-//! - No segment is freed before a running backup has copied it.
+//! - A lookup returns a *handle*, which is the only way to a segment's file. No segment is freed while a read, a merge,
+//!   scrubbing or a backup has one, so nothing is retried because a file has moved.
+//! - Only the thread that owns the log changes the state, except that whoever finds corruption records it.
 //! - Entries never take the disk space that compaction needs to merge any one segment.
 //! - A commit never waits for the scheduler. All other reads and writes of entries in a running log do.
 //! - On purpose, there is no switch to turn fsync off, and `Ok` always means durable. Only an add that asks for it is delayed.
@@ -40,6 +42,8 @@
 //! - Which adds are answered from memory first: `driver/write_cache.rs`.
 //! - Whether segments are filled with zeros: `prefill.rs`.
 //! - Who gets the disk's time: `scheduler.rs`; the reasons are in `docs/decisions/disk-scheduler.md`.
+//! - Who keeps a segment from being freed: `segment_file.rs`. How other threads change the state:
+//!   `state_machine/changes.rs`. What a backup keeps: `copying.rs`.
 //! - What survives a crash: `state.rs`, `open.rs`.
 //! - Which ledgers corruption may have affected: `corruption.rs`, `scan.rs`, `LogState::missing_entry_error`.
 //!   [`BookieStateMachine::mark_end`] distinguishes corruption from a torn write.
@@ -92,6 +96,7 @@ mod scan;
 mod scheduler;
 mod scrub;
 mod sealed_runs;
+mod segment_file;
 mod segment_list;
 mod sorted;
 mod space;

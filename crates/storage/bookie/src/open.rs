@@ -20,8 +20,9 @@ use crate::index::{Summary, decode_summary};
 use crate::reader::Shared;
 use crate::run_pages::SealedIndex;
 use crate::scan::{Scanned, WINDOW_BYTES, scan, suspects_before};
+use crate::segment_file::FileOwner;
 use crate::sorted::sorted_name;
-use crate::state::{CompactionRole, FoundRun, Index, Segment, file_name};
+use crate::state::{CompactionRole, FoundRun, Index, Segment, Tier, file_name};
 use crate::state_machine::{BookieStateMachine, FreeFile, Writer};
 use crate::stats::Counters;
 use crate::{BookieConfig, Corruption, OpenError, Recovered};
@@ -180,8 +181,8 @@ pub(crate) fn open(
         loaded.apply(&state_machine, &superseded)?;
     }
     check_for_missing_segments(&state_machine, tail.as_ref())?;
-    shared.state.write().drop_runs_of_deleted();
-    shared.state.write().fence_suspects();
+    state_machine.write_state().drop_runs_of_deleted();
+    state_machine.write_state().fence_suspects();
     recovered.segments = found.len();
     recovered.sorted_segments = shared.state.read().segment_set().sorted.len();
     recovered.ledgers = shared.state.read().ledgers().count();
@@ -336,7 +337,8 @@ fn load(
         Some(scanned) if scanned.last_commit.is_some() => scanned.trail.clone(),
         _ => Trail::starting_at(last_sequence + 1),
     };
-    let mut segment = Segment::new(stamp, file_bytes, end, last_sequence);
+    let owner = FileOwner::new(&state_machine.shared, stamp, Tier::Log);
+    let mut segment = Segment::new(owner, file_bytes, end, last_sequence);
     segment.corrupt = corrupt;
     if is_superseded {
         segment.role = CompactionRole::Superseded;
@@ -398,7 +400,7 @@ fn open_segment(shared: &Shared, id: SegmentId) -> Result<Arc<dyn DiskFile>, Ope
 /// Checks that no segment is missing. The newest segment records which segments existed when it was created, and which
 /// were added or freed since. Segments that it does not list are scheduled to be recorded in the log.
 fn check_for_missing_segments(state_machine: &BookieStateMachine, tail: Option<&Tail>) -> Result<(), OpenError> {
-    let mut state = state_machine.shared.state.write();
+    let mut state = state_machine.write_state();
     let alive = tail.and_then(|tail| tail.header.alive.clone()).unwrap_or_default();
     let announced = tail.map_or(&[][..], |tail| &tail.announced);
     let freed = tail.map_or(&[][..], |tail| &tail.freed);
@@ -470,7 +472,7 @@ pub(crate) fn apply(
     };
     segment.set_index(index);
     segment.states = states.iter().map(|state| state.ledger).collect();
-    let mut state = state_machine.shared.state.write();
+    let mut state = state_machine.write_state();
     state.insert_segment(segment);
     // Entries of a ledger come before its deletion, so states are applied after them.
     for (ledger, run) in runs.into_iter().filter(|_| !is_superseded) {

@@ -1,37 +1,37 @@
 //! Reads entries from any thread, concurrently with the thread that writes the log, and defines the state that they
 //! share.
 //!
-//! A read looks the entry up in the index of a *segment* (a file of the log, identified by its `SegmentStamp`), and
-//! gets its bytes from a cache or from the file. Segments that compaction wrote form the *sorted tier*. A freed
-//! segment's file may be *recycled* for a new segment during a read, which is then retried.
+//! A read looks the entry up in the index of a *segment* (a file of the log), and gets its bytes from a cache or from the
+//! file. The lookup returns a [`SegmentHandle`], so a deletion or a merge during the read does not affect it. Segments
+//! that compaction wrote form the *sorted tier*.
 
-use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bookkeeper_proto::{BookieError, EntryHeader, EntryId, Fenced, LedgerId};
 use bytes::Bytes;
 use disk::{BLOCK, Disk, DiskFile, OpenMode};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::BookieConfig;
 use crate::admission::AdmissionGate;
 use crate::block::{Block, BlockPool};
 use crate::commit_stats::{CommitCounters, CommitStats};
 use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Garbage};
-use crate::copying::PinnedSegments;
 use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp};
 use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
 use crate::index_cache::{Cache, CacheLookup, IndexCache};
-use crate::read_ahead::{ReadAhead, RecordPosition};
+use crate::read_ahead::ReadAhead;
 use crate::scan::{Scanned, scan};
 use crate::scheduler::{Account, Gate, ScheduledFile};
 use crate::sealed_runs::SealedRuns;
+use crate::segment_file::{OpenFiles, SegmentHandle};
 use crate::space::Headroom;
 use crate::span_cache::SpanCache;
-use crate::state::{Candidate, LogState, SharedTable, Tier, file_name};
+use crate::state::{Candidate, SharedTable, Tier};
+use crate::state_machine::{Changes, StateLock};
 use crate::stats::{Counters, Stats};
 use crate::summaries::LoadError;
 
@@ -44,7 +44,9 @@ pub(crate) struct Shared {
     pub(crate) sorted_disk: Arc<dyn Disk>,
     /// The schedulers of the two disks, which are the same unless the tiers are separate.
     schedulers: [Arc<Gate>; 2],
-    pub(crate) state: RwLock<LogState>,
+    pub(crate) state: StateLock,
+    /// What the compactor has asked the log to change in `state`.
+    pub(crate) changes: Changes,
     pub(crate) counters: Counters,
     pub(crate) commits: CommitCounters,
     /// Which adds are currently admitted, as set from outside the log.
@@ -52,16 +54,13 @@ pub(crate) struct Shared {
     pub(crate) headroom: Headroom,
     /// The id of the next segment of either tier. Ids are never reused.
     next_id: AtomicU64,
-    pub(crate) compaction: CompactionControl,
+    pub(crate) compaction: Arc<CompactionControl>,
     /// The files of freed segments that are still to be removed.
     pub(crate) garbage: Garbage,
-    /// The segments that a running backup still has to copy.
-    pub(crate) pinned_segments: PinnedSegments,
     /// A callback waiting for the log to advance. It is called after the next commit has become visible.
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     pub(crate) on_damaged_entry: std::sync::OnceLock<OnDamagedEntry>,
-    /// Open segment files, the most recently used last.
-    files: Mutex<VecDeque<OpenFile>>,
+    pub(crate) open_files: OpenFiles,
     /// Buffers for large reads.
     blocks: Arc<BlockPool>,
     tables: Mutex<IndexCache>,
@@ -74,15 +73,6 @@ pub(crate) struct Shared {
 /// See [`Storage::watch_damaged_entries`](crate::Storage::watch_damaged_entries).
 pub(crate) type OnDamagedEntry = Arc<dyn Fn(LedgerId, EntryId) + Send + Sync>;
 
-/// A cached handle of a segment file.
-struct OpenFile {
-    segment: SegmentId,
-    mode: OpenMode,
-    tier: Tier,
-    file: Arc<dyn DiskFile>,
-}
-
-const MAX_OPEN_FILES: usize = 64;
 /// Entries with a gap of up to this many bytes between them are read together.
 const MAX_GAP_BYTES: u64 = 8 << 10;
 const MAX_READ_BYTES: u64 = 1 << 20;
@@ -92,13 +82,13 @@ const MAX_READ_BYTES: u64 = 1 << 20;
 const DIRECT_BYTES: u64 = 64 << 10;
 /// Replaces [`DIRECT_BYTES`] for a read that is mostly gaps, which readers of other ledgers can find in the page cache.
 const SPARSE_DIRECT_BYTES: u64 = 128 << 10;
-/// The maximum number of attempts of a read whose segment is recycled while it is being read.
-pub(crate) const MAX_ATTEMPTS: usize = 4;
 
 /// Where an entry was found.
 enum EntrySource {
     InMemory(Bytes),
-    OnDisk(SegmentStamp, Location),
+    OnDisk(SegmentHandle, Location),
+    /// In the same segment as the entry before it, so that a read of many entries needs only one handle.
+    Beside(Location),
 }
 
 /// What this bookie knows about the end of a ledger.
@@ -150,49 +140,36 @@ impl BookieReader {
     /// [`BookieError::NoLedger`] (unknown or deleted), [`BookieError::NoEntry`], [`BookieError::Corrupt`],
     /// [`BookieError::InDoubt`], [`BookieError::UnknownLedgerState`], [`BookieError::ReadFailed`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
-        self.retry(ledger, || self.read_once(ledger, entry))
+        self.read_and_read_ahead(ledger, entry).map_err(|error| self.note_loss(error))
     }
 
     /// Reads an entry and, for a sequential reader, reads ahead the following entries that are close to it on disk.
-    fn read_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, ReadAttemptError> {
+    fn read_and_read_ahead(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
         let counters = &self.shared.counters;
-        let first = match self.locate(ledger, entry)? {
+        let first = self.locate(ledger, entry)?;
+        let (segment, offset) = match first {
             EntrySource::InMemory(bytes) => {
                 Counters::add(&counters.reads, 1);
                 return Ok(bytes);
             }
-            first @ EntrySource::OnDisk(..) => first,
+            EntrySource::OnDisk(ref segment, location) => (segment.id(), location.offset),
+            EntrySource::Beside(_) => unreachable!("a lookup returns a handle"),
         };
-        if let Some(bytes) = first.on_disk().and_then(|source| self.shared.read_ahead.take(ledger, entry, source)) {
+        if let Some(bytes) = self.shared.read_ahead.take(ledger, entry, (segment, offset)) {
             Counters::add(&counters.reads, 1);
             return Ok(bytes);
         }
         let window = self.shared.read_ahead.window_for_miss(ledger, entry);
         // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
         let sources = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
-        let entries = self.fetch(ledger, entry, &sources)?;
+        let mut entries = self.fetch(ledger, entry, &sources)?;
         Counters::add(&counters.reads, 1);
         let ahead = entries.iter().zip(&sources).zip(entry.0..).skip(1);
-        let ahead = ahead.filter_map(|((bytes, source), id)| Some((EntryId(id), source.on_disk()?, bytes.clone())));
+        let ahead = ahead.filter_map(|((bytes, source), id)| {
+            Some((EntryId(id), (segment, source.location()?.offset), bytes.clone()))
+        });
         self.shared.read_ahead.insert(ledger, ahead);
-        entries.into_iter().next().ok_or(ReadAttemptError::Moved)
-    }
-
-    /// Retries a read whose segment was recycled between the lookup and the read.
-    fn retry<T>(&self, ledger: LedgerId, read: impl Fn() -> Result<T, ReadAttemptError>) -> Result<T, BookieError> {
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            match read() {
-                Err(ReadAttemptError::Moved) if attempt < MAX_ATTEMPTS => {}
-                Err(ReadAttemptError::Moved) => {
-                    let detail = "the entry's segment was recycled during every attempt to read it".into();
-                    return Err(BookieError::ReadFailed { ledger, file: "log".into(), detail });
-                }
-                Err(ReadAttemptError::Failed(error)) => return Err(self.note_loss(error)),
-                Ok(read) => return Ok(read),
-            }
-        }
+        Ok(entries.swap_remove(0))
     }
 
     /// Locates the entries from `first` up to `last`, stopping before their total size exceeds `max_bytes` or at the
@@ -207,19 +184,19 @@ impl BookieReader {
         is_wanted: impl Fn(&[EntrySource], &EntrySource) -> bool,
     ) -> Vec<EntrySource> {
         let mut bytes = source.len();
-        // Most entries are in the same index table as their predecessor, and a lookup there needs no lock. If an entry
-        // has moved since, the read detects that.
-        let mut table = self.cached_table_for_source(ledger, first, &source);
+        // Most entries are in the same index table as their predecessor, and a lookup there needs no lock.
+        let mut table = source.segment().and_then(|segment| self.cached_table(ledger, first, segment));
+        let mut previous = source.segment();
         let mut sources = vec![source];
         let mut next = first.next();
         while next <= last && bytes < max_bytes {
-            let beside = table.as_ref().and_then(|(stamp, table)| Some(EntrySource::OnDisk(*stamp, table.get(next)?)));
-            let source = match beside {
-                Some(source) => source,
+            let source = match table.as_ref().and_then(|table| table.get(next)) {
+                Some(location) => EntrySource::Beside(location),
                 None => {
                     let Ok(source) = self.locate(ledger, next) else { break };
-                    table = self.cached_table_for_source(ledger, next, &source);
-                    source
+                    table = source.segment().and_then(|segment| self.cached_table(ledger, next, segment));
+                    let is_beside = std::mem::replace(&mut previous, source.segment()) == source.segment();
+                    source.location().filter(|_| is_beside).map_or(source, EntrySource::Beside)
                 }
             };
             bytes = bytes.saturating_add(source.len());
@@ -233,18 +210,8 @@ impl BookieReader {
     }
 
     /// Returns the cached index table that covers the entry in its sealed segment, if there is one.
-    fn cached_table_for_source(
-        &self,
-        ledger: LedgerId,
-        entry: EntryId,
-        source: &EntrySource,
-    ) -> Option<(SegmentStamp, SharedTable)> {
-        let EntrySource::OnDisk(stamp, _) = source else { return None };
-        Some((*stamp, self.cached_table(ledger, entry, stamp)?))
-    }
-
-    fn cached_table(&self, ledger: LedgerId, entry: EntryId, stamp: &SegmentStamp) -> Option<SharedTable> {
-        match self.shared.tables.lock().find((stamp.generation, ledger), entry) {
+    fn cached_table(&self, ledger: LedgerId, entry: EntryId, segment: SegmentId) -> Option<SharedTable> {
+        match self.shared.tables.lock().find((segment, ledger), entry) {
             CacheLookup::Table(table) => Some(table),
             CacheLookup::Page(_) | CacheLookup::Miss => None,
         }
@@ -263,13 +230,11 @@ impl BookieReader {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        self.retry(ledger, || {
-            let source = self.locate(ledger, first)?;
-            let sources = self.locate_range(ledger, first, source, last, max_bytes, |_, _| true);
-            let entries = self.fetch(ledger, first, &sources)?;
-            Counters::add(&self.shared.counters.reads, entries.len() as u64);
-            Ok(entries)
-        })
+        let source = self.locate(ledger, first).map_err(|error| self.note_loss(error))?;
+        let sources = self.locate_range(ledger, first, source, last, max_bytes, |_, _| true);
+        let entries = self.fetch(ledger, first, &sources).map_err(|error| self.note_loss(error))?;
+        Counters::add(&self.shared.counters.reads, entries.len() as u64);
+        Ok(entries)
     }
 
     /// The highest entry the bookie holds, [`EntryId::NONE`] if the ledger is empty.
@@ -397,79 +362,64 @@ impl BookieReader {
 
     /// Returns an entry from the read-ahead cache, if its location is known without reading from disk.
     pub(crate) fn take_read_ahead(&self, ledger: LedgerId, entry: EntryId, source: &Candidate) -> Option<Bytes> {
-        let (stamp, location) = match source {
+        let (segment, location) = match source {
             Candidate::InMemory(_) => return None,
-            Candidate::At(stamp, location) => (stamp, *location),
-            Candidate::InSealedRun(stamp, _) => (stamp, self.cached_table(ledger, entry, stamp)?.get(entry)?),
-        };
-        self.shared.read_ahead.take(ledger, entry, (stamp.generation, location.offset))
-    }
-
-    fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, ReadAttemptError> {
-        loop {
-            if let Some(source) = self.locate_once(ledger, entry)? {
-                return Ok(source);
+            Candidate::At(segment, location) => (segment, *location),
+            Candidate::InSealedRun(segment, _) => {
+                (segment, self.cached_table(ledger, entry, segment.id())?.get(entry)?)
             }
-        }
+        };
+        self.shared.read_ahead.take(ledger, entry, (segment.id(), location.offset))
     }
 
-    /// Returns `None` if a candidate was [outdated](LoadError::Outdated).
-    fn locate_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Option<EntrySource>, ReadAttemptError> {
-        for candidate in self.candidates(ledger, entry).map_err(ReadAttemptError::Failed)? {
+    fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, BookieError> {
+        for candidate in self.candidates(ledger, entry)? {
             match candidate {
-                Candidate::InMemory(bytes) => return Ok(Some(EntrySource::InMemory(bytes))),
-                Candidate::At(stamp, location) => return Ok(Some(EntrySource::OnDisk(stamp, location))),
-                Candidate::InSealedRun(stamp, run) => {
-                    let failed = |error: io::Error| {
-                        // If the ledger has been deleted or moved meanwhile, the next attempt finds that out.
-                        if !self.shared.state.read().is_read_from(ledger, stamp.generation) {
-                            return ReadAttemptError::Moved;
-                        }
-                        ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error))
-                    };
-                    let run = match self.load_run(ledger, &stamp, run) {
+                Candidate::InMemory(bytes) => return Ok(EntrySource::InMemory(bytes)),
+                Candidate::At(segment, location) => return Ok(EntrySource::OnDisk(segment, location)),
+                Candidate::InSealedRun(segment, run) => {
+                    let failed = |error: io::Error| self.failed(ledger, &segment, &error);
+                    let run = match self.load_run(ledger, &segment, run) {
                         Ok(Some(run)) if run.covers(entry) => run,
                         Ok(_) => continue,
-                        Err(LoadError::Outdated) => return Ok(None),
+                        Err(LoadError::Rebuilt) => return self.locate(ledger, entry),
                         Err(LoadError::Failed(error)) => return Err(failed(error)),
                     };
-                    let table = self.table(ledger, entry, &stamp, &run).map_err(failed)?;
-                    if let Some(location) = table.get(entry) {
-                        return Ok(Some(EntrySource::OnDisk(stamp, location)));
+                    if let Some(location) = self.table(ledger, entry, &segment, &run).map_err(failed)?.get(entry) {
+                        return Ok(EntrySource::OnDisk(segment, location));
                     }
                 }
             }
         }
-        Err(ReadAttemptError::Failed(self.shared.state.read().missing_entry_error(ledger, entry)))
+        Err(self.shared.state.read().missing_entry_error(ledger, entry))
     }
 
-    /// Reads the entries from `first` on from the given sources.
-    fn fetch(&self, ledger: LedgerId, first: EntryId, sources: &[EntrySource]) -> Result<Vec<Bytes>, ReadAttemptError> {
+    /// Reads the entries from `first` on from the given sources. Returns at least the first.
+    fn fetch(&self, ledger: LedgerId, first: EntryId, sources: &[EntrySource]) -> Result<Vec<Bytes>, BookieError> {
         let mut entries = Vec::with_capacity(sources.len());
+        let mut current = None;
         while entries.len() < sources.len() {
             let next = EntryId(first.0 + entries.len() as i64);
             let rest = &sources[entries.len()..];
-            let got = match &rest[0] {
+            let (segment, location) = match &rest[0] {
                 EntrySource::InMemory(bytes) => {
                     entries.push(bytes.clone());
                     continue;
                 }
-                EntrySource::OnDisk(stamp, location) => {
-                    let together = coalesced_locations(rest);
-                    self.read_from_disk(ledger, next, stamp, *location, &together)
-                }
+                EntrySource::OnDisk(segment, location) => (*current.insert(segment), *location),
+                EntrySource::Beside(location) => (current.expect("it follows an entry with a handle"), *location),
             };
-            match got {
+            match self.read_from_disk(ledger, next, segment, location, &coalesced_locations(rest)) {
                 Ok(got) => entries.extend(got),
                 // Return the entries read so far; the caller requests the rest later.
                 Err(error) if !entries.is_empty() => {
                     // It may ask another bookie, so no later read is sure to find the damage.
-                    if matches!(error, ReadAttemptError::Failed(BookieError::Corrupt { .. })) {
+                    if matches!(error, BookieError::Corrupt { .. }) {
                         self.note_damage(ledger, next);
                     }
                     break;
                 }
-                Err(miss) => return Err(miss),
+                Err(error) => return Err(error),
             }
         }
         Ok(entries)
@@ -480,12 +430,13 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         first: EntryId,
-        stamp: &SegmentStamp,
+        segment: &SegmentHandle,
         start: Location,
         locations: &[Location],
-    ) -> Result<Vec<Bytes>, ReadAttemptError> {
+    ) -> Result<Vec<Bytes>, BookieError> {
+        let stamp = &segment.stamp;
         let end = locations.iter().map(|location| location.end()).max().unwrap_or(start.end());
-        let failed = |error: io::Error| self.failed(ledger, stamp.generation, &error);
+        let failed = |error: io::Error| self.failed(ledger, segment, &error);
         let useful: u64 = locations.iter().map(|location| location.end() - u64::from(location.offset)).sum();
         let is_sparse = useful < (end - u64::from(start.offset)) / 2;
         let direct_bytes = if is_sparse { SPARSE_DIRECT_BYTES } else { DIRECT_BYTES };
@@ -493,9 +444,9 @@ impl BookieReader {
             Counters::add(&self.shared.counters.reads_from_disk, 1);
             let from = u64::from(start.offset);
             if end - from < direct_bytes {
-                self.read_buffered(stamp.generation, from, end)
+                self.read_buffered(segment, from, end)
             } else {
-                self.read_directly(stamp.generation, from, end)
+                self.read_directly(segment, from, end)
             }
         };
         let read = if is_sparse {
@@ -503,11 +454,7 @@ impl BookieReader {
         } else {
             read()
         };
-        let (offset, block) = match read {
-            Ok(read) => read,
-            Err(_) if !self.is_still_there(ledger, first, stamp, start) => return Err(ReadAttemptError::Moved),
-            Err(error) => return Err(ReadAttemptError::Failed(failed(error))),
-        };
+        let (offset, block) = read.map_err(failed)?;
         let mut entries = Vec::with_capacity(locations.len());
         for (i, location) in locations.iter().enumerate() {
             let entry = EntryId(first.0 + i as i64);
@@ -524,32 +471,23 @@ impl BookieReader {
                 // A cached span may just end here. The next read begins with this entry, and tells if it is corrupt.
                 break;
             }
-            if !self.is_still_there(ledger, entry, stamp, *location) {
-                return Err(ReadAttemptError::Moved);
-            }
             // The page cache may be older than a direct write, so confirm the corruption with a direct read.
-            let (from, block) = match self.read_directly(stamp.generation, u64::from(location.offset), location.end()) {
-                Ok(read) => read,
-                Err(_) if !self.is_still_there(ledger, entry, stamp, *location) => return Err(ReadAttemptError::Moved),
-                Err(error) => return Err(ReadAttemptError::Failed(failed(error))),
-            };
+            let (from, block) =
+                self.read_directly(segment, u64::from(location.offset), location.end()).map_err(failed)?;
             let at = (u64::from(location.offset) - from) as usize;
             if is_record_of(block.get(at..).unwrap_or_default(), stamp, *location, ledger, entry) {
                 let body = at + RECORD_HEAD_LEN;
                 entries.push(Bytes::copy_from_slice(&block[body..body + location.len as usize]));
                 break;
             }
-            if !self.is_still_there(ledger, entry, stamp, *location) {
-                return Err(ReadAttemptError::Moved);
-            }
-            return Err(ReadAttemptError::Failed(self.report_corrupt_entry(ledger, entry, stamp, *location)));
+            return Err(self.report_corrupt_entry(ledger, entry, segment, *location));
         }
         Ok(entries)
     }
 
     /// Reads a segment from `start` to `end` through the page cache. Returns the start offset and the bytes, which
     /// are fewer at the end of the file.
-    fn read_buffered(&self, segment: SegmentId, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
+    fn read_buffered(&self, segment: &SegmentHandle, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
         let mut buf = vec![0; (end - start) as usize];
         let read = self.file(segment, OpenMode::Read)?.read_at(&mut buf, start)?;
         buf.truncate(read);
@@ -557,7 +495,7 @@ impl BookieReader {
     }
 
     /// Like [`BookieReader::read_buffered`], but bypasses the page cache, and may start slightly earlier.
-    fn read_directly(&self, segment: SegmentId, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
+    fn read_directly(&self, segment: &SegmentHandle, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
         let from = start / BLOCK as u64 * BLOCK as u64;
         let mut block = Block::to_fill((end - from).next_multiple_of(BLOCK as u64) as usize, &self.shared.blocks);
         let read = self.file(segment, OpenMode::Direct)?.read_at(block.as_mut(), from)?;
@@ -583,11 +521,11 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         entry: EntryId,
-        stamp: &SegmentStamp,
+        segment: &SegmentHandle,
         location: Location,
     ) -> BookieError {
         Counters::add(&self.shared.counters.damaged_reads, 1);
-        let path = self.path(stamp.generation);
+        let path = segment.path(&self.shared);
         tracing::error!(%ledger, %entry, file = %path.display(), offset = location.offset, "entry is corrupt");
         BookieError::Corrupt {
             ledger,
@@ -598,48 +536,9 @@ impl BookieReader {
         }
     }
 
-    pub(crate) fn failed(&self, ledger: LedgerId, segment: SegmentId, error: &io::Error) -> BookieError {
-        let file = self.path(segment).display().to_string().into();
+    pub(crate) fn failed(&self, ledger: LedgerId, segment: &SegmentHandle, error: &io::Error) -> BookieError {
+        let file = segment.path(&self.shared).display().to_string().into();
         BookieError::ReadFailed { ledger, file, detail: error.to_string().into() }
-    }
-
-    fn is_still_there(&self, ledger: LedgerId, entry: EntryId, stamp: &SegmentStamp, location: Location) -> bool {
-        matches!(self.locate(ledger, entry), Ok(EntrySource::OnDisk(now, at)) if now == *stamp && at == location)
-    }
-
-    fn path(&self, segment: SegmentId) -> PathBuf {
-        self.shared.segment_path(segment).map_or_else(|| PathBuf::from(file_name(segment)), |(_, path)| path)
-    }
-
-    /// Returns a segment's file, which stays open for further reads.
-    pub(crate) fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<ScheduledFile> {
-        {
-            let mut files = self.shared.files.lock();
-            if let Some(at) = files.iter().position(|open| (open.segment, open.mode) == (segment, mode)) {
-                let found = files.remove(at).expect("the position was just found");
-                let file = self.shared.scheduled(found.tier, found.file.clone(), self.account);
-                files.push_back(found);
-                return Ok(file);
-            }
-        }
-        let (tier, file) = self.shared.open_segment_file(segment, mode)?;
-        let mut files = self.shared.files.lock();
-        if files.len() >= MAX_OPEN_FILES {
-            files.pop_front();
-        }
-        files.push_back(OpenFile { segment, mode, tier, file: file.clone() });
-        drop(files);
-        // If the segment was freed while its file was being opened, the cached handle would keep its disk space in use.
-        if !self.shared.state.read().segments.contains_key(&segment) {
-            self.shared.forget_segment(segment);
-        }
-        Ok(self.shared.scheduled(tier, file, self.account))
-    }
-
-    /// Opens a segment's file for direct I/O, for the caller alone.
-    pub(crate) fn own_file(&self, segment: SegmentId) -> io::Result<Arc<dyn DiskFile>> {
-        let (tier, file) = self.shared.open_segment_file(segment, OpenMode::Direct)?;
-        Ok(self.shared.scheduled(tier, file, self.account).shared())
     }
 
     /// Returns the run's table, or the page of it that holds the entry if the run does.
@@ -647,17 +546,17 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         entry: EntryId,
-        stamp: &SegmentStamp,
+        segment: &SegmentHandle,
         run: &SealedRun,
     ) -> io::Result<SharedTable> {
-        let key = (stamp.generation, ledger);
-        let read = |buf: &mut [u8], at| self.file(stamp.generation, OpenMode::Read)?.read_at(buf, at);
+        let key = (segment.id(), ledger);
+        let read = |buf: &mut [u8], at| self.file(segment, OpenMode::Read)?.read_at(buf, at);
         let known = self.shared.tables.lock().find(key, entry);
         let page = match known {
             CacheLookup::Table(table) => return Ok(table),
             CacheLookup::Page(page) => Some(page),
             CacheLookup::Miss if run.table_len() <= PAGE_BYTES => None,
-            CacheLookup::Miss => Pages::find(run, stamp, read)?.map(|pages| {
+            CacheLookup::Miss => Pages::find(run, &segment.stamp, read)?.map(|pages| {
                 let page = pages.page_for(entry);
                 self.shared.tables.lock().insert_pages(key, pages);
                 page
@@ -672,41 +571,36 @@ impl BookieReader {
         let (page, table) = match part {
             Some(part) => (page, Arc::new(part)),
             // The table is short or corrupt.
-            None => (None, Arc::new(self.load_table(ledger, stamp, run)?)),
+            None => (None, Arc::new(self.load_table(ledger, segment, run)?)),
         };
         self.shared.tables.lock().insert(key, page.as_ref(), table.clone());
         Ok(table)
     }
 
     /// Loads a whole table from the segment file.
-    pub(crate) fn load_table(&self, ledger: LedgerId, stamp: &SegmentStamp, run: &SealedRun) -> io::Result<Table> {
-        let file = self.file(stamp.generation, OpenMode::Read)?;
+    pub(crate) fn load_table(&self, ledger: LedgerId, segment: &SegmentHandle, run: &SealedRun) -> io::Result<Table> {
+        let file = self.file(segment, OpenMode::Read)?;
         let mut bytes = vec![0; run.table_len()];
         let read = file.read_at(&mut bytes, run.table_at)?;
-        if let Some(table) = Table::decode(&bytes[..read], run, stamp) {
+        if let Some(table) = Table::decode(&bytes[..read], run, &segment.stamp) {
             return Ok(table);
         }
-        let mut scanned = self.scan_instead_of_index(stamp)?;
-        self.mark_corrupt(stamp, &scanned.corrupt);
+        let mut scanned = self.scan_instead_of_index(segment)?;
+        self.shared.state.record_corruption(segment, scanned.corrupt, None);
         Ok(scanned.runs.remove(&ledger).map(|run| run.table).unwrap_or_default())
     }
 
-    /// Reads the commits of a sealed segment whose index is corrupt. Fails if the segment has been freed.
-    pub(crate) fn scan_instead_of_index(&self, stamp: &SegmentStamp) -> io::Result<Scanned> {
-        let (tier, path) = self.shared.segment_path(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
+    /// Reads the commits of a sealed segment whose index is corrupt.
+    pub(crate) fn scan_instead_of_index(&self, segment: &SegmentHandle) -> io::Result<Scanned> {
+        let path = segment.path(&self.shared);
         tracing::warn!(file = %path.display(), "segment index is corrupt; scanning the segment instead");
-        let file = self.own_file(stamp.generation)?;
-        let first_sequence = match tier {
+        let file = self.own_file(segment)?;
+        let first_sequence = match segment.tier {
             Tier::Sorted => Some(1),
             Tier::Log => crate::open::read_header(&file)?.ok().map(|header| header.first_sequence),
         };
-        let mut scanned = scan(&file, stamp, first_sequence, file.len()?)?;
-        let state = self.shared.state.read();
-        // The file may have been recycled during the scan, and the entries that were overwritten would seem absent.
-        if !state.segments.contains_key(&stamp.generation) {
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        scanned.corrupt.extend(state.lost_tail(stamp.generation, scanned.end));
+        let mut scanned = scan(&file, &segment.stamp, first_sequence, file.len()?)?;
+        scanned.corrupt.extend(self.shared.state.read().lost_tail(segment.id(), scanned.end));
         Ok(scanned)
     }
 }
@@ -726,16 +620,16 @@ impl Shared {
             sorted_disk,
             next_id: AtomicU64::new(first_id),
             on_damaged_entry: Default::default(),
-            compaction: CompactionControl::default(),
+            compaction: Arc::default(),
             garbage: Garbage::default(),
-            pinned_segments: PinnedSegments::default(),
             at_next_commit: Mutex::default(),
-            state: RwLock::new(LogState::new()),
+            state: StateLock::new(),
+            changes: Changes::default(),
             counters: Counters::default(),
             commits: CommitCounters::default(),
             gate: AdmissionGate::default(),
             headroom: Headroom::default(),
-            files: Mutex::new(VecDeque::new()),
+            open_files: OpenFiles::default(),
             blocks: Arc::new(BlockPool::for_reads()),
         }
     }
@@ -784,47 +678,35 @@ impl Shared {
         BookieReader { shared: self.clone(), account: account.into() }
     }
 
-    /// Returns the tier and path of a segment, or `None` if the segment no longer exists.
-    pub(crate) fn segment_path(&self, segment: SegmentId) -> Option<(Tier, PathBuf)> {
-        let state = self.state.read();
-        let segment = state.segments.get(&segment)?;
-        Some((segment.tier, self.tier(segment.tier).1.join(segment.file_name())))
-    }
-
-    /// The file is not scheduled.
-    pub(crate) fn open_segment_file(&self, id: SegmentId, mode: OpenMode) -> io::Result<(Tier, Arc<dyn DiskFile>)> {
-        let (tier, path) = self.segment_path(id).ok_or(io::ErrorKind::NotFound)?;
-        Ok((tier, self.tier(tier).0.open(&path, mode)?))
-    }
-
     /// Drops the segment's open files and cached data, because its file is about to be reused or removed.
     pub(crate) fn forget_segment(&self, segment: SegmentId) {
-        self.files.lock().retain(|open| open.segment != segment);
+        self.open_files.forget(segment);
         self.span_cache.forget(segment);
         self.tables.lock().forget(segment);
         self.run_pages.lock().forget(segment);
     }
 }
 
-/// Why one attempt to read an entry failed.
-enum ReadAttemptError {
-    /// The entry was moved or deleted after it was looked up, so its segment may have been freed or recycled.
-    Moved,
-    Failed(BookieError),
-}
-
 impl EntrySource {
-    fn on_disk(&self) -> Option<RecordPosition> {
+    /// The segment of which it has a handle.
+    fn segment(&self) -> Option<SegmentId> {
+        match self {
+            EntrySource::OnDisk(segment, _) => Some(segment.id()),
+            EntrySource::InMemory(_) | EntrySource::Beside(_) => None,
+        }
+    }
+
+    fn location(&self) -> Option<Location> {
         match self {
             EntrySource::InMemory(_) => None,
-            EntrySource::OnDisk(stamp, location) => Some((stamp.generation, location.offset)),
+            EntrySource::OnDisk(_, location) | EntrySource::Beside(location) => Some(*location),
         }
     }
 
     fn len(&self) -> usize {
         match self {
             EntrySource::InMemory(bytes) => bytes.len(),
-            EntrySource::OnDisk(_, location) => location.len as usize,
+            EntrySource::OnDisk(_, location) | EntrySource::Beside(location) => location.len as usize,
         }
     }
 }
@@ -837,22 +719,18 @@ impl Location {
 
 /// Returns the locations of the leading entries that one disk read can cover.
 fn coalesced_locations(sources: &[EntrySource]) -> Vec<Location> {
-    let location = |(at, source): (usize, &EntrySource)| match source {
-        EntrySource::OnDisk(_, location) if at == 0 || can_coalesce(&sources[..at], source) => Some(*location),
-        EntrySource::OnDisk(..) | EntrySource::InMemory(_) => None,
+    let location = |(at, source): (usize, &EntrySource)| {
+        source.location().filter(|_| at == 0 || can_coalesce(&sources[..at], source))
     };
     sources.iter().enumerate().map_while(location).collect()
 }
 
 /// Whether the disk read that covers `sources` can also cover `next`.
 fn can_coalesce(sources: &[EntrySource], next: &EntrySource) -> bool {
-    let (Some(EntrySource::OnDisk(stamp, first)), Some(EntrySource::OnDisk(_, last)), EntrySource::OnDisk(other, next)) =
-        (sources.first(), sources.last(), next)
-    else {
-        return false;
-    };
+    let [first, last] = [sources.first(), sources.last()].map(|source| source?.location());
+    let (Some(first), Some(last), EntrySource::Beside(next)) = (first, last, next) else { return false };
     let is_near = u64::from(next.offset).checked_sub(last.end()).is_some_and(|gap| gap <= MAX_GAP_BYTES);
-    other == stamp && is_near && next.end() - u64::from(first.offset) <= MAX_READ_BYTES
+    is_near && next.end() - u64::from(first.offset) <= MAX_READ_BYTES
 }
 
 /// Whether `bytes` begin with the intact record of this entry.

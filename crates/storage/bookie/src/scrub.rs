@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
+use disk::{AlignedBuf, BLOCK, DiskFile};
 
-use crate::corruption::CorruptRange;
 use crate::format::{SegmentId, SegmentStamp, round_up};
 use crate::index::{SealedRun, Table};
 use crate::open::{read_header, read_index, read_sorted_header};
@@ -19,6 +18,7 @@ use crate::reader::is_record_of;
 use crate::run_pages::SealedIndex;
 use crate::scan::scan;
 use crate::sealed_runs::SealedRuns;
+use crate::segment_file::SegmentHandle;
 use crate::state::{Index, Tier};
 use crate::{BookieReader, IoClass};
 
@@ -88,7 +88,7 @@ impl ScrubFinding {
 
 /// A snapshot of the in-memory state of a sealed segment.
 struct SealedSegment {
-    stamp: SegmentStamp,
+    handle: SegmentHandle,
     file_bytes: u64,
     /// Where its commits end.
     end: u64,
@@ -103,34 +103,28 @@ impl BookieReader {
         state.segments.iter().filter(|(_, segment)| is_sealed(&segment.index)).map(|(id, _)| *id).collect()
     }
 
-    /// Verifies one sealed segment. `throttle` wraps its file in a rate limiter. A segment that was freed meanwhile
-    /// yields no findings.
+    /// Verifies one sealed segment. `throttle` wraps its file in a rate limiter, which should fail once the segment
+    /// [is retired](crate::segment_file::SegmentFile::is_retired), because the log then waits for this call. Such a
+    /// segment has no live entries, and yields no findings.
     ///
     /// # Errors
     /// The file cannot be read, or the rate limiter aborted the pass.
     pub(crate) fn scrub(
         &self,
         id: SegmentId,
-        throttle: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
+        throttle: impl FnOnce(Arc<dyn DiskFile>, SegmentHandle) -> Arc<dyn DiskFile>,
     ) -> io::Result<Vec<ScrubFinding>> {
         let Some(sealed) = self.sealed(id) else { return Ok(Vec::new()) };
-        let found = self.verify(id, &sealed, throttle);
-        // A file that has been reused can hold anything, so its findings mean nothing.
-        let is_still_there = self.sealed(id).is_some_and(|now| now.stamp == sealed.stamp);
-        if is_still_there { found } else { Ok(Vec::new()) }
+        let file = self.shared.reader(IoClass::Scrubbing).own_file(&sealed.handle)?;
+        let found = self.verify(&sealed, throttle(file, sealed.handle.clone()));
+        if sealed.handle.is_retired() { Ok(Vec::new()) } else { found }
     }
 
-    fn verify(
-        &self,
-        id: SegmentId,
-        sealed: &SealedSegment,
-        throttle: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
-    ) -> io::Result<Vec<ScrubFinding>> {
-        let (tier, path) = self.shared.segment_path(id).ok_or(io::ErrorKind::NotFound)?;
-        let disk = self.shared.tier(tier).0;
-        let file =
-            throttle(self.shared.scheduled(tier, disk.open(&path, OpenMode::Direct)?, IoClass::Scrubbing).shared());
-        let file_path = disk.full_path(&path).display().to_string();
+    fn verify(&self, sealed: &SealedSegment, file: Arc<dyn DiskFile>) -> io::Result<Vec<ScrubFinding>> {
+        let id = sealed.handle.id();
+        let tier = sealed.handle.tier;
+        let stamp = &sealed.handle.stamp;
+        let file_path = self.shared.tier(tier).0.full_path(&sealed.handle.path(&self.shared)).display().to_string();
         let finding = |(offset, len): (u64, u64), part: CorruptPart, entries: Vec<(LedgerId, EntryId)>| ScrubFinding {
             file: file_path.clone(),
             offset,
@@ -149,20 +143,20 @@ impl BookieReader {
                 (Ok(_) | Err(_), _) => None,
             },
         };
-        if header.is_none_or(|(log, generation, _)| (log, generation) != (sealed.stamp.log, id)) {
+        if header.is_none_or(|(log, generation, _)| (log, generation) != (stamp.log, id)) {
             found.push(finding((0, BLOCK as u64), CorruptPart::Header, Vec::new()));
         }
         let first_sequence = match tier {
             Tier::Log => header.map(|(_, _, first_sequence)| first_sequence),
             Tier::Sorted => Some(1),
         };
-        let scanned = scan(&file, &sealed.stamp, first_sequence, sealed.file_bytes)?;
+        let scanned = scan(&file, stamp, first_sequence, sealed.file_bytes)?;
         let mut ranges: Vec<(u64, u64)> = scanned.corrupt.iter().map(|range| (range.offset, range.len)).collect();
         if scanned.end < sealed.end {
             ranges.push((scanned.end, sealed.end - scanned.end));
         }
 
-        let is_indexed = read_index(&file, &sealed.stamp, sealed.file_bytes)?.is_some();
+        let is_indexed = read_index(&file, stamp, sealed.file_bytes)?.is_some();
         if !is_indexed {
             // The index summary, or the footer that locates it, is corrupt.
             let index = (sealed.end, sealed.file_bytes - sealed.end);
@@ -171,11 +165,11 @@ impl BookieReader {
         let mut hit: Vec<Vec<(LedgerId, EntryId)>> = vec![Vec::new(); ranges.len()];
         let runs = match &sealed.index.runs {
             Some(runs) => Some(runs.clone()),
-            None => sealed.index.pages.read_all(&file, &sealed.stamp)?,
+            None => sealed.index.pages.read_all(&file, stamp)?,
         };
         let mut is_incomplete = runs.is_none();
         for (ledger, run) in runs.iter().flat_map(SealedRuns::iter) {
-            let Some(table) = read_table(&file, &run, &sealed.stamp)? else {
+            let Some(table) = read_table(&file, &run, stamp)? else {
                 is_incomplete = true;
                 found.push(finding((run.table_at, run.table_len() as u64), CorruptPart::Index, Vec::new()));
                 continue;
@@ -189,7 +183,7 @@ impl BookieReader {
                 let Some(at) = at else { continue };
                 // The corruption may affect only the commit's framing, which a read does not need.
                 let record = read_aligned(&file, from, location.end())?;
-                if !is_record_of(&record, &sealed.stamp, location, ledger, entry) {
+                if !is_record_of(&record, stamp, location, ledger, entry) {
                     hit[at].push((ledger, entry));
                 }
             }
@@ -203,7 +197,7 @@ impl BookieReader {
             // Neither the index nor the commits list everything that the segment held.
             let mut corrupt = scanned.corrupt;
             corrupt.extend(self.shared.state.read().lost_tail(id, scanned.end));
-            self.mark_corrupt(&sealed.stamp, &corrupt);
+            self.shared.state.record_corruption(&sealed.handle, corrupt, None);
         }
         Ok(found)
     }
@@ -213,7 +207,7 @@ impl BookieReader {
         let segment = state.segments.get(&id)?;
         let Index::Sealed(index) = &segment.index else { return None };
         Some(SealedSegment {
-            stamp: segment.stamp,
+            handle: segment.file.handle(),
             file_bytes: segment.file_bytes,
             end: segment.end,
             index: index.clone(),
@@ -238,25 +232,13 @@ impl BookieReader {
                         return false;
                     }
                     Index::Open(_) => {}
-                    Index::Sealed(index) => newer_runs.extend(index.find(ledger).map(|run| (newer.stamp, run))),
+                    Index::Sealed(index) => newer_runs.extend(index.find(ledger).map(|run| (newer.file.handle(), run))),
                 }
             }
         }
         let mut newer_runs =
-            newer_runs.into_iter().filter_map(|(stamp, run)| self.load_run(ledger, &stamp, run).ok()?);
+            newer_runs.into_iter().filter_map(|(newer, run)| self.load_run(ledger, &newer, run).ok()?);
         !newer_runs.any(|run| run.is_dense() && run.covers(entry))
-    }
-
-    pub(crate) fn mark_corrupt(&self, stamp: &SegmentStamp, corrupt: &[CorruptRange]) {
-        let mut state = self.shared.state.write();
-        if let Some(segment) = state.segments.get_mut(&stamp.generation)
-            && segment.corrupt.is_empty()
-            && !corrupt.is_empty()
-            && matches!(segment.index, Index::Sealed(_))
-        {
-            segment.corrupt = corrupt.to_vec();
-            state.corrupt.insert(stamp.generation);
-        }
     }
 }
 

@@ -100,8 +100,8 @@ impl Shared {
     }
 
     fn is_merging(&self) -> bool {
-        let is_source = |segment: &Segment| matches!(segment.role, CompactionRole::Source | CompactionRole::Superseded);
-        self.state.read().segments.values().any(is_source)
+        let is_superseded = |segment: &Segment| segment.role == CompactionRole::Superseded;
+        self.compaction.is_merging() || self.state.read().segments.values().any(is_superseded)
     }
 
     /// The bytes that can be added to the tier's disk before entries are refused.

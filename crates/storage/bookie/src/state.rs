@@ -22,8 +22,10 @@ use crate::index::{Location, OpenRun, SealedRun, Table};
 use crate::overlap::{Overlap, bisect};
 use crate::recent::RecentCommits;
 use crate::run_pages::{RunPage, RunPages, RunRef, SealedIndex};
+use crate::segment_file::{FileOwner, SegmentHandle};
 use crate::segment_list::SegmentList;
-use crate::sorted::{SortedHeader, sorted_name};
+use crate::sorted::SortedHeader;
+use crate::state_machine::MergeSources;
 use crate::summaries::Live;
 
 /// A reserved ledger whose explicit LAC holds the number of `Bookie::store_counter`. It is hidden from ledger listings
@@ -132,8 +134,8 @@ pub(crate) enum Tier {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CompactionRole {
     Normal,
-    /// A merge is using the segment, so it must not be freed even if it becomes dead meanwhile.
-    Source,
+    /// Reads are being switched to this output of a merge. It is not dead, although none of its runs may be live yet.
+    Output,
     /// A durable sorted segment holds this segment's live entries. Its own entries are dead, but its state records are
     /// not.
     Superseded,
@@ -161,6 +163,7 @@ impl Totals {
 /// The in-memory state of one segment, sealed or active.
 #[derive(Debug)]
 pub(crate) struct Segment {
+    pub(crate) file: FileOwner,
     pub(crate) stamp: SegmentStamp,
     pub(crate) tier: Tier,
     pub(crate) role: CompactionRole,
@@ -185,10 +188,12 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn new(stamp: SegmentStamp, file_bytes: u64, end: u64, last_sequence: u64) -> Segment {
+    pub(crate) fn new(file: FileOwner, file_bytes: u64, end: u64, last_sequence: u64) -> Segment {
+        let stamp = file.stamp;
         Segment {
             stamp,
-            tier: Tier::Log,
+            tier: file.tier,
+            file,
             role: CompactionRole::Normal,
             age: stamp.generation,
             oldest: stamp.generation,
@@ -203,21 +208,8 @@ impl Segment {
         }
     }
 
-    pub(crate) fn sorted(stamp: SegmentStamp, header: &SortedHeader, end: u64, last_sequence: u64) -> Segment {
-        Segment {
-            tier: Tier::Sorted,
-            age: header.age,
-            oldest: header.oldest,
-            ..Segment::new(stamp, header.file_bytes, end, last_sequence)
-        }
-    }
-
-    /// The file name within the tier's directory.
-    pub(crate) fn file_name(&self) -> String {
-        match self.tier {
-            Tier::Log => file_name(self.stamp.generation),
-            Tier::Sorted => sorted_name(self.stamp.generation),
-        }
+    pub(crate) fn sorted(file: FileOwner, header: &SortedHeader, end: u64, last_sequence: u64) -> Segment {
+        Segment { age: header.age, oldest: header.oldest, ..Segment::new(file, header.file_bytes, end, last_sequence) }
     }
 
     /// The key that orders segments from oldest to newest content.
@@ -246,13 +238,13 @@ impl Segment {
     pub(crate) fn bounds(
         &self,
         ledger: LedgerId,
-        on_page: impl FnOnce(&SegmentStamp, &RunPage) -> Option<SealedRun>,
+        on_page: impl FnOnce(&FileOwner, &RunPage) -> Option<SealedRun>,
     ) -> Option<EntryRun> {
         match &self.index {
             Index::Open(runs) => runs.get(&ledger).map(|run| EntryRun { first: run.first, last: run.last }),
             Index::Sealed(index) => match index.find(ledger)? {
                 RunRef::Known(run) => Some(run.bounds()),
-                RunRef::OnPage(page) => on_page(&self.stamp, &page).map(|run| run.bounds()),
+                RunRef::OnPage(page) => on_page(&self.file, &page).map(|run| run.bounds()),
             },
         }
     }
@@ -307,9 +299,9 @@ impl Segment {
 #[derive(Clone, Debug)]
 pub(crate) enum Candidate {
     InMemory(Bytes),
-    At(SegmentStamp, Location),
+    At(SegmentHandle, Location),
     /// The entry may be in this run; the run's table in the file must be consulted.
-    InSealedRun(SegmentStamp, RunRef),
+    InSealedRun(SegmentHandle, RunRef),
 }
 
 /// The in-memory state of the whole log.
@@ -344,6 +336,14 @@ impl LogState {
             summary_bytes: 0,
             held: Mutex::default(),
         }
+    }
+
+    pub(crate) fn segment(&self, handle: &SegmentHandle) -> &Segment {
+        self.segments.get(&handle.id()).expect("a segment with a handle is not freed")
+    }
+
+    pub(crate) fn segment_mut(&mut self, handle: &SegmentHandle) -> &mut Segment {
+        self.segments.get_mut(&handle.id()).expect("a segment with a handle is not freed")
     }
 
     /// The ledgers that are not deleted.
@@ -457,17 +457,19 @@ impl LogState {
     pub(crate) fn move_run(
         &mut self,
         id: LedgerId,
-        sorted: SegmentId,
-        sources: &BTreeSet<SegmentId>,
+        sorted: Option<SegmentId>,
+        sources: &MergeSources,
         before: Option<EntryRun>,
     ) {
         let Some(ledger) = self.ledgers.get_mut(&id).filter(|ledger| !ledger.deleted) else { return };
-        let (moved, mut kept): (Vec<_>, Vec<_>) = ledger.segments.iter().partition(|one| sources.contains(one));
+        let (moved, mut kept): (Vec<_>, Vec<_>) = ledger.segments.iter().partition(|one| sources.contains_key(one));
         // The ledger was deleted and revived during the merge. A restart would apply its tombstone to the merged entries.
         if moved.is_empty() {
             return;
         }
-        if let Some(new) = self.segments.get_mut(&sorted) {
+        if let Some(sorted) = sorted
+            && let Some(new) = self.segments.get_mut(&sorted)
+        {
             assert!(new.evicted_pages().is_none(), "the runs of a merge's output stay in memory during the switch");
             if let (Some(bounds), Some(bytes)) = (new.bounds(id, |_, _| None), new.run_bytes(id)) {
                 new.live.add_run(bytes);
@@ -483,17 +485,17 @@ impl LogState {
         moved.into_iter().for_each(|source| self.remove_run(source, id));
     }
 
-    /// Returns the segment that will precede `sorted` among the ledger's segments once it has replaced `sources`.
+    /// Returns the segment that will precede one of this [age](Segment::by_age) among the ledger's segments once that
+    /// has replaced `sources`.
     pub(crate) fn segment_before(
         &self,
         ledger: &Ledger,
-        sorted: SegmentId,
-        sources: &BTreeSet<SegmentId>,
+        age: (SegmentId, SegmentId),
+        sources: &MergeSources,
     ) -> Option<&Segment> {
-        let age = self.segments.get(&sorted)?.by_age();
         let at = |index| self.segments.get(&ledger.segments.get(index)?);
         let older = bisect(ledger.segments.len(), 0, |index| at(index).is_some_and(|one| one.by_age() >= age));
-        (0..older).rev().filter_map(at).find(|one| !sources.contains(&one.stamp.generation))
+        (0..older).rev().filter_map(at).find(|one| !sources.contains_key(&one.stamp.generation))
     }
 
     /// Returns the ledger's segments whose [ages](Segment::by_age) are in this range, oldest first.
@@ -504,11 +506,6 @@ impl LogState {
         let end = bisect(ledger.segments.len(), 0, |index| age(index).is_some_and(|age| age > *ages.end()));
         let start = bisect(end, end, |index| age(index).is_none_or(|age| age >= *ages.start()));
         (start..end).filter_map(at).filter(|segment| ages.contains(&segment.by_age())).collect()
-    }
-
-    /// Whether the ledger is still read from the segment. That ends with its deletion, or when a merge moves its run.
-    pub(crate) fn is_read_from(&self, ledger: LedgerId, segment: SegmentId) -> bool {
-        self.ledgers.get(&ledger).is_some_and(|ledger| ledger.segments.iter().any(|one| one == segment))
     }
 
     /// Returns the ids of all current segments.
@@ -558,7 +555,7 @@ impl LogState {
         &self,
         id: LedgerId,
         entry: EntryId,
-        on_page: impl Fn(&SegmentStamp, &RunPage) -> Option<SealedRun>,
+        on_page: impl Fn(&FileOwner, &RunPage) -> Option<SealedRun>,
     ) -> Range<usize> {
         let Some(ledger) = self.ledgers.get(&id) else { return 0..0 };
         let at = |index| self.segments.get(&ledger.segments.get(index)?);
@@ -600,13 +597,13 @@ impl LogState {
                     let Some(location) = runs.get(&id).and_then(|run| run.table.get(entry)) else { continue };
                     found.push(match self.recent.get(segment.stamp.generation, location) {
                         Some(bytes) => Candidate::InMemory(bytes),
-                        None => Candidate::At(segment.stamp, location),
+                        None => Candidate::At(segment.file.handle(), location),
                     });
                     break;
                 }
                 Index::Sealed(index) => match index.find(id) {
                     Some(RunRef::Known(run)) if !run.covers(entry) => {}
-                    run => found.extend(run.map(|run| Candidate::InSealedRun(segment.stamp, run))),
+                    run => found.extend(run.map(|run| Candidate::InSealedRun(segment.file.handle(), run))),
                 },
             }
         }
@@ -622,7 +619,7 @@ impl LogState {
             None => {
                 return match self.corruption_affecting(id).next() {
                     Some((segment, range)) => {
-                        let detail = format!("segment {} is corrupt at offset {}", segment.file_name(), range.offset);
+                        let detail = format!("segment {} is corrupt at offset {}", segment.file.name(), range.offset);
                         BookieError::UnknownLedgerState { ledger: id, detail: detail.into() }
                     }
                     None => BookieError::NoLedger { ledger: id },
@@ -653,12 +650,12 @@ impl LogState {
         };
         if let Some((segment, range)) = lost {
             let (file, detail) =
-                (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
+                (segment.file.name().into(), "the record failed verification when the segment was scanned".into());
             return BookieError::Corrupt { ledger: id, entry, file, offset: range.offset, detail };
         }
         match unindexed().find(|corruption| may_be_next(corruption) && !is_next(corruption)) {
             Some((segment, range)) => {
-                BookieError::InDoubt { ledger: id, entry, file: segment.file_name().into(), offset: range.offset }
+                BookieError::InDoubt { ledger: id, entry, file: segment.file.name().into(), offset: range.offset }
             }
             None => BookieError::NoEntry { ledger: id, entry },
         }

@@ -2,7 +2,8 @@
 //! It reads no clock and starts no thread: the driver provides a [`Clock`] and a [`Join`].
 //!
 //! A *commit* is a batch of records that is appended to the *active segment* (the log's current file) with one
-//! fsync. `plan.rs` decides what a commit contains, and `segments.rs` opens, seals and frees segments.
+//! fsync. `plan.rs` decides what a commit contains, `segments.rs` opens, seals and frees segments, and `changes.rs` applies
+//! the results of compaction.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,9 +32,11 @@ use crate::state::{Tier, file_name};
 use crate::stats::Counters;
 use crate::{BookieConfig, CommitReport, IoClass, OpenError, Recovered, open};
 
+mod changes;
 mod plan;
 mod segments;
 
+pub(crate) use self::changes::{Change, Changes, MergeSources, StateLock};
 pub(crate) use self::plan::Step;
 use self::plan::{CommitPlan, Record, answer};
 
@@ -328,7 +331,7 @@ impl BookieStateMachine {
     }
 
     /// Creates the compactor, which moves live entries out of mostly dead segments. There must be only one; its owner
-    /// calls [`Compactor::step`] alongside the log.
+    /// calls [`Compactor::step`] alongside the log. Its work takes effect at the log's next commit or tick.
     pub fn compactor(&self) -> Compactor {
         Compactor::new(self.shared.clone())
     }
@@ -342,9 +345,7 @@ impl BookieStateMachine {
     /// All requests have completed on return. Adds are reported with one call per sink and commit.
     pub fn commit(&mut self, requests: impl IntoIterator<Item = Request>) {
         self.commit_only(requests.into_iter().collect());
-        if self.wants_collecting() {
-            self.collect();
-        }
+        self.update_segments();
     }
 
     /// Like [`BookieStateMachine::commit`], but returns what does not fit into one commit. A commit for that rest
@@ -359,9 +360,7 @@ impl BookieStateMachine {
         }
         let plan = self.plan(&mut requests);
         self.execute_plan(plan);
-        if self.wants_collecting() {
-            self.collect();
-        }
+        self.update_segments();
         requests
     }
 
@@ -389,9 +388,7 @@ impl BookieStateMachine {
             self.try_resume_writes();
         }
         self.seal_if_requested();
-        if self.wants_collecting() {
-            self.collect();
-        }
+        self.update_segments();
         if self.mode != Mode::Writable {
             return NextTick::Later;
         }
@@ -432,9 +429,13 @@ impl BookieStateMachine {
         self.mode != Mode::Writable
     }
 
-    fn wants_collecting(&self) -> bool {
+    /// Applies the compactor's changes and frees dead segments, if there are any.
+    fn update_segments(&mut self) {
+        self.apply_changes();
         // `|` rather than `||`: the request is always consumed, so that none is left for later.
-        self.shared.compaction.take_collection_request() | self.may_collect
+        if self.shared.compaction.take_collection_request() | self.may_collect {
+            self.collect();
+        }
     }
 
     /// Writes the planned commit and completes its requests. Returns whether the commit is durable.

@@ -11,17 +11,19 @@
 //!
 //! **Invariant:** a run that cannot be read is never taken for absent.
 
-use std::cell::Cell;
+use std::cell::OnceCell;
 use std::io;
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use disk::{DiskFile, OpenMode};
 
-use crate::format::{SegmentId, SegmentStamp};
+use crate::format::SegmentId;
 use crate::index::SealedRun;
-use crate::run_pages::{RunPage, RunRef, SealedIndex};
+use crate::run_pages::{RunPage, RunRef};
 use crate::scrub::read_aligned;
-use crate::state::{Candidate, CompactionRole, Index, LogState, Segment};
+use crate::segment_file::{FileOwner, SegmentHandle};
+use crate::state::{Candidate, CompactionRole, Index, LogState};
+use crate::state_machine::Change;
 use crate::{BookieConfig, BookieReader};
 
 /// This many ledgers are looked up each time that the lock is held, because commits wait for it.
@@ -30,9 +32,8 @@ const LEDGERS_PER_LOCK: usize = 1024;
 /// Why a run could not be loaded.
 #[derive(Debug)]
 pub(crate) enum LoadError {
-    /// The segment is no longer in use, or its index has been rebuilt in memory. Looking the run up again will
-    /// not lead to the same page.
-    Outdated,
+    /// The page was corrupt, so the segment's index has been rebuilt in memory. The next lookup needs no page of it.
+    Rebuilt,
     Failed(io::Error),
 }
 
@@ -44,12 +45,6 @@ impl BookieConfig {
 }
 
 impl LogState {
-    /// Returns the segment if it is live or a merge uses it. The file of any other segment may be renamed before the
-    /// segment leaves the state, so a failure to read it only means that its entries have been moved or deleted.
-    pub(crate) fn segment_in_use(&self, id: SegmentId) -> Option<&Segment> {
-        self.segments.get(&id).filter(|segment| !segment.live.is_dead() || segment.role == CompactionRole::Source)
-    }
-
     /// Evicts the runs of the oldest segments if all runs together exceed `limit_bytes`.
     pub(crate) fn limit_summaries(&mut self, limit_bytes: usize) {
         if self.summary_bytes <= limit_bytes {
@@ -63,7 +58,7 @@ impl LogState {
             newer += bytes;
             match &mut segment.index {
                 // Reads are switched to the output of a merge by the runs in memory.
-                Index::Sealed(index) if newer > wanted && segment.role != CompactionRole::Source => index.runs = None,
+                Index::Sealed(index) if newer > wanted && segment.role != CompactionRole::Output => index.runs = None,
                 Index::Sealed(_) | Index::Open(_) => kept += bytes,
             }
         }
@@ -87,15 +82,15 @@ impl BookieReader {
         // The search begins again after each read. It makes progress even if the cache keeps nothing.
         let mut loaded = Vec::new();
         loop {
-            let (stamp, page) = match self.search(ledger, entry, &loaded) {
+            let (segment, page) = match self.search(ledger, entry, &loaded) {
                 Ok(candidates) => return candidates,
                 Err(wanted) => wanted,
             };
-            match self.load_run(ledger, &stamp, RunRef::OnPage(page)) {
-                Ok(run) => loaded.push((stamp.generation, run)),
-                Err(LoadError::Outdated) => {}
+            match self.load_run(ledger, &segment, RunRef::OnPage(page)) {
+                Ok(run) => loaded.push((segment.id(), run)),
+                Err(LoadError::Rebuilt) => {}
                 // The entry may be elsewhere, so the search goes on without the bounds of this segment.
-                Err(LoadError::Failed(_)) => loaded.push((stamp.generation, None)),
+                Err(LoadError::Failed(_)) => loaded.push((segment.id(), None)),
             }
         }
     }
@@ -115,51 +110,52 @@ impl BookieReader {
         ledger: LedgerId,
         entry: EntryId,
         loaded: &[(SegmentId, Option<SealedRun>)],
-    ) -> Result<Result<Vec<Candidate>, BookieError>, (SegmentStamp, RunPage)> {
-        let wanted = Cell::new(None);
-        let on_page = |stamp: &SegmentStamp, page: &RunPage| {
-            let known = loaded.iter().find(|(segment, _)| *segment == stamp.generation).map(|(_, run)| *run);
-            let known = known.or_else(|| self.cached_run(ledger, stamp, page));
-            if known.is_none() && wanted.get().is_none() {
-                wanted.set(Some((*stamp, *page)));
+    ) -> Result<Result<Vec<Candidate>, BookieError>, (SegmentHandle, RunPage)> {
+        let wanted = OnceCell::new();
+        let on_page = |file: &FileOwner, page: &RunPage| {
+            let known = loaded.iter().find(|(segment, _)| *segment == file.id()).map(|(_, run)| *run);
+            let known = known.or_else(|| self.cached_run(ledger, file.id(), page));
+            if known.is_none() {
+                wanted.get_or_init(|| (file.handle(), *page));
             }
             known.flatten()
         };
         let state = self.shared.state.read();
         let possible = state.possible_segments(ledger, entry, on_page);
-        match wanted.get() {
+        match wanted.into_inner() {
             Some(wanted) => Err(wanted),
             None => Ok(state.candidates(ledger, entry, possible)),
         }
     }
 
     /// The outer `None` means that the page is not cached.
-    fn cached_run(&self, ledger: LedgerId, stamp: &SegmentStamp, page: &RunPage) -> Option<Option<SealedRun>> {
-        self.shared.run_pages.lock().get((stamp.generation, page.first), ()).map(|runs| runs.get(ledger))
+    fn cached_run(&self, ledger: LedgerId, segment: SegmentId, page: &RunPage) -> Option<Option<SealedRun>> {
+        self.shared.run_pages.lock().get((segment, page.first), ()).map(|runs| runs.get(ledger))
     }
 
     /// Returns the ledger's run in the segment, or `None` if it has none. The state must not be locked.
     pub(crate) fn load_run(
         &self,
         ledger: LedgerId,
-        stamp: &SegmentStamp,
+        segment: &SegmentHandle,
         run: RunRef,
     ) -> Result<Option<SealedRun>, LoadError> {
         let page = match run {
             RunRef::Known(run) => return Ok(Some(run)),
             RunRef::OnPage(page) => page,
         };
-        if let Some(run) = self.cached_run(ledger, stamp, &page) {
+        if let Some(run) = self.cached_run(ledger, segment.id(), &page) {
             return Ok(run);
         }
-        let runs = self.read_or_rebuild(stamp, || {
+        let stamp = &segment.stamp;
+        let runs = self.read_or_rebuild(segment, || {
             let mut bytes = vec![0; page.len];
-            let read = self.file(stamp.generation, OpenMode::Read)?.read_at(&mut bytes, page.at)?;
+            let read = self.file(segment, OpenMode::Read)?.read_at(&mut bytes, page.at)?;
             if let Some(runs) = page.decode(&bytes[..read], stamp) {
                 return Ok(Some(runs));
             }
             // The page cache may be older than a direct write.
-            let file = self.file(stamp.generation, OpenMode::Direct)?.shared();
+            let file = self.file(segment, OpenMode::Direct)?.shared();
             Ok(page.decode(&read_aligned(&file, page.at, page.at + page.len as u64)?, stamp))
         })?;
         let (run, bytes) = (runs.get(ledger), runs.memory_bytes() + 128);
@@ -167,30 +163,25 @@ impl BookieReader {
         Ok(run)
     }
 
-    /// Returns each ledger with entries in the segment, with the length of their records. A segment that is not
-    /// [in use](LogState::segment_in_use) has none.
-    pub(crate) fn run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
-        loop {
-            let (stamp, pages) = match self.shared.state.read().segment_in_use(id) {
-                None => return Ok(Vec::new()),
-                Some(segment) => match segment.evicted_pages() {
-                    None => return Ok(segment.run_sizes().collect()),
-                    Some(pages) => (segment.stamp, pages.clone()),
-                },
-            };
-            let read = || pages.read_all(&self.own_file(id)?, &stamp);
-            match self.read_or_rebuild(&stamp, read) {
-                Ok(runs) => return Ok(runs.iter().map(|(ledger, run)| (ledger, run.bytes)).collect()),
-                Err(LoadError::Outdated) => {}
-                Err(LoadError::Failed(error)) => return Err(error),
-            }
+    /// Returns each ledger with entries in the segment, with the length of their records.
+    pub(crate) fn run_sizes(&self, segment: &SegmentHandle) -> io::Result<Vec<(LedgerId, u64)>> {
+        let pages = {
+            let state = self.shared.state.read();
+            let found = state.segment(segment);
+            let Some(pages) = found.evicted_pages() else { return Ok(found.run_sizes().collect()) };
+            pages.clone()
+        };
+        match self.read_or_rebuild(segment, || pages.read_all(&self.own_file(segment)?, &segment.stamp)) {
+            Ok(runs) => Ok(runs.iter().map(|(ledger, run)| (ledger, run.bytes)).collect()),
+            Err(LoadError::Rebuilt) => self.run_sizes(segment),
+            Err(LoadError::Failed(error)) => Err(error),
         }
     }
 
     /// Like [`Self::run_sizes`], without the ledgers that are deleted.
-    pub(crate) fn live_run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
+    pub(crate) fn live_run_sizes(&self, segment: &SegmentHandle) -> io::Result<Vec<(LedgerId, u64)>> {
         let mut live = Vec::new();
-        for runs in self.run_sizes(id)?.chunks(LEDGERS_PER_LOCK) {
+        for runs in self.run_sizes(segment)?.chunks(LEDGERS_PER_LOCK) {
             let state = self.shared.state.read();
             live.extend(runs.iter().filter(|(id, _)| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted)));
         }
@@ -199,55 +190,29 @@ impl BookieReader {
 
     /// Corrects the live bytes of a segment in which runs have died while they were evicted.
     pub(crate) fn recount(&self, id: SegmentId) -> io::Result<()> {
-        let Some(runs_before) = self.shared.state.read().segments.get(&id).map(|segment| segment.live.runs()) else {
-            return Ok(());
-        };
-        let bytes = self.live_run_sizes(id)?.iter().map(|(_, bytes)| bytes).sum();
-        if let Some(segment) = self.shared.state.write().segments.get_mut(&id) {
-            segment.live.recounted(runs_before, bytes);
-        }
+        let Some(segment) = self.handle(id) else { return Ok(()) };
+        let runs_before = self.shared.state.read().segment(&segment).live.runs();
+        let bytes = self.live_run_sizes(&segment)?.iter().map(|(_, bytes)| bytes).sum();
+        self.shared.post(Change::Recounted { segment: id, runs_before, bytes });
         Ok(())
     }
 
-    /// Runs `read`, which returns `None` if evicted runs are corrupt in the file. The index is then rebuilt.
+    /// Runs `read`, which returns `None` if evicted runs are corrupt in the file. The index is then rebuilt from the
+    /// commits, unless another thread has done that.
     fn read_or_rebuild<T>(
         &self,
-        stamp: &SegmentStamp,
+        segment: &SegmentHandle,
         read: impl FnOnce() -> io::Result<Option<T>>,
     ) -> Result<T, LoadError> {
-        let is_evicted = || {
-            let state = self.shared.state.read();
-            state.segment_in_use(stamp.generation).is_some_and(|segment| segment.evicted_pages().is_some())
-        };
-        let rebuilt = match read() {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) if is_evicted() => self.rebuild_index(stamp),
-            Ok(None) => Ok(()),
-            Err(error) => Err(error),
-        };
-        match rebuilt {
-            Err(error) if is_evicted() => Err(LoadError::Failed(error)),
-            // The file of a freed segment may be gone, or hold anything.
-            Ok(()) | Err(_) => Err(LoadError::Outdated),
+        if let Some(found) = read().map_err(LoadError::Failed)? {
+            return Ok(found);
         }
-    }
-
-    /// Replaces a segment's index with one from its commits, as a restart would. That index stays in memory.
-    fn rebuild_index(&self, stamp: &SegmentStamp) -> io::Result<()> {
-        let id = stamp.generation;
-        let scanned = self.scan_instead_of_index(stamp)?;
-        let mut state = self.shared.state.write();
-        // A file is reused only after its segment has left the state, so the scan has seen this segment's commits.
-        let Some(segment) = state.segments.get_mut(&id) else { return Ok(()) };
-        if !matches!(segment.index, Index::Sealed(SealedIndex { runs: None, .. })) {
-            return Ok(());
+        let is_evicted = self.shared.state.read().segment(segment).evicted_pages().is_some();
+        if is_evicted {
+            let scanned = self.scan_instead_of_index(segment).map_err(LoadError::Failed)?;
+            self.shared.state.record_corruption(segment, scanned.corrupt, Some(scanned.runs));
         }
-        segment.index = Index::Open(scanned.runs);
-        if !scanned.corrupt.is_empty() {
-            segment.corrupt = scanned.corrupt;
-            state.corrupt.insert(id);
-        }
-        Ok(())
+        Err(LoadError::Rebuilt)
     }
 }
 
@@ -299,7 +264,7 @@ impl Live {
     }
 
     /// `bytes` were counted since there were `runs_before` runs. Runs that died meanwhile may be included.
-    fn recounted(&mut self, runs_before: u64, bytes: u64) {
+    pub(crate) fn recounted(&mut self, runs_before: u64, bytes: u64) {
         self.needs_recount = self.runs != runs_before;
         self.lower_to(bytes);
     }
@@ -317,27 +282,6 @@ impl Live {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_segment_that_is_being_freed_is_outdated_and_not_unreadable() {
-        let disk = std::sync::Arc::new(disk::simulated::SimDisk::new(0));
-        let reader = crate::BookieStateMachine::open(BookieConfig::default(), disk).unwrap().0.reader();
-        let (id, stamp) = (SegmentId(99), SegmentStamp::new(1, SegmentId(99)));
-        for (role, runs, is_outdated) in [
-            (CompactionRole::Normal, 1, false),
-            (CompactionRole::Normal, 0, true),
-            (CompactionRole::Source, 0, false),
-            (CompactionRole::Superseded, 0, true),
-        ] {
-            let live = Live { runs, bytes: runs, needs_recount: false };
-            let index = Index::Sealed(SealedIndex { pages: Default::default(), runs: None });
-            let segment = Segment { role, index, live, ..Segment::new(stamp, 0, 0, 0) };
-            reader.shared.state.write().segments.insert(id, segment);
-            let read = reader.read_or_rebuild::<()>(&stamp, || Err(io::ErrorKind::NotFound.into()));
-            assert_eq!(matches!(read, Err(LoadError::Outdated)), is_outdated, "{role:?}, {runs} runs");
-            assert_eq!(reader.run_sizes(id).is_ok(), is_outdated, "{role:?}, {runs} runs");
-        }
-    }
 
     #[test]
     fn live_bytes_are_never_too_few_and_end_with_the_last_run() {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests are not simulated")]
 
+mod backups;
 mod catch_up;
 mod common;
 mod compaction;
@@ -9,6 +10,7 @@ mod corruption;
 mod crashes;
 mod inline_commits;
 mod inspect;
+mod interrupted_reads;
 mod long_tables;
 mod many_ledgers;
 mod many_segments;

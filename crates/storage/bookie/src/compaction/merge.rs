@@ -5,7 +5,7 @@
 //! looked up in the sources' indexes, read source by source in offset order, and written in order of ledger and entry.
 //! A merge that sorts live segments does this for one *slice* of the sources after the other (`slices.rs`).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,10 @@ use crate::open::read_index;
 use crate::pieces::{self, Body};
 use crate::reader::{BookieReader, Shared, is_record_of};
 use crate::run_pages::{RunRef, SealedIndex};
+use crate::segment_file::{FileOwner, SegmentHandle};
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
 use crate::state::{CompactionRole, Index, Segment, Tier, Totals};
+use crate::state_machine::{Change, MergeSources};
 use crate::summaries::LoadError;
 
 /// Records with a gap of up to this many bytes between them are read together.
@@ -55,7 +57,7 @@ pub(super) enum MergeError {
 pub(super) struct Merged {
     /// The new sorted segment, or `None` if no entry was live any more.
     pub(super) segment: Option<Segment>,
-    pub(super) sources: BTreeSet<SegmentId>,
+    pub(super) sources: MergeSources,
     /// All ledgers that had entries in the sources, sorted.
     pub(super) ledgers: Vec<LedgerId>,
     /// The number of entries in the new segment.
@@ -73,8 +75,6 @@ pub(super) struct Merge {
     unfinished: PathBuf,
     /// The source segments, oldest first.
     sources: Vec<Source>,
-    /// The ids of `sources`.
-    ids: BTreeSet<SegmentId>,
     /// All ledgers with entries in the sources, sorted.
     ledgers: Vec<LedgerId>,
     /// Whether the output may have several slices.
@@ -107,13 +107,12 @@ enum Stage {
 
 /// A segment that is being merged.
 struct Source {
-    stamp: SegmentStamp,
+    handle: SegmentHandle,
     /// The key that orders segments from oldest to newest content; see `Segment::by_age`.
     age: (SegmentId, SegmentId),
     /// No record in the segment was first written before this log segment.
     oldest: SegmentId,
     file: Option<Arc<dyn DiskFile>>,
-    name: String,
     /// The length of the commits of this segment, and that of those in the sources before it.
     bytes: u64,
     bytes_before: u64,
@@ -178,27 +177,26 @@ enum Run<S = SealedRun> {
     Open(Table),
 }
 
-/// A segment's age and identity, and one ledger's run in it.
-type RunIn<S> = ((SegmentId, SegmentId), SegmentStamp, Option<Run<S>>);
+/// A segment's age and handle, and one ledger's run in it.
+type RunIn<S> = ((SegmentId, SegmentId), SegmentHandle, Option<Run<S>>);
 
 impl Merge {
-    /// Marks the chosen segments as sources, skipping those that have died since they were chosen.
+    /// Takes handles of the chosen segments. Those that have died since they were chosen need no merge.
     pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId], class: IoClass, may_slice: bool) -> Merge {
-        let mut sources = Vec::new();
-        let mut log = 0;
-        {
-            let mut state = shared.state.write();
-            for id in chosen {
-                // The log may be committing the freeing of a dead segment, and does not look at its role again.
-                let Some(segment) = state.segments.get_mut(id).filter(|one| !one.live.is_dead()) else { continue };
-                segment.role = CompactionRole::Source;
-                log = segment.stamp.log;
-                let name = segment.file_name();
-                let (stamp, age, oldest) = (segment.stamp, segment.by_age(), segment.oldest);
-                let (bytes, totals) = (segment.end, segment.totals);
-                sources.push(Source { stamp, age, oldest, file: None, name, bytes, bytes_before: 0, totals });
-            }
-        }
+        let source = |segment: &Segment| Source {
+            handle: segment.file.handle(),
+            age: segment.by_age(),
+            oldest: segment.oldest,
+            file: None,
+            bytes: segment.end,
+            bytes_before: 0,
+            totals: segment.totals,
+        };
+        let state = shared.state.read();
+        let chosen = chosen.iter().filter_map(|id| state.segments.get(id));
+        let mut sources: Vec<Source> = chosen.filter(|segment| !segment.live.is_dead()).map(source).collect();
+        drop(state);
+        let log = sources.first().map_or(0, |source| source.handle.stamp.log);
         sources.sort_by_key(|source| source.age);
         let id = shared.allocate_id();
         let unfinished = shared.tier(Tier::Sorted).1.join(unfinished_name(id));
@@ -208,7 +206,6 @@ impl Merge {
             pool: Arc::default(),
             stamp: SegmentStamp::new(log, id),
             unfinished,
-            ids: sources.iter().map(|source| source.stamp.generation).collect(),
             sources,
             ledgers: Vec::new(),
             may_slice,
@@ -264,16 +261,10 @@ impl Merge {
     }
 
     /// Removes the output and releases the sources.
-    pub(super) fn abandon(&self) {
+    pub(super) fn abandon(self) {
         if self.output.file.is_some() {
             // If the removal fails, the next start removes the file.
             let _ = self.shared.sorted_disk.remove(&self.unfinished);
-        }
-        let mut state = self.shared.state.write();
-        for id in &self.ids {
-            if let Some(source) = state.segments.get_mut(id) {
-                source.role = CompactionRole::Normal;
-            }
         }
     }
 
@@ -281,19 +272,19 @@ impl Merge {
     /// the next start whatever happens to those ledgers until then.
     pub(super) fn pin_tombstones(&self) {
         let Some((_, summary)) = &self.output.finished else { return };
-        let mut state = self.shared.state.write();
-        for (id, _) in summary.runs.iter() {
-            if let Some(ledger) = state.ledgers.get_mut(&id) {
-                ledger.holders += 1;
-            }
-        }
+        let ledgers = summary.runs.iter().map(|(ledger, _)| ledger).collect();
+        self.shared.post(Change::Hold { ledgers, sources: self.handles() });
+    }
+
+    fn handles(&self) -> MergeSources {
+        Arc::new(self.sources.iter().map(|source| (source.handle.id(), source.handle.clone())).collect())
     }
 
     fn open(&mut self) -> Result<(), MergeError> {
         for source in &mut self.sources {
-            let opened = self.reader.own_file(source.stamp.generation);
+            let opened = self.reader.own_file(&source.handle);
             source.file = Some(opened.map_err(|error| source.failed(0, error))?);
-            let runs = self.reader.run_sizes(source.stamp.generation).map_err(|error| source.failed(0, error))?;
+            let runs = self.reader.run_sizes(&source.handle).map_err(|error| source.failed(0, error))?;
             source.check_intact(&self.shared)?;
             self.ledgers.extend(runs.into_iter().map(|(ledger, _)| ledger));
             // The stable sort merges the two sorted parts in one pass.
@@ -311,7 +302,7 @@ impl Merge {
     fn slice(&mut self) -> Result<(), MergeError> {
         let (mut ledger_bytes, mut file_bytes, mut memory_bytes) = (BTreeMap::<LedgerId, u64>::new(), 0, 0);
         for source in &mut self.sources {
-            let runs = self.reader.live_run_sizes(source.stamp.generation).map_err(|error| source.failed(0, error))?;
+            let runs = self.reader.live_run_sizes(&source.handle).map_err(|error| source.failed(0, error))?;
             let live_bytes: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
             runs.into_iter().for_each(|(ledger, bytes)| *ledger_bytes.entry(ledger).or_default() += bytes);
             let live_entries = source.totals.entries * live_bytes / source.totals.bytes.max(1);
@@ -395,15 +386,15 @@ impl Merge {
     /// Returns, in order, the entries of one ledger whose newest version is in the sources.
     fn look_up(&self, ledger: LedgerId) -> Result<Vec<PlannedEntry>, MergeError> {
         let (mut parts, mut others) = (Vec::new(), Vec::new());
-        for (age, stamp, run) in self.runs_of(ledger)? {
-            let source = self.sources.iter().position(|source| source.stamp == stamp);
+        for (age, segment, run) in self.runs_of(ledger)? {
+            let source = self.sources.iter().position(|source| source.handle.id() == segment.id());
             if let Some(source) = source {
                 // An index that was rebuilt from corrupt commits lacks entries.
                 self.sources[source].check_intact(&self.shared)?;
             }
             match (run, source) {
                 (Some(run), Some(source)) => parts.push((source, run)),
-                (Some(run), None) => others.push((age, stamp, run)),
+                (Some(run), None) => others.push((age, segment, run)),
                 (None, _) => {}
             }
         }
@@ -419,7 +410,7 @@ impl Merge {
             found.sort_by_key(|planned| (planned.entry, std::cmp::Reverse(planned.source)));
             found.dedup_by_key(|planned| planned.entry);
         }
-        for (age, stamp, run) in others {
+        for (age, segment, run) in others {
             let is_older = |planned: &PlannedEntry| self.sources[planned.source as usize].age < age;
             let overlaps = match &run {
                 Run::Sealed(run) => found.iter().any(|planned| is_older(planned) && run.covers(planned.entry)),
@@ -430,12 +421,10 @@ impl Merge {
             }
             let table = match run {
                 Run::Open(table) => table,
-                Run::Sealed(run) => match self.reader.load_table(ledger, &stamp, &run) {
-                    Ok(table) => table,
-                    // The deletion may have freed that segment. The rename waits until the tombstone is durable.
-                    Err(_) if self.is_deleted(ledger) => return Ok(Vec::new()),
-                    Err(error) => return Err(self.read_failed(ledger, &stamp, error)),
-                },
+                Run::Sealed(run) => {
+                    let table = self.reader.load_table(ledger, &segment, &run);
+                    table.map_err(|error| self.read_failed(ledger, &segment, error))?
+                }
             };
             found.retain(|planned| !is_older(planned) || table.get(planned.entry).is_none());
         }
@@ -447,17 +436,17 @@ impl Merge {
     fn runs_of(&self, ledger: LedgerId) -> Result<Vec<RunIn<SealedRun>>, MergeError> {
         'look_up: loop {
             let mut runs = Vec::new();
-            for (age, stamp, run) in self.runs_in_memory(ledger) {
+            for (age, segment, run) in self.runs_in_memory(ledger) {
                 let run = match run {
-                    Some(Run::Sealed(run)) => match self.reader.load_run(ledger, &stamp, run) {
+                    Some(Run::Sealed(run)) => match self.reader.load_run(ledger, &segment, run) {
                         Ok(run) => run.map(Run::Sealed),
-                        Err(LoadError::Outdated) => continue 'look_up,
-                        Err(LoadError::Failed(error)) => return Err(self.read_failed(ledger, &stamp, error)),
+                        Err(LoadError::Rebuilt) => continue 'look_up,
+                        Err(LoadError::Failed(error)) => return Err(self.read_failed(ledger, &segment, error)),
                     },
                     Some(Run::Open(table)) => Some(Run::Open(table)),
                     None => None,
                 };
-                runs.push((age, stamp, run));
+                runs.push((age, segment, run));
             }
             return Ok(runs);
         }
@@ -474,20 +463,16 @@ impl Merge {
                 // Active segments are newer than every source.
                 Index::Open(runs) => runs.get(&ledger).map(|run| Run::Open(run.table.clone())),
             };
-            (segment.by_age(), segment.stamp, run)
+            (segment.by_age(), segment.file.handle(), run)
         };
         state.segments_of(found, oldest.age..=youngest.age).into_iter().map(run_in).collect()
     }
 
-    fn is_deleted(&self, ledger: LedgerId) -> bool {
-        self.shared.state.read().ledgers.get(&ledger).is_some_and(|found| found.deleted)
-    }
-
     /// The error for an index that cannot be read. Only a source is blamed for that.
-    fn read_failed(&self, ledger: LedgerId, stamp: &SegmentStamp, error: io::Error) -> MergeError {
-        match self.sources.iter().find(|source| source.stamp == *stamp) {
+    fn read_failed(&self, ledger: LedgerId, segment: &SegmentHandle, error: io::Error) -> MergeError {
+        match self.sources.iter().find(|source| source.handle.id() == segment.id()) {
             Some(source) => source.failed(0, error),
-            None => self.output_failed(io::Error::other(self.reader.failed(ledger, stamp.generation, &error))),
+            None => self.output_failed(io::Error::other(self.reader.failed(ledger, segment, &error))),
         }
     }
 
@@ -496,7 +481,7 @@ impl Merge {
             Run::Open(table) => return Ok(table.clone()),
             Run::Sealed(run) => run,
         };
-        let table = self.reader.load_table(ledger, &source.stamp, run);
+        let table = self.reader.load_table(ledger, &source.handle, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
         // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
         source.check_intact(&self.shared)?;
@@ -530,8 +515,8 @@ impl Merge {
             let pick = &mut entries[*i as usize];
             let PlannedEntry { ledger, entry, location, .. } = pick.planned;
             let record = block.as_ref().get((u64::from(location.offset) - from) as usize..).unwrap_or_default();
-            let head = RecordHead::decode(record, &source.stamp)
-                .filter(|_| is_record_of(record, &source.stamp, location, ledger, entry));
+            let head = RecordHead::decode(record, &source.handle.stamp)
+                .filter(|_| is_record_of(record, &source.handle.stamp, location, ledger, entry));
             let Some(head) = head else {
                 return Err(source.failed(u64::from(location.offset), io::ErrorKind::InvalidData.into()));
             };
@@ -603,6 +588,8 @@ impl Merge {
         let file_bytes = output.end + index_bytes + 2 * BLOCK as u64;
         let oldest = self.sources.iter().map(|source| source.oldest).min();
         let youngest = self.sources.iter().map(|source| source.age.0).max();
+        let mut sources: Vec<SegmentId> = self.sources.iter().map(|source| source.handle.id()).collect();
+        sources.sort_unstable();
         let header = SortedHeader {
             log: self.stamp.log,
             generation: self.stamp.generation,
@@ -610,7 +597,7 @@ impl Merge {
             age: youngest.expect("a merge has sources"),
             file_bytes,
             commits: output.sequence,
-            sources: self.ids.iter().copied().collect(),
+            sources,
         };
         let mut buf = AlignedBuf::zeroed(index_bytes as usize + 2 * BLOCK);
         buf[..bytes.len()].copy_from_slice(&bytes);
@@ -661,17 +648,16 @@ impl Merge {
                     self.output.finished = Some((header, summary));
                     return Err(MergeError::RenameUncertain { file: path.display().to_string(), source });
                 }
-                let mut segment = Segment::sorted(self.stamp, &header, self.output.end, self.output.sequence);
+                let file = FileOwner::new(&self.shared, self.stamp, Tier::Sorted);
+                let mut segment = Segment::sorted(file, &header, self.output.end, self.output.sequence);
                 segment.set_index(Index::Sealed(SealedIndex::new(summary.runs, summary.pages)));
-                // Until reads have switched to the new segment, nothing in it counts as live. This role keeps it from
-                // being freed.
-                segment.role = CompactionRole::Source;
+                segment.role = CompactionRole::Output;
                 Some(segment)
             }
         };
         Ok(Merged {
             segment,
-            sources: std::mem::take(&mut self.ids),
+            sources: self.handles(),
             ledgers: std::mem::take(&mut self.ledgers),
             entries: self.output.entries,
         })
@@ -691,7 +677,7 @@ impl Source {
     /// Fails if corrupt commits have been found in the segment since it was chosen.
     fn check_intact(&self, shared: &Shared) -> Result<(), MergeError> {
         let state = shared.state.read();
-        match state.segments.get(&self.stamp.generation).and_then(|segment| segment.corrupt.first()) {
+        match state.segment(&self.handle).corrupt.first() {
             Some(range) => Err(self.failed(range.offset, io::ErrorKind::InvalidData.into())),
             None => Ok(()),
         }
@@ -701,7 +687,7 @@ impl Source {
         if is_lack_of_descriptors(&source.to_string()) {
             return MergeError::Descriptors(source);
         }
-        MergeError::Source { segment: self.stamp.generation, file: self.name.clone(), offset, source }
+        MergeError::Source { segment: self.handle.id(), file: self.handle.name(), offset, source }
     }
 }
 
@@ -727,11 +713,12 @@ mod tests {
     #[test]
     fn a_segment_that_is_freed_after_it_was_chosen_does_not_fail_the_merge() {
         let (bookie, _) = BookieStateMachine::open(BookieConfig::default(), Arc::new(SimDisk::new(0))).unwrap();
-        let (shared, id) = (bookie.shared.clone(), SegmentId(99));
+        let id = SegmentId(99);
+        let file = FileOwner::new(&bookie.shared, SegmentStamp::new(1, id), Tier::Log);
         // Its last ledger has just been deleted, and the log has found it dead.
-        shared.state.write().segments.insert(id, Segment::new(SegmentStamp::new(1, id), 0, 0, 0));
-        let mut merge = Merge::begin(shared.clone(), &[id], IoClass::Compaction, true);
-        shared.state.write().segments.remove(&id);
+        bookie.write_state().segments.insert(id, Segment::new(file, 0, 0, 0));
+        let mut merge = Merge::begin(bookie.shared.clone(), &[id], IoClass::Compaction, true);
+        bookie.write_state().segments.remove(&id);
         let mut throttle = CompactionThrottle::new(CompactionRate::Unlimited);
         let merged = (0..100).find_map(|_| merge.step(&mut throttle).unwrap()).unwrap();
         assert!(merged.segment.is_none() && merged.sources.is_empty());

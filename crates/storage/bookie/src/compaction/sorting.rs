@@ -14,6 +14,7 @@ use super::is_candidate;
 use crate::BookieReader;
 use crate::format::SegmentId;
 use crate::index::Table;
+use crate::segment_file::SegmentHandle;
 use crate::state::{Index, Tier};
 use crate::summaries::LoadError;
 
@@ -132,7 +133,8 @@ impl Sorting {
 
 /// Whether enough of the segment's live bytes are scattered. It reads at most [`SAMPLES`] tables.
 fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
-    let runs = reader.live_run_sizes(id)?;
+    let Some(segment) = reader.handle(id) else { return Ok(false) };
+    let runs = reader.live_run_sizes(&segment)?;
     let total: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
     let samples_below = |bytes: u64| (bytes * SAMPLES + total / 2) / total.max(1);
     let (mut before, mut scattered) = (0, 0.0);
@@ -140,7 +142,7 @@ fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
         let samples = samples_below(before + bytes) - samples_below(before);
         before += bytes;
         if samples > 0
-            && let Some((table, consumed_below)) = table_if_in_doubt(reader, id, ledger, bytes)?
+            && let Some((table, consumed_below)) = table_if_in_doubt(reader, &segment, ledger, bytes)?
         {
             scattered += samples as f64 * scattered_bytes(&table, consumed_below) as f64 / bytes as f64;
             if scattered >= SAMPLES as f64 * MIN_SCATTERED_SHARE {
@@ -155,13 +157,13 @@ fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
 /// that the run is not scattered.
 fn table_if_in_doubt(
     reader: &BookieReader,
-    id: SegmentId,
+    handle: &SegmentHandle,
     ledger: LedgerId,
     bytes: u64,
 ) -> io::Result<Option<(Table, EntryId)>> {
     let state = reader.shared.state.read();
-    let (Some(segment), Some(found)) = (state.segments.get(&id), state.ledgers.get(&ledger)) else { return Ok(None) };
-    let (stamp, consumed_below) = (segment.stamp, found.consumed_below);
+    let Some(consumed_below) = state.ledgers.get(&ledger).map(|found| found.consumed_below) else { return Ok(None) };
+    let segment = state.segment(handle);
     if 2 * bytes >= segment.end {
         return Ok(None);
     }
@@ -170,12 +172,12 @@ fn table_if_in_doubt(
         Index::Sealed(index) => index.find(ledger),
     };
     drop(state);
-    match run.map(|run| reader.load_run(ledger, &stamp, run)) {
+    match run.map(|run| reader.load_run(ledger, handle, run)) {
         Some(Ok(Some(run))) if run.last >= consumed_below && bytes < u64::from(run.count) * MAX_GAP_BYTES => {
-            Ok(Some((reader.load_table(ledger, &stamp, &run)?, consumed_below)))
+            Ok(Some((reader.load_table(ledger, handle, &run)?, consumed_below)))
         }
         Some(Err(LoadError::Failed(error))) => Err(error),
-        None | Some(Ok(_) | Err(LoadError::Outdated)) => Ok(None),
+        None | Some(Ok(_) | Err(LoadError::Rebuilt)) => Ok(None),
     }
 }
 

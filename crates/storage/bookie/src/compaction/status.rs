@@ -106,6 +106,8 @@ pub(crate) struct CompactionControl {
     /// Whether the log has been asked to free the segments that are no longer needed.
     is_collection_requested: AtomicBool,
     is_early_minor_requested: AtomicBool,
+    /// Whether a merge has begun, and has neither failed nor had its sources superseded.
+    is_merging: AtomicBool,
     /// The active segment, if the log has been asked to seal it.
     to_seal: Mutex<Option<SegmentId>>,
     /// Whether the sorted tier's directory is known to be durable.
@@ -135,9 +137,34 @@ impl CompactionControl {
         self.has_folder.store(true, Ordering::Release);
     }
 
+    pub(crate) fn is_merging(&self) -> bool {
+        self.is_merging.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_merging(&self, is_merging: bool) {
+        self.is_merging.store(is_merging, Ordering::Release);
+    }
+
     /// Asks the log to free all segments that can be freed.
     pub(crate) fn request_collection(&self) {
         self.is_collection_requested.store(true, Ordering::Release);
+        self.wake_log();
+    }
+
+    /// Like [`Self::request_collection`], for a caller that may have locked the state. Waking the log locks its queue,
+    /// under which others wait for the state, so that is [left to the compactor](Self::forward_collection_request).
+    pub(crate) fn request_collection_through_compactor(&self) {
+        self.is_collection_requested.store(true, Ordering::Release);
+        self.wake_compactor();
+    }
+
+    pub(super) fn forward_collection_request(&self) {
+        if self.is_collection_requested.load(Ordering::Acquire) {
+            self.wake_log();
+        }
+    }
+
+    pub(crate) fn wake_log(&self) {
         if let Some(wake) = self.wake_log.get() {
             wake();
         }
@@ -185,7 +212,7 @@ impl CompactionControl {
         *self.status.lock()
     }
 
-    pub(super) fn note(&self, change: impl FnOnce(&mut CompactionStatus)) {
+    pub(crate) fn note(&self, change: impl FnOnce(&mut CompactionStatus)) {
         change(&mut self.status.lock());
     }
 

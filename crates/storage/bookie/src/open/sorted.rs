@@ -12,8 +12,9 @@ use crate::corruption::{CorruptRange, SuspectLedgers};
 use crate::format::{FORMAT_VERSION, HeaderError, SegmentId, SegmentStamp};
 use crate::index::Summary;
 use crate::scan::{Scanned, scan};
+use crate::segment_file::FileOwner;
 use crate::sorted::SortedHeader;
-use crate::state::{CompactionRole, Segment};
+use crate::state::{CompactionRole, Segment, Tier};
 use crate::state_machine::BookieStateMachine;
 use crate::{BookieConfig, Corruption, OpenError, Recovered};
 
@@ -146,14 +147,15 @@ fn load(
     }
     let file = reopen(state_machine, &path)?;
     let stamp = SegmentStamp::new(state_machine.log, id);
+    let owner = FileOwner::new(&state_machine.shared, stamp, Tier::Sorted);
     if let Some((footer, summary)) = read_index(&file, &stamp, header.file_bytes).map_err(failed)? {
-        let segment = Segment::sorted(stamp, &header, footer.end, footer.last_sequence);
+        let segment = Segment::sorted(owner, &header, footer.end, footer.last_sequence);
         return Ok(LoadedSorted { segment, supersedes: header.sources, content: Content::Indexed(summary) });
     }
     // The file was complete when it got its final name, so anything incomplete is corruption rather than a torn write.
     let scanned = scan(&file, &stamp, Some(1), header.file_bytes).map_err(failed)?;
     recovered.scanned_segments += 1;
-    let mut segment = Segment::sorted(stamp, &header, scanned.end, scanned.last_sequence);
+    let mut segment = Segment::sorted(owner, &header, scanned.end, scanned.last_sequence);
     segment.corrupt.clone_from(&scanned.corrupt);
     if scanned.last_sequence < header.commits {
         let len = header.file_bytes.saturating_sub(scanned.end);

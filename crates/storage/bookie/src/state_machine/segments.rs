@@ -3,8 +3,10 @@
 //!
 //! A *segment* is one file of the log. The *active* one receives commits until it is *sealed* with its index. A segment
 //! is *dead* once the ledgers of all its entries are deleted or compaction has moved the entries. A *collection* frees
-//! dead segments: their files are removed, or kept in a *pool* for reuse.
+//! dead segments: their files are removed, or kept in a *pool* for reuse. A segment with a handle (`segment_file.rs`) is
+//! left for the collection that the drop of its last handle requests.
 
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use crate::index::{self, index_bound, state_bound};
 use crate::reader::Shared;
 use crate::run_pages::SealedIndex;
 use crate::sealed_runs::SealedRuns;
+use crate::segment_file::FileOwner;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier, file_name};
 use crate::stats::Counters;
 
@@ -344,7 +347,8 @@ impl BookieStateMachine {
 
         let stamp = SegmentStamp::new(self.log, id);
         let end = BLOCK as u64;
-        let segment = Segment::new(stamp, segment_bytes, end, self.next_sequence - 1);
+        let owner = FileOwner::new(&self.shared, stamp, Tier::Log);
+        let segment = Segment::new(owner, segment_bytes, end, self.next_sequence - 1);
         self.shared.state.write().segments.insert(id, segment);
         self.previous = Some(id);
         // A segment that is not opened for entries may be needed only for the idle cleanup itself, and does not turn
@@ -405,7 +409,6 @@ impl BookieStateMachine {
         let mut plan = CommitPlan::default();
         let mut dead = Vec::new();
         let announced: Vec<SegmentId>;
-        let pinned = self.shared.pinned_segments.lock().clone();
         {
             let state = self.shared.state.read();
             // Record new sorted segments no later than the freeing of their sources. From then on, losing a sorted
@@ -421,12 +424,11 @@ impl BookieStateMachine {
             }
             let is_dead = |segment: &&Segment| {
                 segment.live.is_dead()
-                    && segment.role != CompactionRole::Source
+                    && segment.role != CompactionRole::Output
                     && !state.has_unresolved_corruption(segment)
                     && Some(segment.stamp.generation) != current
-                    && !pinned.contains_key(&segment.stamp.generation)
             };
-            for segment in state.segments.values().filter(is_dead) {
+            for segment in state.segments.values().filter(is_dead).filter(|segment| segment.file.retire()) {
                 let id = segment.stamp.generation;
                 for ledger_id in &segment.states {
                     let Some(ledger) = state.ledgers.get(ledger_id) else { continue };
@@ -457,45 +459,40 @@ impl BookieStateMachine {
         }
         self.shared.state.write().unrecorded.retain(|id| announced.binary_search(id).is_err());
         dead.iter().for_each(|id| self.free_segment(*id, pool_limit));
-        // If a segment could not be freed, do not retry at once.
-        let is_freed = |id| !self.shared.state.read().segments.contains_key(id);
-        self.has_more_to_free = is_cut_short && dead.iter().all(is_freed);
+        self.has_more_to_free = is_cut_short;
         self.request_file_removal();
     }
 
-    fn request_file_removal(&self) {
+    fn request_file_removal(&mut self) {
         if self.shared.compaction.is_attached() {
             self.shared.compaction.wake_compactor();
         } else {
-            self.shared.remove_garbage();
+            self.shared.remove_garbage().into_iter().for_each(|change| self.apply(change));
         }
     }
 
     fn free_segment(&mut self, id: SegmentId, pool_limit: usize) {
-        let evicted = self.read_evicted_runs(id);
-        let shared = self.shared.clone();
-        let pinned = shared.pinned_segments.lock();
-        // A copy has pinned the segment since it was found dead. It is collected again when that copy is done.
-        if pinned.contains_key(&id) {
-            return;
-        }
-        let name = format!("{id}.free");
-        let is_of_log = self.shared.state.read().segments.get(&id).is_some_and(|segment| segment.tier == Tier::Log);
-        let to_pool = is_of_log && self.is_pooling && self.free.len() < pool_limit;
-        if to_pool && let Err(error) = self.shared.disk.rename(&self.path(&file_name(id)), &self.path(&name)) {
-            tracing::warn!(segment = %id, %error, "cannot rename a dead segment for reuse");
-            return;
-        }
-        let gone = {
+        let mut gone = {
             let mut state = self.shared.state.write();
+            let gone = match state.segments.entry(id) {
+                Entry::Occupied(found) if found.get().file.retire() => found.remove(),
+                // A backup, for example, has taken a handle during the commit.
+                Entry::Occupied(_) | Entry::Vacant(_) => return,
+            };
             // A later segment must not list it, because only this one records that it is freed.
             state.unrecorded.remove(&id);
-            state.segments.remove(&id)
+            gone
         };
         self.shared.forget_segment(id);
-        let Some(mut gone) = gone else { return };
+        let evicted = self.read_evicted_runs(&gone);
         if let Index::Sealed(SealedIndex { runs: runs @ None, .. }) = &mut gone.index {
             *runs = evicted;
+        }
+        let name = format!("{id}.free");
+        let mut to_pool = gone.tier == Tier::Log && self.is_pooling && self.free.len() < pool_limit;
+        if to_pool && let Err(error) = self.shared.disk.rename(&gone.file.path(&self.shared), &self.path(&name)) {
+            tracing::warn!(segment = %id, %error, "cannot rename a dead segment for reuse; removing it instead");
+            to_pool = false;
         }
         if gone.role != CompactionRole::Superseded {
             Counters::add(&self.shared.counters.reclaimed_by_deletion_bytes, gone.file_bytes);
@@ -508,22 +505,19 @@ impl BookieStateMachine {
             let is_allocated = matches!(gone.index, Index::Sealed(_)) && gone.end > gone.file_bytes / 2;
             self.free.push_back(FreeFile { name, is_allocated, former_ledgers: Some(mentioned) });
         } else {
-            self.shared.garbage.push(gone.tier, gone.file_name(), mentioned);
+            self.shared.garbage.push(gone.tier, gone.file.name(), mentioned);
         }
         Counters::set(&self.shared.counters.free_segments, self.free.len() as u64);
         tracing::debug!(segment = %id, pooled = to_pool, "segment freed");
     }
 
-    /// Returns the runs of a segment that is about to be freed, if they are evicted and can be read. Otherwise their
+    /// Returns the runs of a segment that is being freed, if they are evicted and can be read. Otherwise their
     /// ledgers go on counting the segment as a holder, which only keeps their tombstones until the next start.
-    fn read_evicted_runs(&self, id: SegmentId) -> Option<SealedRuns> {
-        let (stamp, pages) = {
-            let state = self.shared.state.read();
-            let segment = state.segments.get(&id)?;
-            (segment.stamp, segment.evicted_pages()?.clone())
-        };
-        let read =
-            self.shared.open_segment_file(id, OpenMode::Direct).and_then(|(_, file)| pages.read_all(&file, &stamp));
+    fn read_evicted_runs(&self, segment: &Segment) -> Option<SealedRuns> {
+        let id = segment.file.id();
+        let pages = segment.evicted_pages()?;
+        let file = segment.file.open(&self.shared, OpenMode::Direct);
+        let read = file.and_then(|file| pages.read_all(&file, &segment.stamp));
         let runs = read.and_then(|runs| runs.ok_or_else(|| io::ErrorKind::InvalidData.into()));
         runs.inspect_err(|error| tracing::warn!(segment = %id, %error, "cannot read the index of a dead segment")).ok()
     }

@@ -14,6 +14,7 @@ use runtime::{Condvar, TaskKind, Worker, clock};
 use super::scrub_progress::Progress;
 use crate::format::SegmentId;
 use crate::scrub::{CorruptPart, ScrubConfig, ScrubFinding};
+use crate::segment_file::SegmentHandle;
 use crate::{BookieReader, OpenError};
 
 /// The scrubbing statistics of one directory.
@@ -140,7 +141,8 @@ impl Scrubbing {
         self.stats.lock().pass_segments = segments.len() as u64;
         let mut all = Vec::new();
         for segment in segments {
-            let found = reader.scrub(segment, |file| Arc::new(ThrottledFile { file, throttle: throttle.clone() }));
+            let found = reader
+                .scrub(segment, |file, segment| Arc::new(ThrottledFile { file, segment, throttle: throttle.clone() }));
             let owed = std::mem::take(&mut *self.owed.lock());
             if !self.pause(owed).await {
                 return None;
@@ -228,9 +230,11 @@ pub(super) fn spawn(scrubbing: Arc<Scrubbing>, reader: BookieReader, config: Scr
     Worker::start("bookie-scrub", TaskKind::Job("scrubbing"), run).map_err(|source| OpenError::Thread { source })
 }
 
-/// A read-only file whose reads are rate-limited.
+/// A read-only file whose reads are rate-limited. They fail once the log wants to free the segment, which would otherwise
+/// keep its disk space for minutes.
 struct ThrottledFile {
     file: Arc<dyn DiskFile>,
+    segment: SegmentHandle,
     throttle: ScrubThrottle,
 }
 
@@ -251,6 +255,9 @@ impl DiskFile for ThrottledFile {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        if self.segment.is_retired() {
+            return Err(io::Error::other("the segment is dead"));
+        }
         let read = self.file.read_at(buf, offset)?;
         self.throttle.scrubbing.stats.lock().read_bytes += read as u64;
         let pause = self.throttle.bytes_per_second.map_or(0.0, |rate| read as f64 / rate as f64);

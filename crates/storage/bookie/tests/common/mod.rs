@@ -145,7 +145,11 @@ pub struct Process {
     /// If set, the sorted tier's fsyncs report success but are deferred until the next log segment is freed. This
     /// injects a bug in which no step is missing but the order is wrong.
     late: Option<Arc<Mutex<Vec<DeferredSync>>>>,
+    before_read: Arc<Mutex<Option<ReadHook>>>,
 }
+
+/// Returns whether it wants to be called again.
+type ReadHook = Box<dyn FnMut() -> bool + Send>;
 
 enum DeferredSync {
     File(Arc<dyn DiskFile>, SyncPoint),
@@ -154,7 +158,28 @@ enum DeferredSync {
 
 impl Process {
     pub fn new(disk: impl Disk) -> Process {
-        Process { disk: Arc::new(disk), operations_left: Arc::new(AtomicI64::new(i64::MAX)), late: None }
+        let operations_left = Arc::new(AtomicI64::new(i64::MAX));
+        Process { disk: Arc::new(disk), operations_left, late: None, before_read: Arc::default() }
+    }
+
+    /// Calls `hook` inside each opening and each read of a file, as another thread could run there, until it returns
+    /// false. The hook's own reads do not call it.
+    pub fn before_reads(&self, hook: impl FnMut() -> bool + Send + 'static) {
+        *self.before_read.lock() = Some(Box::new(hook));
+    }
+
+    /// Removes the hook, and returns whether there was one.
+    pub fn clear_read_hook(&self) -> bool {
+        self.before_read.lock().take().is_some()
+    }
+
+    fn call_read_hook(&self) {
+        let hook = self.before_read.lock().take();
+        if let Some(mut hook) = hook
+            && hook()
+        {
+            *self.before_read.lock() = Some(hook);
+        }
     }
 
     pub fn syncing_too_late(self) -> Process {
@@ -203,6 +228,7 @@ impl Disk for Process {
         Ok(self.file(self.disk.create(path, mode)?))
     }
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+        self.call_read_hook();
         Ok(self.file(self.disk.open(path, mode)?))
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -259,6 +285,7 @@ impl DiskFile for ProcessFile {
         self.file.set_len(len)
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.process.call_read_hook();
         self.file.read_at(buf, offset)
     }
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
