@@ -93,10 +93,15 @@ impl LogRulesStore {
                 continue;
             }
             self.records.refresh(topic).await?;
-            self.update_copy(topic, &new.log).await?;
-            if new.log.configs != before.configs {
-                self.open_partitions(topic.clone());
+            let copied = self.update_copy(topic, &new.log).await;
+            if new.log.configs == before.configs {
+                return Ok(copied.map(drop)?);
             }
+            // The change is in effect, so it must not be reported as failed. `reconcile` repairs the copy.
+            if let Err(error) = copied {
+                tracing::warn!(%topic, %error, "cannot copy the changed configs of a topic to its policies");
+            }
+            self.open_partitions(topic.clone());
             return Ok(());
         }
     }

@@ -12,6 +12,7 @@ use ledger::{LedgerError, Ledgers};
 use metadata::{Expected, MetadataStore};
 use parking_lot::Mutex;
 use prost::Message;
+use pulsar_proto::TopicName;
 use runtime::HashMap;
 use tenancy::metadata_error;
 
@@ -269,7 +270,10 @@ impl SchemaStorage {
             let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
             let custom =
                 [("application", text("pulsar")), ("component", text("schema")), ("pulsar/schemaId", text(id))];
-            let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+            // The first topic-level policy of a namespace needs the schema of its events.
+            let is_system = TopicName::parse(id).is_ok_and(|topic| broker_types::is_system(&topic));
+            let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value));
+            let custom = custom.chain(is_system.then(ledger::reserve::request)).collect();
             let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
             let ledger = written.ledger();
             let payload = [&written.label(Label::new(LedgerKind::Schema, id))[..], &payload].concat().into();

@@ -186,6 +186,7 @@ impl AckLog {
         }
         let config = ManagedLedgerConfig {
             adds_entry_metadata: false,
+            uses_reserve: true,
             retention: Retention::default(),
             offload: Default::default(),
             ..self.config.clone()

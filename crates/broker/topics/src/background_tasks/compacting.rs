@@ -24,6 +24,10 @@ use crate::topic::{from_txn_position, to_txn_position};
 /// allowed.
 pub(super) const IO_WINDOW_BYTES: usize = 1 << 20;
 
+/// A system topic whose compacted ledger is at most this large is compacted on a full disk too, which gives back the
+/// [reserve](ledger::reserve) that its records have taken. A larger copy would leave no room for new records.
+const MAX_BYTES_IN_RESERVE: u64 = 4 << 20;
+
 /// The input of one compaction run.
 #[derive(Debug)]
 pub(crate) struct CompactionJob {
@@ -34,6 +38,8 @@ pub(crate) struct CompactionJob {
     /// The quorums and the bookie groups of that ledger. `None` uses those of the process.
     pub quorums: Option<Quorums>,
     pub groups: Option<Groups>,
+    /// Whether the topic's own ledgers use the disks' reserve.
+    pub uses_reserve: bool,
     /// The ledger of the previous compaction, if any.
     pub previous: Option<Arc<CompactedLedger>>,
     /// The topic's entries to compact, one range per ledger. They take the place of those that `previous` has too.
@@ -333,7 +339,9 @@ impl CompactionJob {
             ("pulsar/compactedTo", self.id_of(self.end).to_bytes(0).into()),
         ];
         let groups = self.groups.as_ref().map(Groups::to_custom_metadata);
-        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(groups).collect()
+        let is_small = self.previous.as_ref().is_none_or(|previous| previous.bytes <= MAX_BYTES_IN_RESERVE);
+        let reserve = (is_small && self.uses_reserve).then(ledger::reserve::request);
+        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(groups).chain(reserve).collect()
     }
 }
 

@@ -45,20 +45,31 @@ impl<G: ShardRuntime> Shard<G> {
         self.with_topic(topic, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
     }
 
-    /// The settings of the managed ledger of a topic with these policies.
+    /// The settings of the managed ledger of a topic with these policies. The logs of sessions, offsets, policies and
+    /// transactions use the disks' reserve, because nobody could free a full disk without them.
     pub(super) fn ledger_config(&mut self, name: &TopicName, policies: &Effective) -> Arc<ManagedLedgerConfig> {
         let config = self.config_by_policies(policies);
         if is_coordinator_log(name) {
             // Records of finished transactions need no retention.
             let retention = Retention::default();
-            return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
+            return Arc::new(ManagedLedgerConfig {
+                adds_entry_metadata: false,
+                retention,
+                uses_reserve: true,
+                ..(*config).clone()
+            });
         }
         // These are tables, whose readers all begin with the compacted ledger.
         let is_table = || [CHANGE_EVENTS, SNAPSHOTS].contains(&name.partitioned_topic().local_name());
         if broker_types::is_system_log(name) || broker_types::is_system(name) && is_table() {
             // Only what has been compacted is trimmed.
             let (retention, required_cursor) = (Retention::default(), Some("__compaction"));
-            return Arc::new(ManagedLedgerConfig { retention, required_cursor, ..(*config).clone() });
+            return Arc::new(ManagedLedgerConfig {
+                retention,
+                required_cursor,
+                uses_reserve: true,
+                ..(*config).clone()
+            });
         }
         if config.write_cache_ms > 0 && broker_types::is_amqp_delayed(name) {
             // Its messages are for queues that may have no write cache.

@@ -558,6 +558,7 @@ impl Compaction {
             // A head has the only copy of its messages, so it is stored like the ledgers that it replaces.
             quorums: plan.and(log.config().quorums),
             groups: plan.and_then(|_| log.config().groups.clone()),
+            uses_reserve: log.config().uses_reserve,
             previous,
             locations,
             ranges,

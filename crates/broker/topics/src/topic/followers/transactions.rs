@@ -557,7 +557,11 @@ impl TransactionBuffer {
         }
         let payload = marker(id, outcome, ctx.now.unix_ms).into_bytes();
         let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token };
-        topic.log.add(ctx.now, entry, ctx.effects);
+        match topic.log.managed_mut() {
+            // An open transaction holds back the consumers that would free a full disk.
+            Some(ledger) => ledger.add_from_reserve(ctx.now, entry, ctx.effects),
+            None => topic.log.add(ctx.now, entry, ctx.effects),
+        }
     }
 
     /// Handles the result of writing a marker. After an error the outcome is unknown.
