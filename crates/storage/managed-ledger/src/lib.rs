@@ -8,7 +8,8 @@
 //! The crate must not depend on producers, consumers, protocol commands, sockets, threads or clocks. It takes the time
 //! as [`Now`] and returns [`Effect`]s. It does not use tokio, so that a simulator can poll everything.
 //!
-//! Read [`ManagedLedger`], [`Effect`] and [`Ack`] first.
+//! Read [`ManagedLedger`], [`Effect`] and [`Ack`] first. The head of `managed_ledger.rs` lists the parts of the state
+//! machine.
 //!
 //! Unit tests are beside the code. `tests/model.rs` checks random histories with crashes against a simple model,
 //! `tests/scenarios.rs` tests individual scenarios, and `tests/fixture` has the bookie, metadata store and driver that
@@ -17,7 +18,7 @@
 //! # Invariants
 //!
 //! - Adds are confirmed in order, each only when it is durable, and none after fencing. The only exception is
-//!   [`ManagedLedgerConfig::write_cache_ms`]; see `managed_ledger::write_cache`.
+//!   [`ManagedLedgerConfig::write_cache_ms`]; see `managed_ledger::writer::write_cache`.
 //! - An acknowledgement whose [`Effect::AckDone`] reported `Ok` is durable.
 //! - A ledger is listed in `ManagedLedgerInfo` before an add to it is confirmed, and is removed from there before it is
 //!   deleted.
@@ -34,12 +35,14 @@
 //!
 //! # Where to start
 //!
-//! - To change rollover or trimming, start in `limits`. To add a reason for discarding anything, start in [`discarding`].
+//! - To change rollover or trimming, start in `limits`; for when a log has an open ledger, in
+//!   `managed_ledger::writer::switching`, which `tests/first_ledger.rs` tests.
+//! - To add a reason for discarding anything, start in [`discarding`].
 //! - To change how the list of ledgers is stored, start in [`stored_list`]; `tests/long_lists.rs` tests it.
 //! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
 //! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
 //!   them.
-//! - To change what a full disk does to a topic, start at `Interruption` in `managed_ledger` and `Next::InNode` in
+//! - To change what a full disk does to a topic, start in `managed_ledger::writer::recovery`, and at `Next::InNode` in
 //!   `cursor`.
 //! - To change how lost entries are handled, start at `replay` in `managed_ledger::opening` for cursors, and at
 //!   [`ManagedLedger::skip_lost`] for readers.
@@ -106,11 +109,11 @@ pub use managed_ledger::creation::{CREATED_MS, node_property};
 pub use managed_ledger::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger};
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::upkeep::after;
-pub use managed_ledger::write_cache::{LostTails, WriteCacheStats};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
+pub use managed_ledger::{LostTails, WriteCacheStats};
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub use next_index::{HAS_LOG_CONFIGS, MAX_MESSAGES_PER_LEDGER, READ_BY_OFFSET, has_offsets, record_skipped};
 pub use node_identity::{NodeIdentity, SessionKeys};

@@ -16,7 +16,7 @@ pub struct NodeIdentity {
 
 impl NodeIdentity {
     pub fn of(ledger: &ManagedLedger) -> NodeIdentity {
-        NodeIdentity { path: ledger.path(), created_ms: ledger.created_ms() }
+        NodeIdentity { path: crate::stored_list::path_of(ledger.name()), created_ms: ledger.created_ms() }
     }
 
     /// Reads the version for [`ManagedLedger::fence_if_superseded`]; `None` if this node has been deleted.

@@ -66,7 +66,7 @@ pub(crate) enum Purpose {
     Recover,
     /// Checks whether bookies accept entries, so that adds can resume.
     Resume,
-    /// Writes the `ManagedLedgerInfo` in `info_put`.
+    /// Writes the `ManagedLedgerInfo`.
     Info,
     Read {
         first: Position,

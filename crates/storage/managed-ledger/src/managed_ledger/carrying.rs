@@ -13,7 +13,6 @@
 use metadata::Expected;
 
 use super::*;
-use crate::ledger_list::LedgerSummary;
 use crate::remainder::{self, Copied, CopyError, CopyWork, Header};
 
 /// A ledger is thinned once what is wanted of it has shrunk by less than a quarter between two looks, this far apart.
@@ -52,79 +51,90 @@ enum Step {
 
 /// A change of the node that names a remainder.
 pub(super) struct Thinning {
-    pub ledger: LedgerId,
-    pub summary: LedgerSummary,
+    ledger: LedgerId,
+    summary: LedgerSummary,
     permit: Permit,
     copied: Box<Copied>,
+}
+
+/// What the carrier uses of the other parts.
+struct CarryContext<'a> {
+    keepers: Keepers<'a>,
+    gaps: &'a Gaps,
+    trimmer: &'a Trimmer,
+    /// The version of the node, which the next write expects.
+    version: i64,
 }
 
 impl ManagedLedger {
     /// Takes the carrier's next step, if it is not waiting for anything.
     pub(super) fn drive_carrier(&mut self, now: Now, out: &mut Effects) {
-        let Some(gaps) = self.gaps.as_mut() else { return };
-        let carrier = &mut gaps.carrier;
-        if matches!(carrier.step, Step::Idle) && carrier.due.is_empty() && now.monotonic_ms < carrier.look_at_ms {
+        if !self.gaps.are_possible() {
             return;
         }
-        let mut carrier = std::mem::take(carrier);
-        let has_ended = self.closing.is_some() || self.is_fenced_or_closed();
-        carrier.step = match std::mem::take(&mut carrier.step) {
-            Step::Copied(copied) if has_ended => discard(*copied, out),
-            Step::Copied(copied) if self.may_change_node() && self.listed_ahead.is_none() => {
-                self.name_remainder(now, copied, out)
-            }
+        let access = self.node_access();
+        let keepers = self.gaps.keepers(&self.log, &self.cursors);
+        let cx = CarryContext { keepers, gaps: &self.gaps, trimmer: &self.trimmer, version: self.node.version() };
+        if let Some(write) = self.carrier.get_or_insert_default().drive(now, &self.life, access, &cx, out) {
+            self.write_node(write, out);
+        }
+    }
+}
+
+impl Carrier {
+    fn drive(
+        &mut self,
+        now: Now,
+        life: &Lifecycle,
+        access: NodeAccess,
+        cx: &CarryContext<'_>,
+        out: &mut Effects,
+    ) -> Option<NodeWrite> {
+        if matches!(self.step, Step::Idle) && self.due.is_empty() && now.monotonic_ms < self.look_at_ms {
+            return None;
+        }
+        match std::mem::take(&mut self.step) {
+            Step::Copied(copied) if !life.is_serving() => discard(*copied, out),
+            Step::Copied(copied) if access == NodeAccess::Free => return cx.name_remainder(now, copied, out),
             // The write in flight may be a trim of the next ledger, or the naming of the previous remainder.
-            Step::Idle if !has_ended && self.info_put.is_none() => self.start_copy(&mut carrier, now, out),
-            step @ (Step::Idle | Step::Copying(_) | Step::Copied(_)) => step,
-        };
-        if let Some(gaps) = &mut self.gaps {
-            gaps.carrier = carrier;
+            Step::Idle if life.is_serving() && access != NodeAccess::Busy => self.step = self.start_copy(now, cx, out),
+            step @ (Step::Idle | Step::Copying(_) | Step::Copied(_)) => self.step = step,
         }
+        None
     }
 
-    /// Returns the permit for thinning, and the ledgers that neither a policy nor a reader keeps whole.
-    fn thinnable(&self, now: Now) -> Option<(Permit, Vec<(LedgerId, &LedgerSummary)>)> {
-        let (retention, slowest) = (self.config.retention, self.slowest_durable()?);
-        let permit = self.gate.pass(Reason::Carried(retention)).filter(|_| self.may_thin())?;
-        // A consumer that has not gone beyond a ledger is about to finish it.
-        let end = self.end_of_gaps();
-        let ledgers = self.released_from(slowest, retention, now.unix_ms).take_while(|(ledger, _)| *ledger < end);
-        let is_plain = |part: &LedgerSummary| part.offload_context.is_none() && part.entries < u64::from(u32::MAX);
-        Some((permit, ledgers.filter(|(_, part)| is_plain(part) && part.knows_its_entries()).collect()))
-    }
-
-    fn look(&self, carrier: &mut Carrier, thinnable: &[(LedgerId, &LedgerSummary)]) {
-        carrier.declined.retain(|ledger, _| self.ledger_list.get(*ledger).is_some());
-        let before = std::mem::take(&mut carrier.seen);
+    fn look(&mut self, thinnable: &[(LedgerId, &LedgerSummary)], cx: &CarryContext<'_>) {
+        self.declined.retain(|ledger, _| cx.keepers.log.ledger_list.get(*ledger).is_some());
+        let before = std::mem::take(&mut self.seen);
         for &(ledger, part) in thinnable.iter().rev() {
-            let counts = self.cursors.values().map(|slot| slot.cursor.acks.unacked_count(ledger, part));
+            let counts = cx.keepers.cursors.slots().map(|slot| slot.acks().unacked_count(ledger, part));
             let (most, sum) = counts.fold((0, 0), |(most, sum): (u64, u64), count| (most.max(count), sum + count));
-            if is_worth_thinning(part, most) && carrier.declined.get(&ledger).is_none_or(|limit| sum <= *limit) {
-                carrier.seen.insert(ledger, sum);
-                carrier.due.extend(before.get(&ledger).filter(|before| 4 * sum > 3 * **before).map(|_| ledger));
+            if is_worth_thinning(part, most) && self.declined.get(&ledger).is_none_or(|limit| sum <= *limit) {
+                self.seen.insert(ledger, sum);
+                self.due.extend(before.get(&ledger).filter(|before| 4 * sum > 3 * **before).map(|_| ledger));
             }
         }
     }
 
-    fn start_copy(&self, carrier: &mut Carrier, now: Now, out: &mut Effects) -> Step {
-        let thinnable = self.thinnable(now).map(|(_, ledgers)| ledgers).unwrap_or_default();
-        if carrier.due.is_empty() {
-            carrier.look_at_ms = now.monotonic_ms + LOOK_INTERVAL_MS;
-            self.look(carrier, &thinnable);
+    fn start_copy(&mut self, now: Now, cx: &CarryContext<'_>, out: &mut Effects) -> Step {
+        let thinnable = cx.thinnable(now).map(|(_, ledgers)| ledgers).unwrap_or_default();
+        if self.due.is_empty() {
+            self.look_at_ms = now.monotonic_ms + LOOK_INTERVAL_MS;
+            self.look(&thinnable, cx);
         }
-        while let Some(ledger) = carrier.due.pop() {
-            let count = carrier.seen.remove(&ledger).unwrap_or(0);
+        while let Some(ledger) = self.due.pop() {
+            let count = self.seen.remove(&ledger).unwrap_or(0);
             let Some(part) = find(&thinnable, ledger) else { continue };
-            let Some(ids) = self.wanted(ledger, part).filter(|ids| is_worth_thinning(part, ids.len() as u64)) else {
-                carrier.declined.insert(ledger, count / 4 * 3);
+            let Some(ids) = cx.wanted(ledger, part).filter(|ids| is_worth_thinning(part, ids.len() as u64)) else {
+                self.declined.insert(ledger, count / 4 * 3);
                 continue;
             };
-            let may_have_markers = ledger <= self.markers_up_to && part.remainder.is_none();
+            let may_have_markers = cx.gaps.may_have_markers(ledger) && part.remainder.is_none();
             let work = CopyWork {
-                locations: self.locations([ledger]),
+                locations: cx.keepers.log.locations([ledger]),
                 header: Header { thinned: ledger, replaces: part.stored_in(ledger), ids: ids.into() },
                 entry_bytes: part.bytes / part.count(),
-                created_ms: self.created_ms,
+                created_ms: cx.keepers.log.created_ms,
                 markers_through: may_have_markers.then(|| Position::new(ledger.0, part.entries as i64 - 1)),
             };
             run(out, Purpose::Carry, Work::Carry(Box::new(work)));
@@ -133,11 +143,49 @@ impl ManagedLedger {
         Step::Idle
     }
 
+    pub(super) fn copied(&mut self, log: &Log, now: Now, result: Result<Box<Copied>, CopyError>) {
+        let Step::Copying(ledger) = std::mem::take(&mut self.step) else {
+            unreachable!("the carrier of `{}` was not waiting for a copy", log.name);
+        };
+        match result {
+            Ok(copied) => self.step = Step::Copied(copied),
+            Err(_) if log.ledger_list.get(ledger).is_none() => {}
+            Err(error) => {
+                tracing::info!(managed_ledger = %log.name, %ledger, reason = %ErrorChain(&error), "a ledger stays whole although little of it is wanted");
+                match error {
+                    CopyError::Marker => _ = self.declined.insert(ledger, 0),
+                    CopyError::Read(error) if error.lost().is_some() => _ = self.declined.insert(ledger, 0),
+                    CopyError::OlderBroker | CopyError::Read(_) | CopyError::Write(_) => {
+                        // The others go first at the next attempt.
+                        self.seen.remove(&ledger);
+                        (self.due, self.look_at_ms) = (Vec::new(), now.monotonic_ms + COPY_RETRY_MS);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl CarryContext<'_> {
+    /// Returns the permit for thinning, and the ledgers that neither a policy nor a reader keeps whole.
+    fn thinnable(&self, now: Now) -> Option<(Permit, Vec<(LedgerId, &LedgerSummary)>)> {
+        let (retention, slowest) = (self.keepers.log.config.retention, self.keepers.cursors.slowest_durable()?);
+        let permit = self.trimmer.pass(Reason::Carried(retention)).filter(|_| self.keepers.may_thin())?;
+        // A consumer that has not gone beyond a ledger is about to finish it.
+        let end = self.keepers.end_of_gaps();
+        let ledgers = self
+            .trimmer
+            .released_from(self.keepers.log, slowest, retention, now.unix_ms)
+            .take_while(|(ledger, _)| *ledger < end);
+        let is_plain = |part: &LedgerSummary| part.offload_context.is_none() && part.entries < u64::from(u32::MAX);
+        Some((permit, ledgers.filter(|(_, part)| is_plain(part) && part.knows_its_entries()).collect()))
+    }
+
     /// Returns the ids of the entries that any cursor has not acknowledged, or `None` if they are too many.
     fn wanted(&self, ledger: LedgerId, part: &LedgerSummary) -> Option<Vec<u32>> {
         let mut ids = Vec::new();
-        for slot in self.cursors.values() {
-            let unacked = slot.cursor.acks.unacked_runs(ledger, part).flatten();
+        for slot in self.keepers.cursors.slots() {
+            let unacked = slot.acks().unacked_runs(ledger, part).flatten();
             ids.extend(unacked.take(remainder::MAX_ENTRIES as usize + 1).map(|id| id as u32));
             ids.sort();
             ids.dedup();
@@ -148,31 +196,8 @@ impl ManagedLedger {
         Some(ids)
     }
 
-    pub(super) fn remainder_was_copied(&mut self, now: Now, result: Result<Box<Copied>, CopyError>) {
-        let carrier = &mut self.gaps.as_mut().expect("only a log with gaps has a carrier").carrier;
-        let Step::Copying(ledger) = std::mem::take(&mut carrier.step) else {
-            unreachable!("the carrier of `{}` was not waiting for a copy", self.name);
-        };
-        match result {
-            Ok(copied) => carrier.step = Step::Copied(copied),
-            Err(_) if self.ledger_list.get(ledger).is_none() => {}
-            Err(error) => {
-                tracing::info!(managed_ledger = %self.name, %ledger, reason = %ErrorChain(&error), "a ledger stays whole although little of it is wanted");
-                match error {
-                    CopyError::Marker => _ = carrier.declined.insert(ledger, 0),
-                    CopyError::Read(error) if error.lost().is_some() => _ = carrier.declined.insert(ledger, 0),
-                    CopyError::OlderBroker | CopyError::Read(_) | CopyError::Write(_) => {
-                        // The others go first at the next attempt.
-                        carrier.seen.remove(&ledger);
-                        (carrier.due, carrier.look_at_ms) = (Vec::new(), now.monotonic_ms + COPY_RETRY_MS);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Starts the write that names a remainder, unless a cursor, a policy or the list has changed during the copy.
-    fn name_remainder(&mut self, now: Now, mut copied: Box<Copied>, out: &mut Effects) -> Step {
+    /// Returns the write that names a remainder, unless a cursor, a policy or the list has changed during the copy.
+    fn name_remainder(&self, now: Now, mut copied: Box<Copied>, out: &mut Effects) -> Option<NodeWrite> {
         let remainder = copied.remainder.clone();
         let header = remainder.header.as_ref().expect("a new remainder has its header");
         let ledger = header.thinned;
@@ -181,25 +206,31 @@ impl ManagedLedger {
             let has_all = self.wanted(ledger, part)?.iter().all(|id| header.ids.binary_search(id).is_ok());
             has_all.then_some((permit, part.closed_ms))
         });
-        let Some((permit, closed_ms)) = checked else { return discard(*copied, out) };
+        let Some((permit, closed_ms)) = checked else {
+            discard(*copied, out);
+            return None;
+        };
         let (entries, bytes) = (header.end(), copied.bytes);
         let summary = LedgerSummary { entries, bytes, closed_ms, offload_context: None, remainder: Some(remainder) };
-        copied.cleanup.naming(Expected::Version(self.info_version));
-        self.put_thinned(Box::new(Thinning { ledger, summary, permit, copied }), out);
-        Step::Idle
+        copied.cleanup.naming(Expected::Version(self.version));
+        let ledgers = vec![(ledger, Some(summary.clone()))];
+        let change = InfoChange::Thinned(Box::new(Thinning { ledger, summary, permit, copied }));
+        Some(NodeWrite { ledgers, close: None, change })
     }
+}
 
+impl Thinning {
     /// Applies a thinning that is now in the node.
-    pub(super) fn thinning_was_put(&mut self, thinning: Thinning, out: &mut Effects) {
-        let Thinning { ledger, summary, permit, mut copied } = thinning;
+    pub(super) fn apply(self, log: &mut Log, trimmer: &Trimmer, out: &mut Effects) {
+        let Thinning { ledger, summary, permit, mut copied } = self;
         copied.cleanup.named();
-        let before = self.ledger_list.get(ledger).expect("no trim runs during another write of the node");
+        let before = log.ledger_list.get(ledger).expect("no trim runs during another write of the node");
         let (replaced, freed_bytes) = (before.stored_in(ledger), before.bytes.saturating_sub(summary.bytes));
-        self.count_discarded(permit, Unit::Entries, before.count() - summary.count());
-        self.count_discarded(permit, Unit::Bytes, freed_bytes);
-        tracing::info!(managed_ledger = %self.name, %ledger, remainder = %copied.remainder.ledger, entries = summary.count(), freed_bytes, "ledger thinned");
-        self.ledger_list.insert(ledger, summary);
-        self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));
+        trimmer.count_discarded(permit, Unit::Entries, before.count() - summary.count());
+        trimmer.count_discarded(permit, Unit::Bytes, freed_bytes);
+        tracing::info!(managed_ledger = %log.name, %ledger, remainder = %copied.remainder.ledger, entries = summary.count(), freed_bytes, "ledger thinned");
+        log.ledger_list.insert(ledger, summary);
+
         out.push(delete_ledger(replaced));
     }
 }
@@ -215,8 +246,7 @@ fn find<'a>(ledgers: &[(LedgerId, &'a LedgerSummary)], ledger: LedgerId) -> Opti
 }
 
 /// Deletes a remainder that no write has named.
-fn discard(mut copied: Copied, out: &mut Effects) -> Step {
+fn discard(mut copied: Copied, out: &mut Effects) {
     copied.cleanup.named();
     out.push(delete_ledger(copied.remainder.ledger));
-    Step::Idle
 }

@@ -2,23 +2,36 @@
 //! and then seals the open ledger and records its end in the node.
 
 use super::*;
-use crate::cursor::Cursor;
-use crate::effect::CloseError;
+use crate::effect::{AddError, CloseError};
 use crate::task::PutError;
 
-/// A close in progress. `token` is the caller's identifier of the request.
-pub(super) struct Closing {
-    token: u64,
-    step: Step,
+/// Whether a managed ledger still serves, and the requests that are to end that.
+///
+/// Invariant: no request to terminate is pending once it has ended.
+#[derive(Default)]
+pub(super) struct Lifecycle {
+    state: State,
+    /// Tokens of the pending termination requests. While there are any, adds are rejected.
+    terminating: OnDemand<Vec<u64>>,
 }
 
-/// The progress of a close.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Step {
+/// `token` is the caller's identifier of the request to close.
+#[derive(Default)]
+enum State {
+    #[default]
+    Serving,
     /// Pending adds, node writes and cursor writes are being completed.
-    Draining,
-    /// The open ledger is being sealed, which is the last step.
-    Sealing,
+    Draining {
+        token: u64,
+    },
+    /// The open ledger is being sealed, which is the last step of a close.
+    Sealing {
+        token: u64,
+    },
+    Closed,
+    Fenced {
+        reason: Box<str>,
+    },
 }
 
 impl ManagedLedger {
@@ -26,116 +39,78 @@ impl ManagedLedger {
     /// stored and the open ledger is sealed. Drop the value after [`Effect::Closed`]. A failed close loses nothing,
     /// because the next owner recovers.
     pub fn close(&mut self, now: Now, token: u64, out: &mut Effects) {
-        let answer = match &self.writing {
-            Writing::Fenced { reason } => Some(Err(CloseError::Fenced { reason: reason.clone() })),
-            Writing::Closed => Some(Ok(())),
-            _ if self.closing.is_some() => Some(Err(CloseError::Unclean { reason: "already closing".to_owned() })),
-            _ => None,
+        let result = match &self.life.state {
+            State::Fenced { reason } => Err(CloseError::Fenced { reason: reason.to_string() }),
+            State::Closed => Ok(()),
+            State::Draining { .. } | State::Sealing { .. } => {
+                Err(CloseError::Unclean { reason: "already closing".to_owned() })
+            }
+            State::Serving => {
+                // A termination that is already being written is allowed to finish.
+                if !matches!(self.node.pending(), Some(InfoChange::Terminated { .. })) {
+                    self.life.answer_terminating(&Err(CloseError::Closed), out);
+                }
+                self.life.state = State::Draining { token };
+                return self.drive(now, out);
+            }
         };
-        if let Some(result) = answer {
-            return out.push(Effect::Closed { token, result });
-        }
-        // A termination that is already being written is allowed to finish.
-        if !self.is_putting_termination() {
-            self.fail_terminating(&CloseError::Closed, out);
-        }
-        self.closing = Some(Closing { token, step: Step::Draining });
-        self.drive(now, out);
+        out.push(Effect::Closed { token, result });
     }
 
     /// Terminates the topic permanently, for all future owners too. Only adds that were already accepted are completed.
     /// [`Effect::Terminated`] follows when the termination is durable; cursors and readers keep working. Idempotent.
     pub fn terminate(&mut self, now: Now, token: u64, out: &mut Effects) {
-        let answer = match (&self.writing, self.terminated) {
-            (_, Some(at)) => Some(Ok(at)),
-            (Writing::Fenced { reason }, None) => Some(Err(CloseError::Fenced { reason: reason.clone() })),
-            (Writing::Closed | Writing::Borrowing, None) => Some(Err(CloseError::Closed)),
-            _ if self.closing.is_some() => Some(Err(CloseError::Closed)),
-            _ => None,
-        };
-        if let Some(result) = answer {
-            return out.push(Effect::Terminated { token, result });
-        }
-        self.terminating.push(token);
-        self.drive(now, out);
-    }
-
-    pub(super) fn drive_terminating(&mut self, now: Now, out: &mut Effects) {
-        let is_open =
-            matches!(self.writing, Writing::Idle | Writing::Open { roll: Roll::NotDue | Roll::RetryAt(_), .. });
-        let is_idle = is_open && self.is_drained() && self.queued.is_empty() && self.info_put.is_none();
-        if !self.terminating.is_empty() && is_idle {
-            self.put_terminated(now, out);
-        }
-    }
-
-    fn fail_terminating(&mut self, error: &CloseError, out: &mut Effects) {
-        let tokens = self.terminating.take_all().into_iter();
-        out.extend(tokens.map(|token| Effect::Terminated { token, result: Err(error.clone()) }));
-    }
-
-    pub(super) fn drive_closing(&mut self, now: Now, out: &mut Effects) {
-        let Some(Closing { token, step }) = self.closing else { return };
-        if step == Step::Sealing {
-            if self.info_put.is_none() {
-                self.finish_closing(Ok(()), out);
+        let result = match (&self.life.state, self.log.terminated) {
+            (_, Some(at)) => Ok(at),
+            (State::Fenced { reason }, None) => Err(CloseError::Fenced { reason: reason.to_string() }),
+            (State::Serving, None) if !self.log.is_shadow() => {
+                self.life.terminating.push(token);
+                return self.drive(now, out);
             }
-            return;
+            (State::Serving | State::Draining { .. } | State::Sealing { .. } | State::Closed, None) => {
+                Err(CloseError::Closed)
+            }
+        };
+        out.push(Effect::Terminated { token, result });
+    }
+
+    /// Takes the next step of a termination or a close.
+    pub(super) fn drive_ending(&mut self, now: Now, out: &mut Effects) {
+        if self.life.is_terminating() {
+            let (writer, mut cx) = self.writer_mut();
+            writer.terminate_when_idle(now, &mut cx, out);
         }
+        match self.life.state {
+            State::Draining { token } => self.drain(now, token, out),
+            State::Sealing { .. } if !self.node.is_busy() => self.finish_closing(Ok(()), out),
+            State::Serving | State::Sealing { .. } | State::Closed | State::Fenced { .. } => {}
+        }
+    }
+
+    fn drain(&mut self, now: Now, token: u64, out: &mut Effects) {
         // No node write may be in flight when the close completes. If the topic or a cursor is deleted and created
         // again, its node reuses the same versions, and a late compare-and-set would overwrite the new node.
-        if self.is_changing_nodes() {
+        if self.node.is_running() || self.cursors.is_changing_nodes() {
             return;
         }
-        if matches!(self.writing, Writing::Recovering { .. }) {
+        if self.writer.is_recovering() {
             // Acknowledgements that cannot be stored now cause redeliveries, and the next owner recovers the ledger.
             return self.finish_closing(Err(CloseError::Unclean { reason: "a write failed".to_owned() }), out);
         }
-        if !self.is_drained() || !self.queued.is_empty() || self.info_put.is_some() {
+        if !self.writer.is_at_rest() || self.node.is_busy() {
             return;
         }
-        if matches!(self.writing, Writing::Open { roll: Roll::Creating, .. } | Writing::Creating) {
+        let (cursors, mut cx) = self.cursors_mut();
+        if !cursors.close(now, &mut cx, out) {
             return;
         }
-        let ids: Vec<CursorId> = self.cursors.keys().copied().collect();
-        let mut stored = true;
-        for id in ids {
-            let close =
-                |cursor: &mut Cursor, context: cursors::CursorContext<'_>, out: &mut Effects, work: &mut Vec<_>| {
-                    cursor.close(now, context.owner, context.config, out, work)
-                };
-            stored &= self.with_cursor(id, out, close).unwrap_or(true);
+        let (writer, mut cx) = self.writer_mut();
+        writer.seal(now, &mut cx, out);
+        if self.node.is_busy() {
+            self.life.state = State::Sealing { token };
+        } else {
+            self.finish_closing(Ok(()), out);
         }
-        if !stored {
-            return;
-        }
-        self.drop_next_ledger(out);
-        match &self.writing {
-            Writing::Open { .. } => {
-                self.closing = Some(Closing { token, step: Step::Sealing });
-                self.switch(now, out);
-            }
-            _ => self.finish_closing(Ok(()), out),
-        }
-    }
-
-    /// Returns whether a write to the metadata node of the managed ledger or of a cursor is in flight.
-    fn is_changing_nodes(&self) -> bool {
-        let is_busy = |slot: &cursors::CursorSlot| slot.phase != cursors::Phase::Live || slot.cursor.is_writing_node();
-        self.info_put.as_deref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))
-    }
-
-    fn drop_next_ledger(&mut self, out: &mut Effects) {
-        if let Writing::Open { roll, .. } = &mut self.writing
-            && let Roll::Ready(next) = std::mem::replace(roll, Roll::NotDue)
-        {
-            out.push(delete_ledger(next.ledger()));
-        }
-    }
-
-    /// Whether the write of the node that is in flight is the last step of a close.
-    pub(super) fn is_sealing_for_close(&self) -> bool {
-        matches!(self.closing, Some(Closing { step: Step::Sealing, .. }))
     }
 
     /// Ends a close whose last step has failed. If only the node was not written, the next owner takes the end of the
@@ -149,23 +124,85 @@ impl ManagedLedger {
     }
 
     fn finish_closing(&mut self, result: Result<(), CloseError>, out: &mut Effects) {
-        let Some(Closing { token, .. }) = self.closing.take() else { return };
-        self.writing = Writing::Closed;
-        self.interruption = None;
-        self.fail_terminating(&CloseError::Closed, out);
-        self.abandon_info_writes(&CursorError::Closed, out);
-        for slot in self.cursors.values_mut() {
-            let error = crate::effect::CursorError::Closed;
-            let tokens = slot.cursor.take_tokens();
-            out.extend(tokens.into_iter().map(|token| Effect::AckDone { token, result: Err(error.clone()) }));
-        }
+        let (State::Draining { token } | State::Sealing { token }) = self.life.state else {
+            unreachable!("the caller checked that a close is in progress");
+        };
+        self.life.state = State::Closed;
+        self.writer.end();
+        self.life.answer_terminating(&Err(CloseError::Closed), out);
+        self.trimmer.fail_requests(&CursorError::Closed, out);
+        self.node.abandon(&CursorError::Closed, out);
+        self.cursors.fail_receipts(&CursorError::Closed, out);
         out.push(Effect::Closed { token, result });
     }
+}
 
-    pub(super) fn fail_closing(&mut self, reason: &str, out: &mut Effects) {
-        self.fail_terminating(&CloseError::Fenced { reason: reason.to_owned() }, out);
-        if let Some(Closing { token, .. }) = self.closing.take() {
-            out.push(Effect::Closed { token, result: Err(CloseError::Fenced { reason: reason.to_owned() }) });
+impl Lifecycle {
+    #[inline]
+    pub(super) fn is_serving(&self) -> bool {
+        matches!(self.state, State::Serving)
+    }
+
+    #[inline]
+    pub(super) fn is_closing(&self) -> bool {
+        matches!(self.state, State::Draining { .. } | State::Sealing { .. })
+    }
+
+    /// Whether the write of the node that is in flight is the last step of a close.
+    pub(super) fn is_sealing(&self) -> bool {
+        matches!(self.state, State::Sealing { .. })
+    }
+
+    /// Whether the managed ledger is fenced or closed, so that nothing may be confirmed or stored any more.
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.state, State::Closed | State::Fenced { .. })
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        matches!(self.state, State::Fenced { .. })
+    }
+
+    #[inline]
+    pub(super) fn is_terminating(&self) -> bool {
+        !self.terminating.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn takes_adds(&self) -> bool {
+        self.is_serving() && !self.is_terminating()
+    }
+
+    /// Returns the error for an add, unless the managed ledger [takes adds](Self::takes_adds).
+    pub(super) fn add_error(&self) -> AddError {
+        match &self.state {
+            _ if self.is_terminating() => AddError::Terminated,
+            State::Fenced { reason } => AddError::Fenced { reason: reason.to_string() },
+            State::Serving | State::Draining { .. } | State::Sealing { .. } | State::Closed => AddError::Closed,
+        }
+    }
+
+    /// Fails unless cursors may be changed and ledgers trimmed.
+    #[inline]
+    pub(super) fn check(&self) -> Result<(), CursorError> {
+        match &self.state {
+            State::Serving => Ok(()),
+            State::Fenced { reason } => Err(CursorError::Fenced { reason: reason.to_string() }),
+            State::Draining { .. } | State::Sealing { .. } | State::Closed => Err(CursorError::Closed),
+        }
+    }
+
+    pub(super) fn answer_terminating(&mut self, result: &Result<Position, CloseError>, out: &mut Effects) {
+        let tokens = self.terminating.take_all().into_iter();
+        out.extend(tokens.map(|token| Effect::Terminated { token, result: result.clone() }));
+    }
+
+    /// Fails the requests to terminate and to close.
+    pub(super) fn fence(&mut self, reason: &str, out: &mut Effects) {
+        let error = CloseError::Fenced { reason: reason.to_owned() };
+        self.answer_terminating(&Err(error.clone()), out);
+        let before = std::mem::replace(&mut self.state, State::Fenced { reason: reason.into() });
+        if let State::Draining { token } | State::Sealing { token } = before {
+            out.push(Effect::Closed { token, result: Err(error) });
         }
     }
 }

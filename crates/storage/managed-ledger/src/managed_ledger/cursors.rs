@@ -4,34 +4,52 @@
 //! A durable cursor has a *node* in the metadata store. A *receipt* is the [`Effect::AckDone`] that reports a change as
 //! durable, and a *token* is the caller's identifier of a request.
 
+use bookkeeper_proto::label::{Label, LedgerKind};
 use metadata::{Expected, MetadataError, Stat};
 use prost::Message;
 use pulsar_proto::topic_name::encode_form;
 
+use super::writer::write_cache::SyncBarrier;
 use super::*;
 use crate::acks::Acks;
 use crate::cursor::{
     Ack, Cursor, CursorCounts, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info,
 };
-use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
 
 /// With up to this many cursors, a linear search is faster than a map lookup.
 const FEW_CURSORS: usize = 4;
 
+/// The cursors of a managed ledger. See [`Cursors::assert_invariants`].
+pub(super) struct Cursors {
+    slots: SmallMap<CursorId, Box<CursorSlot>>,
+    /// The most recently assigned [`CursorId`].
+    last_id: u64,
+    /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
+    by_ledger: OnDemand<BTreeMap<LedgerId, CursorId>>,
+    opened_unix_ms: u64,
+}
+
+/// What the cursors use of the other parts.
+pub(super) struct CursorContext<'a> {
+    log: &'a Log,
+    life: &'a Lifecycle,
+    barrier: SyncBarrier<'a>,
+}
+
 /// A cursor together with its life-cycle state.
 pub(super) struct CursorSlot {
-    pub cursor: Cursor,
-    pub phase: Phase,
+    cursor: Cursor,
+    phase: Phase,
     /// See [`ManagedLedger::allow_gaps_of`].
-    pub allows_gaps: bool,
+    allows_gaps: bool,
     failed_puts: LogThrottle,
 }
 
 /// Whether a cursor is being created, is usable, or is being deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+enum Phase {
     /// The cursor's node is being created.
     Creating {
         token: u64,
@@ -44,8 +62,16 @@ pub(super) enum Phase {
 }
 
 impl CursorSlot {
-    pub(super) fn new(cursor: Cursor, phase: Phase) -> Box<CursorSlot> {
-        Box::new(CursorSlot { cursor, phase, allows_gaps: false, failed_puts: LogThrottle::default() })
+    pub(super) fn acks(&self) -> &Acks {
+        &self.cursor.acks
+    }
+
+    pub(super) fn is_durable(&self) -> bool {
+        self.cursor.persistence.is_some()
+    }
+
+    pub(super) fn allows_gaps(&self) -> bool {
+        self.allows_gaps
     }
 }
 
@@ -53,6 +79,7 @@ impl ManagedLedger {
     /// The cursors that exist, with their names.
     pub fn cursors(&self) -> impl Iterator<Item = (CursorId, &str)> {
         self.cursors
+            .slots
             .iter()
             .filter(|(_, slot)| slot.phase == Phase::Live)
             .map(|(&id, slot)| (id, slot.cursor.name.as_str()))
@@ -61,151 +88,32 @@ impl ManagedLedger {
     /// Returns the cursor of a subscription by its name (not URL-encoded), unless it is still being created or deleted.
     #[must_use]
     pub fn cursor_named(&self, name: &str) -> Option<CursorId> {
-        self.cursors().find(|(_, cursor)| *cursor == name).map(|(id, _)| id)
+        self.cursors.named(name)
     }
 
     /// Returns the subscription's properties ([`NewCursor::cursor_properties`]). They are empty for a non-durable
     /// cursor, whose creator has to keep them.
     #[must_use]
     pub fn cursor_properties(&self, id: CursorId) -> BTreeMap<String, String> {
-        self.cursors.get(&id).map(|slot| slot.cursor.properties().collect()).unwrap_or_default()
+        self.cursors.slots.get(&id).map(|slot| slot.cursor.properties().collect()).unwrap_or_default()
     }
 
     /// Creates a cursor; [`Effect::CursorCreated`] follows when its node is durable, at once for a non-durable one.
     pub fn create_cursor(&mut self, now: Now, new: NewCursor, token: u64, out: &mut Effects) {
-        let refused = match &self.writing {
-            Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
-            Writing::Closed => Some(CursorError::Closed),
-            _ if self.closing.is_some() => Some(CursorError::Closed),
-            _ if self.cursors.values().any(|slot| slot.cursor.name == new.name) => {
-                Some(CursorError::Exists { name: new.name.clone() })
-            }
-            _ => None,
-        };
-        if let Some(error) = refused {
-            out.push(Effect::CursorCreated { token, result: Err(error) });
-            return;
-        }
         let earliest = self.earliest_mark_delete(new.durable);
         let mark_delete = match new.initial {
             InitialPosition::Earliest => earliest,
             InitialPosition::Latest => self.last_confirmed(),
             InitialPosition::After(position) => position.clamp(earliest, self.last_confirmed()),
         };
-        self.last_cursor += 1;
-        let id = CursorId(self.last_cursor);
-        let acks = Acks::new(mark_delete);
-        if !new.durable {
-            let cursor = Cursor::new(new.name, acks, None);
-            self.cursors.insert(id, CursorSlot::new(cursor, Phase::Live));
-            out.push(Effect::CursorCreated { token, result: Ok(id) });
-            return;
-        }
-        let info = initial_info(&new, mark_delete, now);
-        let (parent, path) = (self.path(), self.cursor_path(&new.name));
-        let work = Work::CreateCursorNode { parent, path, value: info.encode_to_vec().into() };
-        // Register the cursor now, so that trimming respects it while its node is being written.
-        let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), 0)));
-        self.cursors.insert(id, CursorSlot::new(cursor, Phase::Creating { token }));
-        run(out, Purpose::CreateCursor(id), work);
-        self.delay_until_synced(out.len() - 1, out);
-    }
-
-    /// Handles the creation of a cursor's node. An owner that does not know the cursor may be trimming its entries.
-    pub(super) fn cursor_created(
-        &mut self,
-        id: CursorId,
-        result: Result<(Stat, Option<i64>), MetadataError>,
-        out: &mut Effects,
-    ) {
-        if let Ok((_, version)) = &result {
-            self.fence_if_superseded(*version, out);
-        }
-        let Some(slot) = self.cursors.get_mut(&id) else { return };
-        let Phase::Creating { token } = slot.phase else { return };
-        let name = slot.cursor.name.clone();
-        let result = match result {
-            Ok((stat, _)) => {
-                slot.phase = Phase::Live;
-                if let Some(store) = &mut slot.cursor.persistence {
-                    store.info_version = stat.version;
-                }
-                Ok(id)
-            }
-            // A previous owner created it, or a request whose outcome was unknown. Only opening again loads it.
-            Err(error) if error.is_bad_version() => {
-                return self.fence(format!("cursor `{name}` is stored but was not loaded"), out);
-            }
-            Err(source) => Err(CursorError::Metadata { name, source }),
-        };
-        if result.is_err() {
-            self.cursors.remove(&id);
-        }
-        out.push(Effect::CursorCreated { token, result });
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.create(now, new, mark_delete, token, &mut cx, out);
     }
 
     /// Deletes a cursor permanently and fails its pending receipts. [`Effect::CursorDeleted`] follows.
     pub fn delete_cursor(&mut self, id: CursorId, token: u64, out: &mut Effects) {
-        let fenced = match &self.writing {
-            Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
-            Writing::Closed => Some(CursorError::Closed),
-            _ if self.closing.is_some() => Some(CursorError::Closed),
-            _ => None,
-        };
-        let slot = self.cursors.get_mut(&id).filter(|slot| slot.phase == Phase::Live);
-        let slot = match (fenced, slot) {
-            (None, Some(slot)) => slot,
-            (error, _) => {
-                let error = error.unwrap_or(CursorError::NotFound);
-                return out.push(Effect::CursorDeleted { token, result: Err(error) });
-            }
-        };
-        fail_tokens(slot.cursor.take_tokens(), &CursorError::NotFound, out);
-        if slot.cursor.persistence.is_none() {
-            self.cursors.remove(&id);
-            return out.push(Effect::CursorDeleted { token, result: Ok(()) });
-        }
-        slot.phase = Phase::Deleting { token };
-        self.delete_cursor_node(id, out);
-    }
-
-    /// Starts deleting the cursor's node, unless a write to it is in flight. A cursor of the same name created after
-    /// the deletion starts at the same version, so a late write would overwrite its node.
-    fn delete_cursor_node(&self, id: CursorId, out: &mut Effects) {
-        let Some(slot) = self.cursors.get(&id).filter(|slot| !slot.cursor.is_writing_node()) else { return };
-        let path = self.cursor_path(&slot.cursor.name);
-        // The version keeps a previous owner from deleting a cursor that the next owner has loaded.
-        let expected = Expected::Version(slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version));
-        run(out, Purpose::DeleteCursor(id), Work::DeleteNode { path, expected });
-    }
-
-    pub(super) fn cursor_deleted(
-        &mut self,
-        now: Now,
-        id: CursorId,
-        result: Result<(), MetadataError>,
-        out: &mut Effects,
-    ) {
-        let Some(slot) = self.cursors.get_mut(&id) else { return };
-        let Phase::Deleting { token } = slot.phase else { return };
-        match result {
-            Ok(()) => {
-                // The node is deleted, so nothing refers to these ledgers any more.
-                out.extend(slot.cursor.ledgers().into_iter().map(delete_ledger));
-                self.cursors.remove(&id);
-                out.push(Effect::CursorDeleted { token, result: Ok(()) });
-                self.trim(now, out);
-            }
-            Err(error) if error.is_bad_version() => {
-                let name = slot.cursor.name.clone();
-                self.fence(format!("the metadata node of cursor `{name}` was changed by another client"), out);
-            }
-            Err(source) => {
-                slot.phase = Phase::Live;
-                let error = CursorError::Metadata { name: slot.cursor.name.clone(), source };
-                out.push(Effect::CursorDeleted { token, result: Err(error) });
-            }
-        }
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.delete(id, token, &mut cx, out);
     }
 
     /// Applies an acknowledgement. With a token, [`Effect::AckDone`] follows when it is durable (at once on a
@@ -215,41 +123,19 @@ impl ManagedLedger {
     /// Acknowledging an entry twice, or a trimmed entry, changes nothing. A position after the last confirmed entry is
     /// rejected.
     pub fn ack(&mut self, now: Now, id: CursorId, ack: &Ack, token: Option<u64>, out: &mut Effects) {
-        let end = self.last_confirmed();
-        let (Ack::Individual { position, .. } | Ack::Cumulative { position, .. }) = ack;
-        let refused = if *position > end { Some(CursorError::BeyondEnd { position: *position }) } else { None };
-        if !self.is_usable(id, refused, token, out) {
-            return;
+        let (Ack::Individual { position, .. } | Ack::Cumulative { position, .. }) = *ack;
+        if position > self.last_confirmed() {
+            let error = self.cursors.check(id, &self.life).err().unwrap_or(CursorError::BeyondEnd { position });
+            return answer(token, &Err(error), out);
         }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            slot.cursor.ack(ack, token, &self.ledger_list, out);
-        }
-        self.cursor_changed(now, id, out);
-    }
-
-    /// Acknowledges consecutive entries of one ledger, as [`ManagedLedger::ack`] does without a token.
-    pub(super) fn ack_run(&mut self, now: Now, id: CursorId, first: Position, last: EntryId, out: &mut Effects) {
-        if !self.is_usable(id, None, None, out) {
-            return;
-        }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            for entry in first.entry.0..=last.0 {
-                let position = Position { entry: EntryId(entry), ..first };
-                slot.cursor.ack(&Ack::Individual { position, remaining: Vec::new() }, None, &self.ledger_list, out);
-            }
-        }
-        self.cursor_changed(now, id, out);
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.change(now, id, token, &mut cx, out, |cursor, list, out| cursor.ack(ack, token, list, out));
     }
 
     /// Acknowledges all entries between two positions, however many, as [`ManagedLedger::ack`] does without a token.
     pub fn ack_between(&mut self, now: Now, id: CursorId, after: Position, before: Position, out: &mut Effects) {
-        if !self.is_usable(id, None, None, out) {
-            return;
-        }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            slot.cursor.ack_between(after, before, &self.ledger_list);
-        }
-        self.cursor_changed(now, id, out);
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.change(now, id, None, &mut cx, out, |cursor, list, _| cursor.ack_between(after, before, list));
     }
 
     /// Replaces the numeric properties of a durable cursor ([`NewCursor::properties`]). With a token,
@@ -262,14 +148,9 @@ impl ManagedLedger {
         token: Option<u64>,
         out: &mut Effects,
     ) {
-        if !self.is_usable(id, None, token, out) {
-            return;
-        }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            let properties = properties.into_iter().map(|(name, value)| LongProperty { name, value });
-            slot.cursor.set_properties(properties.collect(), token, out);
-        }
-        self.cursor_changed(now, id, out);
+        let properties = properties.into_iter().map(|(name, value)| LongProperty { name, value }).collect();
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.change(now, id, token, &mut cx, out, |cursor, _, out| cursor.set_properties(properties, token, out));
     }
 
     /// Replaces the subscription's properties ([`NewCursor::cursor_properties`]). [`Effect::AckDone`] follows when they
@@ -282,15 +163,11 @@ impl ManagedLedger {
         token: u64,
         out: &mut Effects,
     ) {
-        if !self.is_usable(id, None, Some(token), out) {
-            return;
-        }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            let property =
-                |(name, value): (&String, &String)| StringProperty { name: name.clone(), value: value.clone() };
-            slot.cursor.set_subscription_properties(properties.iter().map(property).collect(), token, out);
-        }
-        self.cursor_changed(now, id, out);
+        let property = |(name, value): (&String, &String)| StringProperty { name: name.clone(), value: value.clone() };
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.change(now, id, Some(token), &mut cx, out, |cursor, _, out| {
+            cursor.set_subscription_properties(properties.iter().map(property).collect(), token, out);
+        });
     }
 
     /// Resets the cursor (seek): revokes its acknowledgements and makes the first entry after `mark_delete` the next
@@ -303,57 +180,42 @@ impl ManagedLedger {
         token: Option<u64>,
         out: &mut Effects,
     ) {
-        let is_durable = self.cursors.get(&id).is_some_and(|slot| slot.cursor.persistence.is_some());
+        let is_durable = self.cursors.slots.get(&id).is_some_and(|slot| slot.is_durable());
         let mark_delete = mark_delete.clamp(self.earliest_mark_delete(is_durable), self.last_confirmed());
-        if !self.is_usable(id, None, token, out) {
-            return;
-        }
-        if let Some(slot) = self.cursors.get_mut(&id) {
-            slot.cursor.reset(mark_delete, token, out);
-        }
-        self.cursor_changed(now, id, out);
+        let (cursors, mut cx) = self.cursors_mut();
+        cursors.change(now, id, token, &mut cx, out, |cursor, _, out| cursor.reset(mark_delete, token, out));
+    }
+
+    /// From now on, this cursor does not keep what it has acknowledged after its mark-delete position. Ledgers become
+    /// small only when that is much. This is not stored.
+    pub fn allow_gaps_of(&mut self, cursor: CursorId) {
+        self.cursors.slots.get_mut(&cursor).into_iter().for_each(|slot| slot.allows_gaps = true);
     }
 
     /// A non-durable cursor passes trimmed ledgers only when they leave the list. Before that, their entries would count
     /// as acknowledged, and a reader would skip their copies in the compacted ledger.
     fn earliest_mark_delete(&self, is_durable: bool) -> Position {
-        if is_durable { self.first_retained_position() } else { self.ledger_list.start() }
-    }
-
-    /// Returns whether the cursor can be changed now. If not, the receipt for `token` is failed with the reason.
-    fn is_usable(&self, id: CursorId, refused: Option<CursorError>, token: Option<u64>, out: &mut Effects) -> bool {
-        let error = match &self.writing {
-            Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
-            Writing::Closed => Some(CursorError::Closed),
-            _ if self.closing.is_some() => Some(CursorError::Closed),
-            _ if self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) => Some(CursorError::NotFound),
-            _ => refused,
-        };
-        let usable = error.is_none();
-        if let (Some(error), Some(token)) = (error, token) {
-            out.push(Effect::AckDone { token, result: Err(error) });
-        }
-        usable
+        if is_durable { self.first_retained_position() } else { self.log.ledger_list.start() }
     }
 
     /// Returns the cursor's mark-delete position, up to and including which everything is acknowledged.
     #[must_use]
     pub fn mark_delete(&self, id: CursorId) -> Option<Position> {
-        self.cursors.get(&id).map(|slot| slot.cursor.acks.mark_delete())
+        self.cursors.slots.get(&id).map(|slot| slot.cursor.acks.mark_delete())
     }
 
     /// Whether the whole entry is acknowledged; true if there is no such cursor, or if thinning has removed it.
     #[must_use]
     pub fn is_acked(&self, id: CursorId, position: Position) -> bool {
-        self.cursors.get(&id).is_none_or(|slot| slot.cursor.acks.contains(position))
-            || self.ledger_list.is_removed(position)
+        self.cursors.slots.get(&id).is_none_or(|slot| slot.cursor.acks.contains(position))
+            || self.log.ledger_list.is_removed(position)
     }
 
     /// Returns [`ManagedLedger::is_acked`] as a bitmap for the aligned group of 64 entries that contains `position`.
     #[must_use]
     pub fn acked_word(&self, id: CursorId, position: Position) -> u64 {
-        let slot = self.cursors.get(&id).filter(|_| !self.ledger_list.is_trimmed(position.ledger));
-        let removed = self.ledger_list.get_thinned(position.ledger).map_or(0, |part| {
+        let slot = self.cursors.slots.get(&id).filter(|_| !self.log.ledger_list.is_trimmed(position.ledger));
+        let removed = self.log.ledger_list.get_thinned(position.ledger).map_or(0, |part| {
             let first = position.entry.0 & !63;
             part.runs(first..first + 64).flatten().fold(u64::MAX, |word, entry| word & !(1 << (entry - first)))
         });
@@ -363,21 +225,21 @@ impl ManagedLedger {
     /// Returns the bit set of the unacknowledged messages of a partly acknowledged batch.
     #[must_use]
     pub fn ack_set(&self, id: CursorId, position: Position) -> Option<&[i64]> {
-        self.cursors.get(&id).and_then(|slot| slot.cursor.acks.remaining(position))
+        self.cursors.slots.get(&id).and_then(|slot| slot.cursor.acks.remaining(position))
     }
 
     /// Returns all partly acknowledged batches in order, each with its [`ManagedLedger::ack_set`].
     pub fn ack_sets(&self, id: CursorId) -> impl Iterator<Item = (Position, &[i64])> {
-        self.cursors.get(&id).into_iter().flat_map(|slot| slot.cursor.acks.partial())
+        self.cursors.slots.get(&id).into_iter().flat_map(|slot| slot.cursor.acks.partial())
     }
 
     /// Returns the first entry at or after `from` that the cursor has not acknowledged. Past the end, returns the
     /// position of the next entry to be added.
     #[must_use]
     pub fn next_unacked(&self, id: CursorId, from: Position) -> Position {
-        match self.cursors.get(&id) {
-            Some(slot) => slot.cursor.acks.next_unacked(from, &self.ledger_list),
-            None => self.ledger_list.at_or_after(from),
+        match self.cursors.slots.get(&id) {
+            Some(slot) => slot.cursor.acks.next_unacked(from, &self.log.ledger_list),
+            None => self.log.ledger_list.at_or_after(from),
         }
     }
 
@@ -385,134 +247,352 @@ impl ManagedLedger {
     /// reading them; see [`ManagedLedger::scan`].
     #[must_use]
     pub fn backlog_entries(&self, id: CursorId) -> u64 {
-        let Some(slot) = self.cursors.get(&id) else { return 0 };
+        let Some(slot) = self.cursors.slots.get(&id) else { return 0 };
         let acks = &slot.cursor.acks;
-        self.ledger_list.count(acks.mark_delete(), self.last_confirmed()).saturating_sub(acks.acked_entries())
+        self.log.ledger_list.count(acks.mark_delete(), self.log.ledger_list.last()).saturating_sub(acks.acked_entries())
     }
 
     /// Returns the cursor's statistics, with at most `max_ranges` acknowledged ranges.
     #[must_use]
     pub fn cursor_stats(&self, id: CursorId, max_ranges: usize) -> Option<CursorStats> {
-        Some(self.cursors.get(&id)?.cursor.stats(max_ranges, self.opened_unix_ms))
+        Some(self.cursors.slots.get(&id)?.cursor.stats(max_ranges, self.cursors.opened_unix_ms))
     }
 
     /// Returns the `n`th entry, counted from 1, that the cursor has not fully acknowledged, or `None` if there are
     /// fewer.
     #[must_use]
     pub fn nth_unacked(&self, id: CursorId, n: u64) -> Option<Position> {
-        self.cursors.get(&id)?.cursor.acks.nth_unacked(n, &self.ledger_list)
+        self.cursors.slots.get(&id)?.cursor.acks.nth_unacked(n, &self.log.ledger_list)
     }
 
     /// Returns the number of acknowledged ranges after the mark-delete position.
     #[must_use]
     pub fn acked_ranges(&self, id: CursorId) -> usize {
-        self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
+        self.cursors.slots.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
     }
 
     /// Returns how a cursor has been stored.
     #[must_use]
     pub fn cursor_counts(&self, id: CursorId) -> CursorCounts {
-        let store = self.cursors.get(&id).and_then(|slot| slot.cursor.persistence.as_ref());
+        let store = self.cursors.slots.get(&id).and_then(|slot| slot.cursor.persistence.as_ref());
         store.map(|store| store.counts).unwrap_or_default()
+    }
+
+    #[inline]
+    pub(super) fn cursors_mut(&mut self) -> (&mut Cursors, CursorContext<'_>) {
+        (&mut self.cursors, CursorContext { log: &self.log, life: &self.life, barrier: self.writer.barrier() })
+    }
+}
+
+impl Cursors {
+    pub(super) fn new(now: Now) -> Cursors {
+        Cursors { slots: SmallMap::default(), last_id: 0, by_ledger: OnDemand::default(), opened_unix_ms: now.unix_ms }
+    }
+
+    /// Adds a cursor that was loaded from its node.
+    pub(super) fn insert_loaded(&mut self, cursor: Cursor) {
+        self.insert(cursor, Phase::Live);
+    }
+
+    fn insert(&mut self, cursor: Cursor, phase: Phase) -> CursorId {
+        self.last_id += 1;
+        let slot = CursorSlot { cursor, phase, allows_gaps: false, failed_puts: LogThrottle::default() };
+        self.slots.insert(CursorId(self.last_id), Box::new(slot));
+        CursorId(self.last_id)
+    }
+
+    /// Returns all cursors, also those that are being created or deleted.
+    pub(super) fn slots(&self) -> impl Iterator<Item = &CursorSlot> {
+        self.slots.values().map(|slot| &**slot)
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<CursorId> {
+        self.slots.iter().find(|(_, slot)| slot.phase == Phase::Live && slot.cursor.name == name).map(|(id, _)| *id)
+    }
+
+    pub(super) fn acks(&self, id: CursorId) -> Option<&Acks> {
+        self.slots.get(&id).map(|slot| slot.acks())
+    }
+
+    pub(super) fn are_all_durable(&self) -> bool {
+        self.slots().all(CursorSlot::is_durable)
     }
 
     /// The mark-delete position of the slowest durable cursor.
     pub(super) fn slowest_durable(&self) -> Option<Position> {
-        let durable = self.cursors.values().filter(|slot| slot.cursor.persistence.is_some());
+        let durable = self.slots.values().filter(|slot| slot.cursor.persistence.is_some());
         durable.map(|slot| slot.cursor.acks.mark_delete()).min()
     }
 
-    pub(super) fn cursor_path(&self, name: &str) -> String {
-        format!("{}/{}", self.path(), encode_form(name))
+    /// Fails unless the cursor can be changed now.
+    #[inline]
+    fn check(&self, id: CursorId, life: &Lifecycle) -> Result<(), CursorError> {
+        life.check()?;
+        if self.slots.get(&id).is_some_and(|slot| slot.phase == Phase::Live) {
+            Ok(())
+        } else {
+            Err(CursorError::NotFound)
+        }
     }
 
-    fn cursor_changed(&mut self, now: Now, id: CursorId, out: &mut Effects) {
-        self.with_cursor(id, out, |cursor, ml, out, work| cursor.drive(now, ml.owner, ml.config, out, work));
+    fn create(
+        &mut self,
+        now: Now,
+        new: NewCursor,
+        mark_delete: Position,
+        token: u64,
+        cx: &mut CursorContext<'_>,
+        out: &mut Effects,
+    ) {
+        let exists = self.slots().any(|slot| slot.cursor.name == new.name);
+        if let Some(error) =
+            cx.life.check().err().or_else(|| exists.then(|| CursorError::Exists { name: new.name.clone() }))
+        {
+            return out.push(Effect::CursorCreated { token, result: Err(error) });
+        }
+        let acks = Acks::new(mark_delete);
+        if !new.durable {
+            let id = self.insert(Cursor::new(new.name, acks, None), Phase::Live);
+            return out.push(Effect::CursorCreated { token, result: Ok(id) });
+        }
+        let info = initial_info(&new, mark_delete, now);
+        let (parent, path) = (cx.log.path(), cursor_path(cx.log, &new.name));
+        let work = Work::CreateCursorNode { parent, path, value: info.encode_to_vec().into() };
+        // Register the cursor now, so that trimming respects it while its node is being written.
+        let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), 0)));
+        run(out, Purpose::CreateCursor(self.insert(cursor, Phase::Creating { token })), work);
+        cx.barrier.delay_until_synced(out.len() - 1, out);
     }
 
-    pub(super) fn drive_cursors(&mut self, now: Now, out: &mut Effects) {
-        if self.is_fenced_or_closed() || self.closing.is_some() {
+    /// Handles the creation of a cursor's node.
+    pub(super) fn created(
+        &mut self,
+        id: CursorId,
+        result: Result<Stat, MetadataError>,
+        out: &mut Effects,
+    ) -> Result<(), Fence> {
+        let Some(slot) = self.slots.get_mut(&id) else { return Ok(()) };
+        let Phase::Creating { token } = slot.phase else { return Ok(()) };
+        let name = slot.cursor.name.clone();
+        let result = match result {
+            Ok(stat) => {
+                slot.phase = Phase::Live;
+                if let Some(store) = &mut slot.cursor.persistence {
+                    store.info_version = stat.version;
+                }
+                Ok(id)
+            }
+            // A previous owner created it, or a request whose outcome was unknown. Only opening again loads it.
+            Err(error) if error.is_bad_version() => {
+                return Err(Fence(format!("cursor `{name}` is stored but was not loaded")));
+            }
+            Err(source) => Err(CursorError::Metadata { name, source }),
+        };
+        if result.is_err() {
+            self.slots.remove(&id);
+        }
+        out.push(Effect::CursorCreated { token, result });
+        Ok(())
+    }
+
+    fn delete(&mut self, id: CursorId, token: u64, cx: &mut CursorContext<'_>, out: &mut Effects) {
+        if let Err(error) = self.check(id, cx.life) {
+            return out.push(Effect::CursorDeleted { token, result: Err(error) });
+        }
+        let slot = self.slots.get_mut(&id).expect("the check has found the cursor");
+        answer(slot.cursor.take_tokens(), &Err(CursorError::NotFound), out);
+        if !slot.is_durable() {
+            self.slots.remove(&id);
+            return out.push(Effect::CursorDeleted { token, result: Ok(()) });
+        }
+        slot.phase = Phase::Deleting { token };
+        self.delete_node(cx.log, id, out);
+    }
+
+    /// Starts deleting the cursor's node, unless a write to it is in flight. A cursor of the same name created after
+    /// the deletion starts at the same version, so a late write would overwrite its node.
+    fn delete_node(&self, log: &Log, id: CursorId, out: &mut Effects) {
+        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.cursor.is_writing_node()) else { return };
+        let path = cursor_path(log, &slot.cursor.name);
+        // The version keeps a previous owner from deleting a cursor that the next owner has loaded.
+        let expected = Expected::Version(slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version));
+        run(out, Purpose::DeleteCursor(id), Work::DeleteNode { path, expected });
+    }
+
+    /// Handles the deletion of a cursor's node. Returns whether the cursor is gone.
+    pub(super) fn deleted(
+        &mut self,
+
+        id: CursorId,
+        result: Result<(), MetadataError>,
+        out: &mut Effects,
+    ) -> Result<bool, Fence> {
+        let Some(slot) = self.slots.get_mut(&id) else { return Ok(false) };
+        let Phase::Deleting { token } = slot.phase else { return Ok(false) };
+        match result {
+            Ok(()) => {
+                // The node is deleted, so nothing refers to these ledgers any more.
+                out.extend(slot.cursor.ledgers().into_iter().map(delete_ledger));
+                self.slots.remove(&id);
+                out.push(Effect::CursorDeleted { token, result: Ok(()) });
+                Ok(true)
+            }
+            Err(error) if error.is_bad_version() => Err(changed_by_another(&slot.cursor)),
+            Err(source) => {
+                slot.phase = Phase::Live;
+                let error = CursorError::Metadata { name: slot.cursor.name.clone(), source };
+                out.push(Effect::CursorDeleted { token, result: Err(error) });
+                Ok(false)
+            }
+        }
+    }
+
+    /// Applies a change to a cursor and starts its writes. If it cannot be changed now, the receipt for `token` fails.
+    #[inline]
+    fn change(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        token: Option<u64>,
+        cx: &mut CursorContext<'_>,
+        out: &mut Effects,
+        change: impl FnOnce(&mut Cursor, &LedgerList, &mut Effects),
+    ) {
+        if let Err(error) = self.check(id, cx.life) {
+            return answer(token, &Err(error), out);
+        }
+        if let Some(slot) = self.slots.get_mut(&id) {
+            change(&mut slot.cursor, &cx.log.ledger_list, out);
+        }
+        self.drive_cursor(now, id, cx, out);
+    }
+
+    /// Acknowledges consecutive entries of one ledger, as [`ManagedLedger::ack`] does without a token.
+    pub(super) fn ack_run(
+        &mut self,
+        now: Now,
+        id: CursorId,
+        first: Position,
+        last: EntryId,
+        cx: &mut CursorContext<'_>,
+        out: &mut Effects,
+    ) {
+        self.change(now, id, None, cx, out, |cursor, list, out| {
+            for entry in first.entry.0..=last.0 {
+                let position = Position { entry: EntryId(entry), ..first };
+                cursor.ack(&Ack::Individual { position, remaining: Vec::new() }, None, list, out);
+            }
+        });
+    }
+
+    /// Makes the cursors forget the entries that have left the list.
+    pub(super) fn normalize(&mut self, ledger_list: &LedgerList) {
+        self.slots.values_mut().for_each(|slot| slot.cursor.acks.normalize(ledger_list));
+    }
+
+    pub(super) fn tick(&mut self, now: Now, out: &mut Effects) {
+        self.slots.values_mut().for_each(|slot| slot.cursor.tick(now, out));
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.slots.values_mut().for_each(|slot| slot.cursor.shrink());
+    }
+
+    fn drive_cursor(&mut self, now: Now, id: CursorId, cx: &mut CursorContext<'_>, out: &mut Effects) {
+        self.with_cursor(id, cx, out, |cursor, log, out, work| cursor.drive(now, log.owner, &log.config, out, work));
+    }
+
+    pub(super) fn drive(&mut self, now: Now, cx: &mut CursorContext<'_>, out: &mut Effects) {
+        if !cx.life.is_serving() {
             return;
         }
         let live: Vec<CursorId> =
-            self.cursors.iter().filter(|(_, slot)| slot.phase == Phase::Live).map(|(&id, _)| id).collect();
+            self.slots.iter().filter(|(_, slot)| slot.phase == Phase::Live).map(|(&id, _)| id).collect();
         for id in live {
-            self.cursor_changed(now, id, out);
+            self.drive_cursor(now, id, cx, out);
         }
     }
 
-    pub(super) fn on_cursor_response(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
+    pub(super) fn on_response(
+        &mut self,
+        now: Now,
+        answer: WriterResponse,
+        cx: &mut CursorContext<'_>,
+        out: &mut Effects,
+    ) {
         // A response that belongs to no cursor is stale: its ledger is no longer being written.
         let Some(id) = self.writer_of(answer.ledger()) else { return };
-        if self.is_fenced_or_closed() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
+        if cx.life.has_ended() || self.slots.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
             return;
         }
-        let is_not_closing = self.closing.is_none();
-        self.with_cursor(id, out, |cursor, ml, out, work| {
+        let is_not_closing = cx.life.is_serving();
+        self.with_cursor(id, cx, out, |cursor, log, out, work| {
             cursor.on_response(now, answer, out, work);
             if is_not_closing {
-                cursor.drive(now, ml.owner, ml.config, out, work);
+                cursor.drive(now, log.owner, &log.config, out, work);
             }
         });
     }
 
     /// Returns the cursor that writes to `ledger`.
     fn writer_of(&mut self, ledger: LedgerId) -> Option<CursorId> {
-        let writes = |id: &CursorId| self.cursors.get(id).is_some_and(|slot| slot.cursor.writes_to(ledger));
-        if let Some(id) = self.cursor_ledgers.get(&ledger).copied().filter(writes) {
+        let writes = |id: &CursorId| self.slots.get(id).is_some_and(|slot| slot.cursor.writes_to(ledger));
+        if let Some(id) = self.by_ledger.get(&ledger).copied().filter(writes) {
             return Some(id);
         }
-        let id = self.cursors.iter().find(|(_, slot)| slot.cursor.writes_to(ledger)).map(|(&id, _)| id)?;
-        if self.cursors.len() > FEW_CURSORS {
-            if self.cursor_ledgers.len() > 2 * self.cursors.len() {
-                self.cursor_ledgers.clear();
+        let id = self.slots.iter().find(|(_, slot)| slot.cursor.writes_to(ledger)).map(|(&id, _)| id)?;
+        if self.slots.len() > FEW_CURSORS {
+            if self.by_ledger.len() > 2 * self.slots.len() {
+                self.by_ledger.clear();
             }
-            self.cursor_ledgers.insert(ledger, id);
+            self.by_ledger.insert(ledger, id);
         }
         Some(id)
     }
 
-    pub(super) fn cursor_ledger_created(
+    pub(super) fn ledger_created(
         &mut self,
         now: Now,
         id: CursorId,
         mut created: Result<Box<Appender>, ledger::LedgerError>,
+        cx: &mut CursorContext<'_>,
         out: &mut Effects,
     ) {
-        let slot = self.cursors.get_mut(&id).filter(|slot| slot.phase == Phase::Live);
+        let slot = self.slots.get_mut(&id).filter(|slot| slot.phase == Phase::Live);
         if let Some(slot) = slot
             && slot.cursor.note_creation(created.is_ok())
             && let Err(error) = &created
         {
             let cursor = &slot.cursor.name;
-            tracing::warn!(managed_ledger = %self.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node until that works");
+            tracing::warn!(managed_ledger = %cx.log.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node until that works");
         }
-        let wanted = !self.is_fenced_or_closed() && self.cursors.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
+        let wanted = !cx.life.has_ended() && self.slots.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
         if wanted {
-            let label = Label { created_ms: self.created_ms, ..Label::new(LedgerKind::Cursor, &self.name) };
-            self.with_cursor(id, out, |cursor, ml, _, work| {
+            let label = Label { created_ms: cx.log.created_ms, ..Label::new(LedgerKind::Cursor, &cx.log.name) };
+            self.with_cursor(id, cx, out, |cursor, log, _, work| {
                 if let Ok(appender) = &mut created {
                     appender.set_label(Label { cursor: String::from(&*cursor.name), ..label });
                 }
-                cursor.ledger_created(now, created.ok(), ml.config, work);
+                cursor.ledger_created(now, created.ok(), &log.config, work);
             });
         } else {
             out.extend(created.ok().map(|appender| delete_ledger(appender.ledger())));
         }
     }
 
-    pub(super) fn cursor_info_put(
+    pub(super) fn info_put(
         &mut self,
         now: Now,
         id: CursorId,
         result: Result<Stat, PutError>,
+        cx: &mut CursorContext<'_>,
         out: &mut Effects,
-    ) {
-        let Some(slot) = self.cursors.get_mut(&id) else { return };
+    ) -> Result<(), Fence> {
+        let Some(slot) = self.slots.get_mut(&id) else { return Ok(()) };
         let is_deleting = matches!(slot.phase, Phase::Deleting { .. });
         let is_too_large = matches!(result, Err(PutError::Put(metadata::MetadataError::TooLarge { .. })));
         if is_too_large && !is_deleting && slot.cursor.shrink_node(now, out) {
-            return;
+            return Ok(());
         }
         let version = match result {
             Ok(stat) => {
@@ -520,36 +600,36 @@ impl ManagedLedger {
                 Some(stat.version)
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
-                let name = slot.cursor.name.clone();
-                return self.fence(format!("the metadata node of cursor `{name}` was changed by another client"), out);
+                return Err(changed_by_another(&slot.cursor));
             }
             Err(error) => {
                 if slot.failed_puts.failed() {
-                    tracing::warn!(managed_ledger = %self.name, cursor = %slot.cursor.name, error = %ErrorChain(&error), "cannot write the cursor's metadata node, trying again");
+                    tracing::warn!(managed_ledger = %cx.log.name, cursor = %slot.cursor.name, error = %ErrorChain(&error), "cannot write the cursor's metadata node, trying again");
                 }
                 None
             }
         };
-        self.with_cursor(id, out, |cursor, _, out, work| cursor.info_put(now, version, out, work));
+        self.with_cursor(id, cx, out, |cursor, _, out, work| cursor.info_put(now, version, out, work));
         if is_deleting {
-            self.delete_cursor_node(id, out);
+            self.delete_node(cx.log, id, out);
         }
+        Ok(())
     }
 
     /// Calls `decide` on a cursor's state machine, and starts the tasks that it requests.
-    pub(super) fn with_cursor<R>(
+    fn with_cursor<R>(
         &mut self,
         id: CursorId,
+        cx: &mut CursorContext<'_>,
         out: &mut Effects,
-        decide: impl FnOnce(&mut Cursor, CursorContext<'_>, &mut Effects, &mut Vec<CursorWork>) -> R,
+        decide: impl FnOnce(&mut Cursor, &Log, &mut Effects, &mut Vec<CursorWork>) -> R,
     ) -> Option<R> {
-        let context = CursorContext { owner: self.owner, config: &self.config };
-        let slot = self.cursors.get_mut(&id)?;
+        let slot = self.slots.get_mut(&id)?;
         let (mut requested, earlier_effects) = (Vec::new(), out.len());
-        let answer = decide(&mut slot.cursor, context, out, &mut requested);
+        let decision = decide(&mut slot.cursor, cx.log, out, &mut requested);
         if requested.is_empty() {
-            self.delay_until_synced(earlier_effects, out);
-            return Some(answer);
+            cx.barrier.delay_until_synced(earlier_effects, out);
+            return Some(decision);
         }
         let name = slot.cursor.name.clone();
         let version = slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version);
@@ -557,14 +637,14 @@ impl ManagedLedger {
             match work {
                 CursorWork::CreateLedger => {
                     let (quorums, custom) =
-                        (self.config.quorums, opening::custom_metadata(&self.config, &self.name, Some(&name)));
+                        (cx.log.config.quorums, opening::custom_metadata(&cx.log.config, &cx.log.name, Some(&name)));
                     let work = Work::CreateLedger { previous: None, quorums, custom, only_if_writable: true };
                     run(out, Purpose::CursorLedger(id), work);
                 }
                 CursorWork::PutInfo(info) => {
                     let work = Work::Put {
-                        path: self.cursor_path(&name),
-                        value: self.config.cursor_compression.apply(info),
+                        path: cursor_path(cx.log, &name),
+                        value: cx.log.config.cursor_compression.apply(info),
                         expected: Expected::Version(version),
                     };
                     run(out, Purpose::CursorInfo(id), work);
@@ -572,35 +652,67 @@ impl ManagedLedger {
                 CursorWork::DeleteLedger(ledger) => out.push(delete_ledger(ledger)),
             }
         }
-        self.delay_until_synced(earlier_effects, out);
-        Some(answer)
+        cx.barrier.delay_until_synced(earlier_effects, out);
+        Some(decision)
     }
 
-    pub(super) fn fail_cursors(&mut self, reason: &str, out: &mut Effects) {
-        let error = || CursorError::Fenced { reason: reason.to_owned() };
+    /// Whether a write to the node of a cursor is in flight.
+    pub(super) fn is_changing_nodes(&self) -> bool {
+        self.slots().any(|slot| slot.phase != Phase::Live || slot.cursor.is_writing_node())
+    }
+
+    /// Advances the close of all cursors, and returns whether they are all stored.
+    pub(super) fn close(&mut self, now: Now, cx: &mut CursorContext<'_>, out: &mut Effects) -> bool {
+        let ids: Vec<CursorId> = self.slots.keys().copied().collect();
+        let mut are_stored = true;
+        for id in ids {
+            let closed = self.with_cursor(id, cx, out, |cursor, log, out, work| {
+                cursor.close(now, log.owner, &log.config, out, work)
+            });
+            are_stored &= closed.unwrap_or(true);
+        }
+        are_stored
+    }
+
+    pub(super) fn fail_receipts(&mut self, error: &CursorError, out: &mut Effects) {
+        self.slots.values_mut().for_each(|slot| answer(slot.cursor.take_tokens(), &Err(error.clone()), out));
+    }
+
+    /// Fails all pending receipts, creations and deletions.
+    pub(super) fn fence(&mut self, error: &CursorError, out: &mut Effects) {
         let mut gone = Vec::new();
-        for (&id, slot) in self.cursors.iter_mut() {
-            fail_tokens(slot.cursor.take_tokens(), &error(), out);
+        for (&id, slot) in self.slots.iter_mut() {
+            answer(slot.cursor.take_tokens(), &Err(error.clone()), out);
             match std::mem::replace(&mut slot.phase, Phase::Live) {
                 Phase::Creating { token } => {
                     gone.push(id);
-                    out.push(Effect::CursorCreated { token, result: Err(error()) });
+                    out.push(Effect::CursorCreated { token, result: Err(error.clone()) });
                 }
-                Phase::Deleting { token } => out.push(Effect::CursorDeleted { token, result: Err(error()) }),
+                Phase::Deleting { token } => out.push(Effect::CursorDeleted { token, result: Err(error.clone()) }),
                 Phase::Live => {}
             }
         }
-        gone.iter().for_each(|id| drop(self.cursors.remove(id)));
+        gone.iter().for_each(|id| drop(self.slots.remove(id)));
+    }
+
+    /// Checks in debug builds that no cursor lies before the log, and that only durable ones wait for their node. The log
+    /// of a shadow may begin with what has yet to be announced.
+    pub(super) fn assert_invariants(&self, log: &Log) {
+        for slot in self.slots().filter(|_| cfg!(debug_assertions)) {
+            let (name, mark_delete) = (&slot.cursor.name, slot.acks().mark_delete());
+            assert!(
+                log.is_shadow() || mark_delete >= log.ledger_list.start(),
+                "cursor `{name}` is at {mark_delete}, before its log"
+            );
+            assert!(slot.is_durable() || slot.phase == Phase::Live, "cursor `{name}` has no node to wait for");
+        }
     }
 }
 
-/// The parts of the managed ledger that a cursor's state machine needs.
-pub(super) struct CursorContext<'a> {
-    /// The topic's key in its shard; see [`OpenOptions::owner`].
-    pub owner: u64,
-    pub config: &'a ManagedLedgerConfig,
+fn cursor_path(log: &Log, name: &str) -> String {
+    format!("{}/{}", log.path(), encode_form(name))
 }
 
-fn fail_tokens(tokens: Vec<u64>, error: &CursorError, out: &mut Effects) {
-    out.extend(tokens.into_iter().map(|token| Effect::AckDone { token, result: Err(error.clone()) }));
+fn changed_by_another(cursor: &Cursor) -> Fence {
+    Fence(format!("the metadata node of cursor `{}` was changed by another client", cursor.name))
 }

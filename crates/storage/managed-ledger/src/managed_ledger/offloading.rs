@@ -20,11 +20,9 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::formats::OffloadContext;
-use crate::ledger_list::LedgerSummary;
 use crate::offload::deletions::{Deletion, Doomed};
 use crate::offload::work::{OffloadOutcome, OffloadWork};
 use crate::offload::{OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, Transfer};
-use crate::source::LedgerLocations;
 
 /// The state of the last or current offload of a managed ledger since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,7 +105,7 @@ enum Step {
     Verifying(OffloadedLedger, #[expect(dead_code, reason = "held to be dropped")] CancelOnDrop),
     /// The change waits until the node can be written.
     Changing(OffloadChange),
-    /// The change is in `info_put`.
+    /// The change is being written.
     Writing(OffloadChange),
 }
 
@@ -139,29 +137,20 @@ impl Drop for CancelOnDrop {
 /// A wait that doubles with each failure, in monotonic milliseconds.
 type Backoff = runtime::RetryTimer<RETRY_MS, 60_000>;
 
-impl Offloader {
-    /// Ends the current run, and any explicit request, with an error. Thresholds start the next run.
-    fn fail(&mut self, now: Now, ledger: LedgerId, error: &StorageError) {
-        self.last_run = OffloadStatus::Failed(format!("cannot offload ledger {ledger}: {error}"));
-        (self.run, self.requested_before, self.failed_ms) = (None, None, now.unix_ms);
-        self.uploads.failed(now.monotonic_ms);
-    }
-}
-
 impl ManagedLedger {
     /// Starts offloading the closed ledgers before `before`, whatever the thresholds. See [`Self::offload_status`].
     ///
     /// # Errors
     /// There is no store, or an earlier request is still running.
     pub fn request_offload(&mut self, now: Now, before: LedgerId, out: &mut Effects) -> Result<(), OffloadRefusal> {
-        if self.is_shadow() {
+        if self.log.is_shadow() {
             return Err(OffloadRefusal::Shadow);
         }
-        if !self.config.offload.store.has_driver() {
+        if !self.log.config.offload.store.has_driver() {
             return Err(OffloadRefusal::NoDriver);
         }
         // Ledgers that are closed after the request are not part of it.
-        let open = self.ledger_list.iter().find(|(_, part)| part.closed_ms.is_none());
+        let open = self.log.ledger_list.iter().find(|(_, part)| part.closed_ms.is_none());
         let before = open.map_or(before, |(open, _)| before.min(open));
         let offloader = self.offloader.get_or_insert_default();
         if offloader.requested_before.is_some() {
@@ -181,7 +170,7 @@ impl ManagedLedger {
         let Some(offloader) = &self.offloader else { return OffloadStatus::NotRun };
         let Some((ledgers_done, bytes_done)) = offloader.run else { return offloader.last_run.clone() };
         let mut progress = OffloadProgress { ledgers_done, ledgers: ledgers_done, bytes_done, bytes: bytes_done };
-        for (_, part) in self.ledgers_to_offload(offloader, now) {
+        for (_, part) in offloader.ledgers_to_offload(&self.log, now) {
             progress.ledgers += 1;
             progress.bytes += part.bytes;
         }
@@ -195,7 +184,7 @@ impl ManagedLedger {
     pub fn offload_stats(&self) -> OffloadStats {
         let failed_ms = self.offloader.as_ref().map_or(0, |offloader| offloader.failed_ms);
         let mut stats = OffloadStats { failed_ms, ..OffloadStats::default() };
-        for (ledger, part) in self.ledger_list.iter() {
+        for (ledger, part) in self.log.ledger_list.iter() {
             let Some(context) = part.offloaded() else { continue };
             stats.offloaded_bytes += part.bytes;
             (stats.succeeded_ms, stats.last_ledger) =
@@ -210,36 +199,14 @@ impl ManagedLedger {
         self.offloader.as_ref().is_some_and(|one| !matches!(one.step, Step::Idle) || one.requested_before.is_some())
     }
 
-    /// Whether tiered storage has a complete copy of the ledger.
-    #[must_use]
-    pub fn is_offloaded(&self, ledger: LedgerId) -> bool {
-        self.ledger_list.get(ledger).is_some_and(|part| part.offloaded().is_some())
-    }
-
-    /// Returns where these ledgers are, which must be in order, for a task that reads them in the background.
-    #[must_use]
-    pub fn locations(&self, ledgers: impl IntoIterator<Item = LedgerId>) -> LedgerLocations {
-        let mut offloaded: Vec<(LedgerId, Arc<OffloadContext>)> = Vec::new();
-        let (mut thinned, mut last) = (Vec::new(), None);
-        for ledger in ledgers {
-            if last.replace(ledger) != Some(ledger)
-                && let Some(part) = self.ledger_list.get(ledger)
-            {
-                offloaded.extend(part.offloaded().map(|context| (ledger, context.clone())));
-                thinned.extend(part.remainder.clone().map(|remainder| (ledger, remainder)));
-            }
-        }
-        LedgerLocations { name: self.lister_of(last).clone(), config: self.config.clone(), offloaded, thinned }
-    }
-
     /// Makes the offloader look for work. It is created if thresholds apply or any ledger has a copy.
     pub(super) fn wake_offloader(&mut self, now: Now, out: &mut Effects) {
-        let config = &self.config.offload;
+        let config = &self.log.config.offload;
         let has_threshold = config.threshold_bytes.is_some() || config.threshold_age.is_some();
         let may_have_work = |(_, part): (LedgerId, &LedgerSummary)| {
             part.offload_context.is_some() || has_threshold && part.closed_ms.is_some()
         };
-        if self.is_shadow() || self.offloader.is_none() && !self.ledger_list.iter().any(may_have_work) {
+        if self.log.is_shadow() || self.offloader.is_none() && !self.log.ledger_list.iter().any(may_have_work) {
             return;
         }
         let offloader = self.offloader.get_or_insert_default();
@@ -251,72 +218,86 @@ impl ManagedLedger {
 
     /// Takes the offloader's next step, if it is not waiting for anything.
     pub(super) fn drive_offloader(&mut self, now: Now, out: &mut Effects) {
-        if self.closing.is_some() || self.is_fenced_or_closed() {
+        if self.offloader.is_none() || !self.life.is_serving() {
             return;
         }
-        let Some(mut offloader) = self.offloader.take() else { return };
-        if self.ledger_list.newest().is_some_and(|(_, part)| part.offloaded().is_some()) {
+        if self.log.ledger_list.newest().is_some_and(|(_, part)| part.offloaded().is_some()) {
             self.expect_adds(out);
         }
-        // The write in flight may be a trim, after which an upload of its ledgers would leave objects behind.
-        if matches!(offloader.step, Step::Choosing) && self.info_put.is_none() {
-            offloader.step = self.choose(&mut offloader, now, out);
+        let access = self.node_access();
+        if let Some(write) = self.offloader.as_mut().and_then(|offloader| offloader.drive(&self.log, now, access, out))
+        {
+            self.write_node(write, out);
         }
-        offloader.step = match std::mem::take(&mut offloader.step) {
-            // The trim has deleted every copy that the node named, and no other copy exists.
-            Step::Changing(change) if self.ledger_list.get(change.ledger).is_none() => Step::Choosing,
-            Step::Changing(change) if self.may_change_node() => {
-                self.put_offload_context(change.ledger, change.context.clone(), change.deletion.clone(), out);
-                Step::Writing(change)
-            }
+    }
+}
+
+impl Offloader {
+    fn drive(&mut self, log: &Log, now: Now, access: NodeAccess, out: &mut Effects) -> Option<NodeWrite> {
+        // The write in flight may be a trim, after which an upload of its ledgers would leave objects behind.
+        if matches!(self.step, Step::Choosing) && access != NodeAccess::Busy {
+            self.step = self.choose(log, now, out);
+        }
+        let mut write = None;
+        self.step = match std::mem::take(&mut self.step) {
+            Step::Changing(change) => match log.ledger_list.get(change.ledger) {
+                // The trim has deleted every copy that the node named, and no other copy exists.
+                None => Step::Choosing,
+                Some(listed) if access == NodeAccess::Free => {
+                    let summary = LedgerSummary { offload_context: change.context.clone(), ..listed.clone() };
+                    let then = InfoChange::Offloaded { deletions: change.deletion.iter().cloned().collect() };
+                    write =
+                        Some(NodeWrite { ledgers: vec![(change.ledger, Some(summary))], close: None, change: then });
+                    Step::Writing(change)
+                }
+                Some(_) => Step::Changing(change),
+            },
             step => step,
         };
-        self.offloader = Some(offloader);
+        write
     }
 
-    fn choose(&self, offloader: &mut Offloader, now: Now, out: &mut Effects) -> Step {
-        let config = &self.config.offload;
+    fn choose(&mut self, log: &Log, now: Now, out: &mut Effects) -> Step {
+        let config = &log.config.offload;
         let is_settled = |part: &LedgerSummary| match &part.offload_context {
             Some(context) => context.bookkeeper_deleted(),
             None => part.remainder.is_some(),
         };
-        let settled = self.ledger_list.starting_with(LedgerId(offloader.settled_before));
+        let settled = log.ledger_list.starting_with(LedgerId(self.settled_before));
         if let Some((last, _)) = settled.take_while(|(_, part)| is_settled(part)).last() {
-            offloader.settled_before = last.0 + 1;
+            self.settled_before = last.0 + 1;
         }
-        let first_unsettled = LedgerId(offloader.settled_before);
-        let unsettled = || self.ledger_list.starting_with(first_unsettled);
-        let next = self.ledgers_to_offload(offloader, now).last();
-        offloader
-            .attempt
-            .take_if(|(ledger, store)| Some(*ledger) != next.map(|(next, _)| next) || *store != config.store);
-        let attempt = offloader.attempt.as_ref().map(|(ledger, _)| *ledger);
+        let first_unsettled = LedgerId(self.settled_before);
+        let unsettled = || log.ledger_list.starting_with(first_unsettled);
+        let next = self.ledgers_to_offload(log, now).last();
+        self.attempt.take_if(|(ledger, store)| Some(*ledger) != next.map(|(next, _)| next) || *store != config.store);
+        let attempt = self.attempt.as_ref().map(|(ledger, _)| *ledger);
 
         // Copies that an earlier attempt or owner left incomplete.
         for (ledger, part) in unsettled().filter(|(ledger, _)| Some(*ledger) != attempt) {
             let context = part.offload_context.clone().filter(|context| !context.is_offloaded());
-            let deletion = context.and_then(|context| Deletion::of_objects(&self.name, ledger, context, &config.store));
+            let deletion = context.and_then(|context| Deletion::of_objects(&log.name, ledger, context, &config.store));
             if deletion.is_some() {
                 return Step::Changing(OffloadChange { ledger, context: None, deletion });
             }
         }
 
-        if next.is_none() && offloader.run.take().is_some() {
+        if next.is_none() && self.run.take().is_some() {
             let first = unsettled().find(|(_, part)| part.offloaded().is_none() && part.remainder.is_none());
-            let after_last = self.last_confirmed().next_entry();
+            let after_last = log.ledger_list.last().next_entry();
             let first_unoffloaded = first.map_or(after_last, |(ledger, _)| Position { ledger, entry: EntryId(0) });
-            (offloader.last_run, offloader.requested_before) = (OffloadStatus::Succeeded { first_unoffloaded }, None);
+            (self.last_run, self.requested_before) = (OffloadStatus::Succeeded { first_unoffloaded }, None);
         }
 
         // Freeing the bookies comes before the next upload, so that their disks empty while a long backlog moves.
-        if let Some(lag) = config.deletion_lag.filter(|_| offloader.verifications.is_due(now.monotonic_ms)) {
-            let is_later = |(ledger, _): &(LedgerId, _)| Some(*ledger) > offloader.unverified;
-            let last = self.ledger_list.newest().filter(|_| self.terminated.is_none()).map(|(last, _)| last);
+        if let Some(lag) = config.deletion_lag.filter(|_| self.verifications.is_due(now.monotonic_ms)) {
+            let is_later = |(ledger, _): &(LedgerId, _)| Some(*ledger) > self.unverified;
+            let last = log.ledger_list.newest().filter(|_| log.terminated.is_none()).map(|(last, _)| last);
             for (ledger, part) in unsettled().filter(is_later).chain(unsettled()).filter(|(one, _)| Some(*one) != last)
             {
                 let Some(context) = part.offloaded().filter(|context| !context.bookkeeper_deleted()) else { continue };
                 if age(now, context.timestamp() as u64) >= lag {
-                    let (copy, transfer) = (self.copy(ledger, context.clone()), Arc::<Transfer>::default());
+                    let (copy, transfer) = (copy_of(log, ledger, context.clone()), Arc::<Transfer>::default());
                     let work =
                         OffloadWork::Verify { copy: copy.clone(), entries: part.entries, transfer: transfer.clone() };
                     run_offload(out, Purpose::Offload, work);
@@ -325,13 +306,13 @@ impl ManagedLedger {
             }
         }
 
-        let Some((ledger, part)) = next.filter(|_| offloader.uploads.is_due(now.monotonic_ms)) else {
+        let Some((ledger, part)) = next.filter(|_| self.uploads.is_due(now.monotonic_ms)) else {
             return Step::Idle;
         };
-        offloader.run.get_or_insert_default();
+        self.run.get_or_insert_default();
         match part.offload_context.clone().filter(|_| attempt.is_some()) {
             Some(context) => {
-                let (copy, transfer) = (self.copy(ledger, context), Arc::<Transfer>::default());
+                let (copy, transfer) = (copy_of(log, ledger, context), Arc::<Transfer>::default());
                 run_offload(out, Purpose::Offload, OffloadWork::Upload(copy.clone(), transfer.clone()));
                 Step::Uploading(copy, CancelOnDrop(Some(transfer)))
             }
@@ -345,14 +326,14 @@ impl ManagedLedger {
     /// Returns the ledgers that are due and not offloaded yet, newest first. As in Pulsar, a ledger is over the size
     /// threshold if it and the closed ledgers after it together are. A thinned ledger stays on bookies.
     fn ledgers_to_offload<'a>(
-        &'a self,
-        offloader: &Offloader,
+        &self,
+        log: &'a Log,
         now: Now,
     ) -> impl Iterator<Item = (LedgerId, &'a LedgerSummary)> + use<'a> {
-        let config = &self.config.offload;
-        let (requested_before, unreadable) = (offloader.requested_before, offloader.unreadable.clone());
+        let config = &log.config.offload;
+        let (requested_before, unreadable) = (self.requested_before, self.unreadable.clone());
         let (has_driver, mut bytes) = (config.store.has_driver(), 0);
-        self.ledger_list.starting_with(LedgerId(offloader.settled_before)).rev().filter(move |(ledger, part)| {
+        log.ledger_list.starting_with(LedgerId(self.settled_before)).rev().filter(move |(ledger, part)| {
             let Some(closed_ms) = part.closed_ms.filter(|_| part.remainder.is_none()) else { return false };
             bytes += part.bytes;
             let is_due = requested_before.is_some_and(|before| *ledger < before)
@@ -362,25 +343,16 @@ impl ManagedLedger {
         })
     }
 
-    fn copy(&self, ledger: LedgerId, context: Arc<OffloadContext>) -> OffloadedLedger {
-        OffloadedLedger { managed_ledger: self.name.clone(), ledger, context, store: self.config.offload.store.clone() }
-    }
-
-    pub(super) fn offload_step_finished(&mut self, now: Now, outcome: OffloadOutcome) {
-        // Fencing drops the offloader that was waiting.
-        if self.is_fenced_or_closed() {
-            return;
-        }
-        let offloader = self.offloader.as_deref_mut().expect("only an offloader starts these tasks");
-        let name = &self.name;
-        offloader.step = match (std::mem::take(&mut offloader.step), outcome) {
+    pub(super) fn step_finished(&mut self, log: &Log, now: Now, outcome: OffloadOutcome) {
+        let name = &log.name;
+        self.step = match (std::mem::take(&mut self.step), outcome) {
             (Step::Planning(ledger, store), OffloadOutcome::Planned(Ok(context))) => {
-                offloader.attempt = Some((ledger, store));
+                self.attempt = Some((ledger, store));
                 Step::Changing(OffloadChange { ledger, context: Some(context), deletion: None })
             }
             (Step::Planning(ledger, _), OffloadOutcome::Planned(Err(error))) => {
                 tracing::warn!(managed_ledger = %name, %ledger, %error, "cannot offload ledger");
-                offloader.fail(now, ledger, &error);
+                self.fail(now, ledger, &error);
                 Step::Idle
             }
             (Step::Uploading(copy, transfer), OffloadOutcome::Uploaded(result)) => match (transfer.disarm(), result) {
@@ -394,28 +366,28 @@ impl ManagedLedger {
                 (false, Err(error)) => {
                     tracing::warn!(managed_ledger = %name, ledger = %copy.ledger, %error, "cannot offload ledger; it stays on its bookies");
                     if error.kind == StorageErrorKind::SourceLost {
-                        offloader.unreadable.insert(copy.ledger);
+                        self.unreadable.insert(copy.ledger);
                     }
-                    offloader.fail(now, copy.ledger, &error);
+                    self.fail(now, copy.ledger, &error);
                     Step::Choosing
                 }
             },
-            (Step::Verifying(copy, _), OffloadOutcome::Verified(_)) if self.ledger_list.get(copy.ledger).is_none() => {
+            (Step::Verifying(copy, _), OffloadOutcome::Verified(_)) if log.ledger_list.get(copy.ledger).is_none() => {
                 Step::Choosing
             }
             (Step::Verifying(copy, _), OffloadOutcome::Verified(Ok(()))) => {
-                (offloader.verifications, offloader.unverified) = (Backoff::default(), None);
+                (self.verifications, self.unverified) = (Backoff::default(), None);
                 let context = Arc::new(OffloadContext { bookkeeper_deleted: Some(true), ..(*copy.context).clone() });
                 let (ledger, deletion) = (copy.ledger, Some(Deletion { copy, of: Doomed::BookieCopy }));
                 Step::Changing(OffloadChange { ledger, context: Some(context), deletion })
             }
             (Step::Verifying(copy, _), OffloadOutcome::Verified(Err(error))) => {
-                offloader.verifications.failed(now.monotonic_ms);
+                self.verifications.failed(now.monotonic_ms);
                 let ledger = copy.ledger;
-                offloader.unverified = Some(ledger);
+                self.unverified = Some(ledger);
                 if error.kind == StorageErrorKind::Damaged {
                     tracing::error!(managed_ledger = %name, %ledger, %error, "an offloaded ledger is damaged; it stays on its bookies and counts as not offloaded");
-                    offloader.fail(now, ledger, &error);
+                    self.fail(now, ledger, &error);
                     let deletion = Some(Deletion { copy, of: Doomed::Objects });
                     Step::Changing(OffloadChange { ledger, context: None, deletion })
                 } else {
@@ -428,22 +400,20 @@ impl ManagedLedger {
     }
 
     /// Applies the offloader's change, which is now in the node.
-    pub(super) fn offload_context_was_put(&mut self) {
-        let Some(offloader) = self.offloader.as_deref_mut() else { return };
-        let Step::Writing(OffloadChange { ledger, context, .. }) =
-            std::mem::replace(&mut offloader.step, Step::Choosing)
+    pub(super) fn context_was_put(&mut self, log: &mut Log) {
+        let Step::Writing(OffloadChange { ledger, context, .. }) = std::mem::replace(&mut self.step, Step::Choosing)
         else {
             unreachable!("only the offloader changes an offload context");
         };
-        let part = self.ledger_list.get_mut(ledger).expect("no trim runs during another write of the node");
+        let part = log.ledger_list.get_mut(ledger).expect("no trim runs during another write of the node");
         match &context {
             Some(context) if context.bookkeeper_deleted() => {
-                tracing::info!(managed_ledger = %self.name, %ledger, "offloaded ledger verified; deleting it from its bookies");
+                tracing::info!(managed_ledger = %log.name, %ledger, "offloaded ledger verified; deleting it from its bookies");
             }
             Some(context) if context.complete() => {
-                tracing::info!(managed_ledger = %self.name, %ledger, bytes = part.bytes, "ledger offloaded");
-                (offloader.attempt, offloader.uploads) = (None, Backoff::default());
-                offloader.run = offloader.run.map(|(ledgers, bytes)| (ledgers + 1, bytes + part.bytes));
+                tracing::info!(managed_ledger = %log.name, %ledger, bytes = part.bytes, "ledger offloaded");
+                (self.attempt, self.uploads) = (None, Backoff::default());
+                self.run = self.run.map(|(ledgers, bytes)| (ledgers + 1, bytes + part.bytes));
             }
             Some(_) | None => {}
         }
@@ -453,8 +423,8 @@ impl ManagedLedger {
     /// Cancels the upload of any of these ledgers, and returns whether one is running. Its ledger may be trimmed only
     /// after it has ended, or it could write objects after they were deleted.
     pub(super) fn cancel_upload_of(&self, ledgers: &[LedgerId]) -> bool {
-        match self.offloader.as_ref().map(|offloader| &offloader.step) {
-            Some(Step::Uploading(copy, CancelOnDrop(Some(transfer)))) if ledgers.contains(&copy.ledger) => {
+        match &self.step {
+            Step::Uploading(copy, CancelOnDrop(Some(transfer))) if ledgers.contains(&copy.ledger) => {
                 transfer.cancel();
                 true
             }
@@ -462,24 +432,34 @@ impl ManagedLedger {
         }
     }
 
-    /// Returns the deletions of the objects of these ledgers.
-    pub(super) fn deletions_of(&self, ledgers: &[LedgerId]) -> Vec<Deletion> {
-        let deletion = |&ledger: &LedgerId| {
-            let context = self.ledger_list.get(ledger)?.offload_context.clone()?;
-            Deletion::of_objects(&self.name, ledger, context, &self.config.offload.store)
-        };
-        ledgers.iter().filter_map(deletion).collect()
+    /// Ends the current run, and any explicit request, with an error. Thresholds start the next run.
+    fn fail(&mut self, now: Now, ledger: LedgerId, error: &StorageError) {
+        self.last_run = OffloadStatus::Failed(format!("cannot offload ledger {ledger}: {error}"));
+        (self.run, self.requested_before, self.failed_ms) = (None, None, now.unix_ms);
+        self.uploads.failed(now.monotonic_ms);
     }
+}
 
-    /// Stops the offloader after fencing. The new owner may have cleaned up before this one's last attempt to upload,
-    /// which can leave objects even if it failed.
-    pub(super) fn fence_offloader(&mut self, out: &mut Effects) {
-        self.offloader = None;
-        for (ledger, part) in self.ledger_list.iter() {
-            let context = part.offload_context.clone();
-            if let Some(context) = context.filter(|context| context.names_objects() && !context.is_offloaded()) {
-                run_offload(out, Purpose::Cleanup, OffloadWork::Discard(self.copy(ledger, context)));
-            }
+fn copy_of(log: &Log, ledger: LedgerId, context: Arc<OffloadContext>) -> OffloadedLedger {
+    OffloadedLedger { managed_ledger: log.name.clone(), ledger, context, store: log.config.offload.store.clone() }
+}
+
+/// Returns the deletions of the objects of these ledgers.
+pub(super) fn deletions_of(log: &Log, ledgers: &[LedgerId]) -> Vec<Deletion> {
+    let deletion = |&ledger: &LedgerId| {
+        let context = log.ledger_list.get(ledger)?.offload_context.clone()?;
+        Deletion::of_objects(&log.name, ledger, context, &log.config.offload.store)
+    };
+    ledgers.iter().filter_map(deletion).collect()
+}
+
+/// Cleans up after fencing. The new owner may have cleaned up before this one's last attempt to upload,
+/// which can leave objects even if it failed.
+pub(super) fn discard_incomplete_copies(log: &Log, out: &mut Effects) {
+    for (ledger, part) in log.ledger_list.iter() {
+        let context = part.offload_context.clone();
+        if let Some(context) = context.filter(|context| context.names_objects() && !context.is_offloaded()) {
+            run_offload(out, Purpose::Cleanup, OffloadWork::Discard(copy_of(log, ledger, context)));
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::convert::Infallible;
 
-use bookkeeper_proto::LedgersRoot;
+use bookkeeper_proto::{BookieError, LedgersRoot};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use ledger::LedgerError;
@@ -14,26 +14,28 @@ use pulsar_proto::topic_name::decode_form;
 
 use super::creation::{self, CREATED_MS};
 use super::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger};
+use super::log::Properties;
+use super::writer::{overlap, write_cache};
 use super::*;
 use crate::acks::Acks;
 use crate::cursor::{Cursor, Persistence};
 use crate::cursor_ledger::{Replay, acks_of_info};
-use crate::effect::{self, ReadError};
+use crate::effect::{self, ReadError, WriteFailure};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::leader_epoch::record_truncation;
-use crate::ledger_list::LedgerSummary;
+
 use crate::next_index::{
-    LedgerTail, MAX_MESSAGES_PER_LEDGER, after_unindexed, before_skipped, had_single_copy_before, has_offsets,
-    record_skipped, was_settled_before,
+    LedgerTail, MAX_MESSAGES_PER_LEDGER, SKIPPED, after_unindexed, before_skipped, had_single_copy_before, has_offsets,
+    parse_skipped, record_skipped, was_settled_before,
 };
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::remainder::{self, Remainder, Remainders};
 use crate::source::LedgerLocations;
-use crate::stored_list::format::LEDGER_FIELD;
+
 use crate::stored_list::pacing::{in_parts, pace};
-use crate::stored_list::writing::{Content, Written};
+
 use crate::stored_list::{self, StoredList, path_of};
 use crate::task::{self, Context, remove};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
@@ -166,7 +168,7 @@ impl ManagedLedger {
     /// # Errors
     /// After an error the managed ledger is not open, and it is safe to try again.
     pub async fn open(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
-        Self::open_with(context, name, options, FirstLedger::AtFirstAdd).await
+        open_with(context, name, options, FirstLedger::AtFirstAdd).await
     }
 
     /// Works like [`ManagedLedger::open`], and lists a new ledger with the same write of the node. If none can be
@@ -179,436 +181,7 @@ impl ManagedLedger {
         name: &str,
         options: OpenOptions,
     ) -> Result<ManagedLedger, OpenError> {
-        Self::open_with(context, name, options, FirstLedger::AtOnce).await
-    }
-
-    async fn open_with(
-        context: &Context,
-        name: &str,
-        options: OpenOptions,
-        first: FirstLedger,
-    ) -> Result<ManagedLedger, OpenError> {
-        let error = match Self::open_once(context, name, options.clone(), first).await {
-            Err(error @ OpenError::Contended { .. }) => error,
-            opened => return opened,
-        };
-        match stored_list::read(&*context.metadata, name).await {
-            // The creation of the topic has written its empty node meanwhile, so there is no other owner.
-            Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() && !is_settled(&node.info) => {
-                Self::open_once(context, name, options, first).await
-            }
-            Ok(_) | Err(_) => Err(error),
-        }
-    }
-
-    async fn open_once(
-        context: &Context,
-        name: &str,
-        options: OpenOptions,
-        first: FirstLedger,
-    ) -> Result<ManagedLedger, OpenError> {
-        let path = path_of(name);
-        let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
-        let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
-
-        let node = stored_list::read(&*context.metadata, name).await?;
-        // A node without a value is merely the parent of other nodes.
-        let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
-        let head = node.as_ref().and_then(|node| node.head.clone());
-        let before = node.as_ref().filter(|_| head.is_some()).map(|node| (node.value.clone(), node.pages.clone()));
-        let (mut info, unknown, version, created_ms) = match node {
-            Some(node) => {
-                let info = node.info;
-                let mut unknown = Vec::new();
-                let collect = |part: &[u8]| {
-                    unknown.extend(MANAGED_LEDGER_INFO.unknown(part));
-                    Ok::<(), Infallible>(())
-                };
-                let Ok(()) = in_parts(&node.value, collect).await;
-                let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
-                (info, unknown, Expected::Version(node.stat.version), created_ms)
-            }
-            None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
-            None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
-        };
-        if info.ledger_info.is_empty() && info.properties.is_empty() {
-            let property = |(key, value): &(String, String)| KeyValue { key: key.clone(), value: value.clone() };
-            info.properties = options.properties.iter().map(property).collect();
-        }
-        let shadow = Shadow::open(context, name, &mut info, options.now).await?;
-        check_offloaded(context, name, &info)?;
-
-        let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
-        let number = |key: &str| info.properties.iter().find(|property| property.key == key)?.value.parse::<u64>().ok();
-        let stored_index = number(NEXT_INDEX);
-        // Users can set this property too, and must not be able to make the index overflow.
-        let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
-        // Users could set this property on a new topic.
-        let last_used = last_ledger(&info).filter(|_| stored_index.is_some() && shadow.is_none());
-        let settled = last_used.filter(|_| is_settled(&info));
-        // These properties are regenerated whenever the node is written.
-        info.properties
-            .retain(|property| ![NEXT_INDEX, LAST_LEDGER, CREATED_MS, overlap::OVERLAP].contains(&&*property.key));
-        let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
-        let mut ledger_list = LedgerList::default();
-        last_used.into_iter().for_each(|ledger| ledger_list.note_used(ledger));
-        let takes_adds = terminated.is_none() && shadow.is_none();
-        let mut empty = Vec::new();
-        let (mut recovered, mut is_end_unknown) = (None, false);
-        // During a rollover, the ledger before the newest is open too.
-        let mut listed_open = None;
-        let count = info.ledger_info.len();
-        let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
-        for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
-            pace(index).await;
-            let ledger = LedgerId(ledger_info.ledger_id);
-            let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
-            let is_offloaded = ledger_info.offload_context.as_ref().is_some_and(|offload| offload.is_offloaded());
-            let has_left = is_offloaded || ledger_info.remainder.is_some();
-            let part = if is_closed && (index + 1 < count || terminated.is_some() || has_left || settled.is_some()) {
-                LedgerSummary {
-                    entries: ledger_info.entries.unwrap_or(0) as u64,
-                    bytes: ledger_info.size.unwrap_or(0) as u64,
-                    closed_ms: ledger_info.timestamp.map(|ms| ms as u64),
-                    offload_context: ledger_info.offload_context.map(Arc::new),
-                    remainder: ledger_info.remainder.map(|info| Arc::new(Remainder::unread(info))),
-                }
-            } else {
-                // The node lists this ledger as open, so recovery determines its last entry.
-                listed_open = listed_open.or(Some(ledger).filter(|ledger| Some(*ledger) != newest));
-                let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
-                is_end_unknown |= found.is_end_unknown;
-                if found.is_end_unknown && found.had_write_cache {
-                    let after = Position { ledger, entry: found.last };
-                    write_cache::record_lost_tail(name, &mut info.properties, after, options.now);
-                }
-                if !found.last.is_none() {
-                    recovered = Some((ledger, found.tail));
-                }
-                LedgerSummary {
-                    entries: (found.last.0 + 1) as u64,
-                    bytes: found.length,
-                    closed_ms: Some(options.now.unix_ms),
-                    offload_context: ledger_info.offload_context.map(Arc::new),
-                    remainder: None,
-                }
-            };
-            // An empty ledger stays listed until it has a successor.
-            if part.entries > 0 || takes_adds && Some(ledger) == newest {
-                ledger_list.insert(ledger, part);
-            } else {
-                ledger_list.note_used(ledger);
-                empty.push(ledger);
-            }
-        }
-        let shadow = shadow.map(|shadow| shadow.owning(&ledger_list));
-        // The index continues after the last entry, even if the previous owner did not store it in the node.
-        let last = ledger_list.last();
-        let recovered = recovered.filter(|(ledger, _)| *ledger == last.ledger).map(|(_, tail)| tail);
-        let tail = match (
-            recovered,
-            ledger_list.get(last.ledger).filter(|part| part.entries > 0).map(LedgerSummary::offloaded),
-        ) {
-            _ if settled.is_some() => LedgerTail { next_index: Some(0), lost_entries: 0 },
-            (Some(tail), _) => tail,
-            (None, None) => LedgerTail { next_index: Some(last_in_pulsar.map_or(0, |last| last + 1)), lost_entries: 0 },
-            // The index was stored when the ledger was thinned.
-            (None, Some(None)) if ledger_list.get_thinned(last.ledger).is_some() => {
-                LedgerTail { next_index: Some(0), lost_entries: 0 }
-            }
-            (None, Some(None)) => LedgerTail::read(context, last.ledger, last.entry).await.map_err(ledger_error)?,
-            // Hulse stored the index when it offloaded the ledger, so the topic opens while its store is down.
-            (None, Some(Some(offload))) if offload.driver_property(WRITTEN_BY).is_some() => {
-                LedgerTail { next_index: Some(0), lost_entries: 0 }
-            }
-            (None, Some(Some(offload))) => {
-                let offloaded = vec![(last.ledger, offload.clone())];
-                let locations =
-                    LedgerLocations { name: name.into(), config: config.clone(), offloaded, thinned: Vec::new() };
-                let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
-                let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
-                let next_index = entries.first().and_then(Entry::indexes).map(|indexes| indexes.end);
-                LedgerTail { next_index, lost_entries: 0 }
-            }
-        };
-        let is_unique = config.adds_entry_metadata && config.max_messages_per_entry.is_some();
-        let mut next_index = match stored_index {
-            Some(stored) if is_unique && tail == LedgerTail::default() => {
-                let after = after_unindexed(context, &ledger_list, &config, stored, recovered.is_some());
-                Box::pin(after).await.map_err(ledger_error)?
-            }
-            Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
-        };
-        // A restore of the metadata skips from the stored index, which the last entries may have passed.
-        if let Some(skipped) = info.properties.iter().find(|property| property.key == SKIPPED)
-            && let skipped = parse_skipped(&skipped.value)
-            && let Some(used) = tail.next_index.filter(|used| *used > before_skipped(&skipped, next_index))
-        {
-            record_skipped(&mut info, used..next_index);
-        }
-        let has_readers = terminated.is_none() && has_offsets(&info);
-        // A log without a ledger takes an id, so that its positions follow those of any former one. After a loss it does
-        // so too, so that the next opening does not find the same loss.
-        let mut needs_id = newest.or(last_used).is_none() || has_readers && tail.lost_entries > 0;
-        if has_readers && newest.or(last_used).is_some() && (tail.lost_entries == 0 || is_end_unknown) {
-            let is_before = async |path| match settled {
-                Some(last) => Box::pin(was_settled_before(context, path, last, &config)).await,
-                None => Box::pin(had_single_copy_before(context, path, [listed_open, newest])).await,
-            };
-            let has_lost =
-                is_end_unknown || is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
-            if has_lost || is_before(LedgersRoot::default().crashed_before()).await.map_err(ledger_error)? {
-                let recorded = record_truncation(&*context.metadata, &mut info, next_index, options.now.unix_ms);
-                Box::pin(recorded).await.map_err(metadata_error)?;
-                needs_id = true;
-            }
-            if has_lost {
-                tracing::warn!(
-                    managed_ledger = name,
-                    "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice"
-                );
-                record_skipped(&mut info, next_index..next_index + MAX_MESSAGES_PER_LEDGER);
-                next_index += MAX_MESSAGES_PER_LEDGER;
-            }
-        }
-
-        let (mut appender, mut interruption) = (None, None);
-        if takes_adds && first == FirstLedger::AtOnce {
-            let previous = Some(ledger_list.highest_id()).filter(|_| !needs_id);
-            match task::create_ledger(context, previous, config.quorums, custom_metadata(&config, name, None)).await {
-                Ok(created) => appender = Some(created),
-                Err(error) => {
-                    tracing::warn!(managed_ledger = name, error = %ErrorChain(&error), "cannot create the next ledger, trying again");
-                    let cause = WriteFailure::NoLedger(Arc::new(error));
-                    let check = Check::At(options.now.monotonic_ms + RETRY_MS);
-                    interruption = Some(Box::new(Interruption { cause, check }));
-                }
-            }
-        }
-        if takes_adds && needs_id && appender.is_none() {
-            ledger_list.note_used(context.ledgers.allocate_id().await.map_err(ledger_error)?);
-        }
-        let mut opened = ManagedLedger {
-            name: name.into(),
-            owner: options.owner,
-            config,
-            budget: Arc::clone(&context.cache),
-            gate: Gate::default(),
-            discards: None,
-            ledger_list,
-            properties: info.properties.into(),
-            skipped: OnDemand::default(),
-            expired: None,
-            terminated,
-            unknown: unknown.into(),
-            info_version: 0,
-            token: context.ledgers.new_token(),
-            head,
-            info_put: None,
-            listed_ahead: None,
-            trim_requests: OnDemand::default(),
-            kept_after: None,
-            expiry_limit: Position::LATEST,
-            gaps: None,
-            markers_up_to: last.ledger,
-            offloader: None,
-            writing: match (&shadow, terminated) {
-                (Some(_), _) => Writing::Borrowing,
-                (None, Some(_)) => Writing::Terminated,
-                (None, None) => Writing::Idle,
-            },
-            interruption,
-            shadow,
-            created_ms,
-            partitions: 0,
-            ledger_created_ms: options.now.unix_ms,
-            opened_unix_ms: options.now.unix_ms,
-            adding: VecDeque::new(),
-            queued: OnDemand::default(),
-            held_until_ms: None,
-            sent_index: next_index,
-            confirmed_index: next_index,
-            cursors: SmallMap::default(),
-            last_cursor: 0,
-            cursor_ledgers: OnDemand::default(),
-            cache: EntryCache::default(),
-            counts: ReadCounts::default(),
-            reads: OnDemand::default(),
-            read_ahead: None,
-            readers: SmallMap::default(),
-            searches: OnDemand::default(),
-            terminating: OnDemand::default(),
-            closing: None,
-            failed_recoveries: LogThrottle::default(),
-            failed_ledgers: LogThrottle::default(),
-            failed_puts: LogThrottle::default(),
-        };
-        opened.parse_properties();
-        if let Some(appender) = &mut appender {
-            appender.cleanup.naming(version);
-            if let Some((unused, _)) = opened.ledger_list.newest().filter(|(_, part)| part.entries == 0) {
-                opened.ledger_list.remove(unused);
-                empty.push(unused);
-            }
-            opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
-        }
-        // Write the node even if nothing in it changes, because the new version fences earlier owners.
-        let value = opened.whole_value(appender.is_some()).await;
-        let put = opened.list_put(Content::Whole { value, before }, version);
-        match put.run(&*context.metadata).await {
-            Ok(Written { stat, head }) => (opened.info_version, opened.head) = (stat.version, head),
-            Err(source) => {
-                // After any other error the node may list the new ledger, so it must not be deleted.
-                if source.is_bad_version() {
-                    if let Some(appender) = &appender {
-                        remove(context, appender.ledger()).await;
-                    }
-                    return Err(OpenError::Contended { name: name.to_owned() });
-                }
-                return Err(metadata_error(source));
-            }
-        }
-        if let Some(mut appender) = appender {
-            appender.cleanup.named();
-            opened.writing = Writing::Open { appender, opened_ms: options.now.monotonic_ms, roll: Roll::NotDue };
-        }
-        if opened.ledger_list.thinned() > 0 {
-            Box::pin(opened.load_remainders(context)).await.map_err(ledger_error)?;
-        }
-        let removals = join_all(empty.into_iter().map(|ledger| remove(context, ledger)));
-        opened.borrow_for_loading();
-        join(opened.load_cursors(context), removals).await.0?;
-        opened.borrow_after_loading();
-        Ok(opened)
-    }
-
-    /// Encodes the node one ledger at a time, because a copy of a long offloaded list takes many times its encoded size.
-    async fn whole_value(&self, is_open: bool) -> Bytes {
-        let mut value = Vec::new();
-        for (index, (ledger, summary)) in self.ledger_list.iter().enumerate() {
-            if !self.borrows(ledger) {
-                prost::encoding::message::encode(LEDGER_FIELD, &summary.to_info(ledger), &mut value);
-            }
-            pace(index).await;
-        }
-        value.extend(self.info_of(Vec::new(), self.terminated, is_open).encode_to_vec());
-        MANAGED_LEDGER_INFO.with_unknown(value, &self.unknown).into()
-    }
-
-    /// Reads which entries the thinned ledgers still have.
-    async fn load_remainders(&mut self, context: &Context) -> Result<(), LedgerError> {
-        let listed = |(ledger, part): (LedgerId, &LedgerSummary)| Some((ledger, part.remainder.as_ref()?.to_info()));
-        let (thinned, listed): (Vec<_>, Vec<_>) = self.ledger_list.iter().filter_map(listed).unzip();
-        let loaded = remainder::load(context, listed, &Remainders::new()).await?;
-        for ledger in thinned {
-            let part = self.ledger_list.get(ledger).cloned().unwrap_or_default();
-            let remainder = loaded.get(&part.stored_in(ledger)).cloned();
-            self.ledger_list.insert(ledger, LedgerSummary { remainder, ..part });
-        }
-        remainder::report_lost(&self.name, &loaded);
-        remainder::delete_replaced(context, &loaded).await;
-        Ok(())
-    }
-
-    async fn load_cursors(&mut self, context: &Context) -> Result<(), OpenError> {
-        let path = self.path();
-        let children = context.metadata.children(&path).await.map_err(|source| OpenError::Metadata { path, source })?;
-        for children in children.chunks(MAX_CONCURRENCY) {
-            // Wait for every load, even after an error: the write of a cancelled load might land after that of the next
-            // attempt.
-            for loaded in join_all(children.iter().map(|child| self.load_cursor(context, child))).await {
-                let Some(cursor) = loaded? else { continue };
-                self.last_cursor += 1;
-                self.cursors.insert(CursorId(self.last_cursor), cursors::CursorSlot::new(cursor, cursors::Phase::Live));
-            }
-        }
-        Ok(())
-    }
-
-    /// Finds out what `hulse node abandon` may have given up of a cursor that names ledgers. An older state loses its
-    /// reference to a compacted ledger that has been deleted since, for which readers would wait for ever.
-    async fn check_abandoned(&self, context: &Context, store: &mut Persistence) -> Result<Abandoned, LedgerError> {
-        let (ledger, properties) = (store.ledger_in_node, store.properties_mut());
-        let compacted = properties.iter().position(|property| property.name == "CompactedTopicLedger");
-        let has_obsolete = properties.iter().any(|property| property.name.starts_with(crate::OBSOLETE_LEDGER));
-        let mut abandoned = Abandoned::default();
-        if let Some(ledger) = ledger.filter(|_| compacted.is_some() || has_obsolete) {
-            abandoned.latest_state = is_abandoned(context, ledger).await? == Some(true);
-        }
-        if let Some(index) = compacted {
-            let ledger = LedgerId(properties[index].value);
-            let found = is_abandoned(context, ledger).await?;
-            abandoned.compacted_entries = found.unwrap_or(abandoned.latest_state);
-            if found.is_none() && abandoned.latest_state {
-                properties.remove(index);
-                tracing::error!(managed_ledger = %self.name, %ledger, "the successor of this compacted ledger was given up; compacted entries are lost unless the topic still has them");
-            }
-        }
-        Ok(abandoned)
-    }
-
-    /// Loads a cursor, or returns `None` if it was deleted in the meantime.
-    ///
-    /// The node is rewritten to increase its version before its content is trusted. A previous owner that is still
-    /// running can then no longer change it: its next write fences that owner instead of this one.
-    async fn load_cursor(&self, context: &Context, child: &str) -> Result<Option<Cursor>, OpenError> {
-        let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
-        let path = format!("{}/{child}", self.path());
-        let Some(node) = context.metadata.get(&path).await.map_err(|source| metadata_error(&path, source))? else {
-            return Ok(None);
-        };
-        let info = decode_node::<ManagedCursorInfo>(&node.value)
-            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
-        let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
-        let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
-        let version = match put {
-            Ok(stat) => stat.version,
-            Err(error) if error.is_bad_version() || error.is_not_found() => {
-                return Err(OpenError::Contended { name: self.name.to_string() });
-            }
-            Err(source) => return Err(metadata_error(&path, source)),
-        };
-        let mut store = Persistence::new(&info, unknown, version);
-        let mut is_current = store.ledger_in_node.is_none();
-        let acks = match store.ledger_in_node {
-            None => acks_of_info(&info, &self.ledger_list),
-            Some(ledger) => match replay(context, ledger, &self.ledger_list).await {
-                Ok(Some((replay, corruption))) => {
-                    is_current = corruption.is_none();
-                    if let Some(error) = corruption {
-                        tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %ErrorChain(&error),
-                                "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
-                    }
-                    store.counts.read_bytes = u32::try_from(replay.read_bytes).unwrap_or(u32::MAX);
-                    let (acks, attached) = replay.finish();
-                    store.set_extras(attached);
-                    acks
-                }
-                // The ledger was never written to, so the node has the position.
-                Ok(None) => {
-                    is_current = true;
-                    acks_of_info(&info, &self.ledger_list)
-                }
-                Err(ReplayError::Gone(error) | ReplayError::Corrupt(error)) => {
-                    tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %ErrorChain(&error),
-                            "cursor ledger is unreadable: falling back to the position in the metadata node, messages will be redelivered");
-                    acks_of_info(&info, &self.ledger_list)
-                }
-                Err(ReplayError::Temporary(source)) => {
-                    return Err(OpenError::Ledger { name: self.name.to_string(), source });
-                }
-            },
-        };
-        let checked = self.check_abandoned(context, &mut store).await;
-        let abandoned = checked.map_err(|source| OpenError::Ledger { name: self.name.to_string(), source })?;
-        is_current &= !abandoned.latest_state;
-        // The log may have the last copy of the lost entries, so the cursor must keep it from being trimmed.
-        let acks = if abandoned.compacted_entries { Acks::new(self.ledger_list.start()) } else { acks };
-        for ledger in if is_current { Vec::new() } else { store.spare_obsolete_ledgers() } {
-            tracing::warn!(managed_ledger = %self.name, cursor = %child, ledger, "keeping a compacted ledger, because the state that calls it obsolete may be outdated");
-        }
-        let name = decode_form(child).map_or_else(|| child.to_owned(), Cow::into_owned);
-        Ok(Some(Cursor::new(name, acks, Some(store))))
+        open_with(context, name, options, FirstLedger::AtOnce).await
     }
 
     /// Reads the stored metadata of a managed ledger and its cursors, whether it is open or not. Returns `None` if it
@@ -637,7 +210,7 @@ impl ManagedLedger {
     /// After a partial failure, each remaining ledger is either still listed in a node, and another call deletes it, or
     /// is unreferenced garbage.
     pub async fn delete(context: &Context, name: &str) -> Result<(), OpenError> {
-        Self::delete_from(context, name, None, &context.config.offload.store).await
+        delete_from(context, name, None, &context.config.offload.store).await
     }
 
     /// Works like [`ManagedLedger::delete`] for a managed ledger that was closed at this [`ManagedLedger::version`]. If
@@ -650,66 +223,449 @@ impl ManagedLedger {
         version: i64,
         store: &StoreSettings,
     ) -> Result<(), OpenError> {
-        Self::delete_from(context, name, Some(version), store).await
+        delete_from(context, name, Some(version), store).await
+    }
+}
+
+async fn open_with(
+    context: &Context,
+    name: &str,
+    options: OpenOptions,
+    first: FirstLedger,
+) -> Result<ManagedLedger, OpenError> {
+    let error = match open_once(context, name, options.clone(), first).await {
+        Err(error @ OpenError::Contended { .. }) => error,
+        opened => return opened,
+    };
+    match stored_list::read(&*context.metadata, name).await {
+        // The creation of the topic has written its empty node meanwhile, so there is no other owner.
+        Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() && !is_settled(&node.info) => {
+            open_once(context, name, options, first).await
+        }
+        Ok(_) | Err(_) => Err(error),
+    }
+}
+
+async fn open_once(
+    context: &Context,
+    name: &str,
+    options: OpenOptions,
+    first: FirstLedger,
+) -> Result<ManagedLedger, OpenError> {
+    let path = path_of(name);
+    let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
+    let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
+
+    let node = stored_list::read(&*context.metadata, name).await?;
+    // A node without a value is merely the parent of other nodes.
+    let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
+    let head = node.as_ref().and_then(|node| node.head.clone());
+    let before = node.as_ref().filter(|_| head.is_some()).map(|node| (node.value.clone(), node.pages.clone()));
+    let (mut info, unknown, version, created_ms) = match node {
+        Some(node) => {
+            let info = node.info;
+            let mut unknown = Vec::new();
+            let collect = |part: &[u8]| {
+                unknown.extend(MANAGED_LEDGER_INFO.unknown(part));
+                Ok::<(), Infallible>(())
+            };
+            let Ok(()) = in_parts(&node.value, collect).await;
+            let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
+            (info, unknown, Expected::Version(node.stat.version), created_ms)
+        }
+        None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
+        None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
+    };
+    if info.ledger_info.is_empty() && info.properties.is_empty() {
+        let property = |(key, value): &(String, String)| KeyValue { key: key.clone(), value: value.clone() };
+        info.properties = options.properties.iter().map(property).collect();
+    }
+    let (mut shadow, mut source) = Shadow::open(context, name, &mut info, options.now).await?.unzip();
+    check_offloaded(context, name, &info)?;
+
+    let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
+    let number = |key: &str| info.properties.iter().find(|property| property.key == key)?.value.parse::<u64>().ok();
+    let stored_index = number(NEXT_INDEX);
+    // Users can set this property too, and must not be able to make the index overflow.
+    let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
+    // Users could set this property on a new topic.
+    let last_used = last_ledger(&info).filter(|_| stored_index.is_some() && shadow.is_none());
+    let settled = last_used.filter(|_| is_settled(&info));
+    // These properties are regenerated whenever the node is written.
+    info.properties
+        .retain(|property| ![NEXT_INDEX, LAST_LEDGER, CREATED_MS, overlap::OVERLAP].contains(&&*property.key));
+    let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
+    let mut ledger_list = LedgerList::default();
+    last_used.into_iter().for_each(|ledger| ledger_list.note_used(ledger));
+    let takes_adds = terminated.is_none() && shadow.is_none();
+    let mut empty = Vec::new();
+    let (mut recovered, mut is_end_unknown) = (None, false);
+    // During a rollover, the ledger before the newest is open too.
+    let mut listed_open = None;
+    let count = info.ledger_info.len();
+    let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
+    for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
+        pace(index).await;
+        let ledger = LedgerId(ledger_info.ledger_id);
+        let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
+        let is_offloaded = ledger_info.offload_context.as_ref().is_some_and(|offload| offload.is_offloaded());
+        let has_left = is_offloaded || ledger_info.remainder.is_some();
+        let part = if is_closed && (index + 1 < count || terminated.is_some() || has_left || settled.is_some()) {
+            LedgerSummary {
+                entries: ledger_info.entries.unwrap_or(0) as u64,
+                bytes: ledger_info.size.unwrap_or(0) as u64,
+                closed_ms: ledger_info.timestamp.map(|ms| ms as u64),
+                offload_context: ledger_info.offload_context.map(Arc::new),
+                remainder: ledger_info.remainder.map(|info| Arc::new(Remainder::unread(info))),
+            }
+        } else {
+            // The node lists this ledger as open, so recovery determines its last entry.
+            listed_open = listed_open.or(Some(ledger).filter(|ledger| Some(*ledger) != newest));
+            let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
+            is_end_unknown |= found.is_end_unknown;
+            if found.is_end_unknown && found.had_write_cache {
+                let after = Position { ledger, entry: found.last };
+                write_cache::record_lost_tail(name, &mut info.properties, after, options.now);
+            }
+            if !found.last.is_none() {
+                recovered = Some((ledger, found.tail));
+            }
+            LedgerSummary {
+                entries: (found.last.0 + 1) as u64,
+                bytes: found.length,
+                closed_ms: Some(options.now.unix_ms),
+                offload_context: ledger_info.offload_context.map(Arc::new),
+                remainder: None,
+            }
+        };
+        // An empty ledger stays listed until it has a successor.
+        if part.entries > 0 || takes_adds && Some(ledger) == newest {
+            ledger_list.insert(ledger, part);
+        } else {
+            ledger_list.note_used(ledger);
+            empty.push(ledger);
+        }
+    }
+    if let Some(source) = &mut source {
+        source.last_own = ledger_list.newest().map(|(ledger, _)| ledger);
+    }
+    // The index continues after the last entry, even if the previous owner did not store it in the node.
+    let last = ledger_list.last();
+    let recovered = recovered.filter(|(ledger, _)| *ledger == last.ledger).map(|(_, tail)| tail);
+    let tail =
+        match (recovered, ledger_list.get(last.ledger).filter(|part| part.entries > 0).map(LedgerSummary::offloaded)) {
+            _ if settled.is_some() => LedgerTail { next_index: Some(0), lost_entries: 0 },
+            (Some(tail), _) => tail,
+            (None, None) => LedgerTail { next_index: Some(last_in_pulsar.map_or(0, |last| last + 1)), lost_entries: 0 },
+            // The index was stored when the ledger was thinned.
+            (None, Some(None)) if ledger_list.get_thinned(last.ledger).is_some() => {
+                LedgerTail { next_index: Some(0), lost_entries: 0 }
+            }
+            (None, Some(None)) => LedgerTail::read(context, last.ledger, last.entry).await.map_err(ledger_error)?,
+            // Hulse stored the index when it offloaded the ledger, so the topic opens while its store is down.
+            (None, Some(Some(offload))) if offload.driver_property(WRITTEN_BY).is_some() => {
+                LedgerTail { next_index: Some(0), lost_entries: 0 }
+            }
+            (None, Some(Some(offload))) => {
+                let offloaded = vec![(last.ledger, offload.clone())];
+                let locations =
+                    LedgerLocations { name: name.into(), config: config.clone(), offloaded, thinned: Vec::new() };
+                let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
+                let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
+                let next_index = entries.first().and_then(Entry::indexes).map(|indexes| indexes.end);
+                LedgerTail { next_index, lost_entries: 0 }
+            }
+        };
+    let is_unique = config.adds_entry_metadata && config.max_messages_per_entry.is_some();
+    let mut next_index = match stored_index {
+        Some(stored) if is_unique && tail == LedgerTail::default() => {
+            let after = after_unindexed(context, &ledger_list, &config, stored, recovered.is_some());
+            Box::pin(after).await.map_err(ledger_error)?
+        }
+        Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
+    };
+    // A restore of the metadata skips from the stored index, which the last entries may have passed.
+    if let Some(skipped) = info.properties.iter().find(|property| property.key == SKIPPED)
+        && let skipped = parse_skipped(&skipped.value)
+        && let Some(used) = tail.next_index.filter(|used| *used > before_skipped(&skipped, next_index))
+    {
+        record_skipped(&mut info, used..next_index);
+    }
+    let has_readers = terminated.is_none() && has_offsets(&info);
+    // A log without a ledger takes an id, so that its positions follow those of any former one. After a loss it does
+    // so too, so that the next opening does not find the same loss.
+    let mut needs_id = newest.or(last_used).is_none() || has_readers && tail.lost_entries > 0;
+    if has_readers && newest.or(last_used).is_some() && (tail.lost_entries == 0 || is_end_unknown) {
+        let is_before = async |path| match settled {
+            Some(last) => Box::pin(was_settled_before(context, path, last, &config)).await,
+            None => Box::pin(had_single_copy_before(context, path, [listed_open, newest])).await,
+        };
+        let has_lost = is_end_unknown || is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
+        if has_lost || is_before(LedgersRoot::default().crashed_before()).await.map_err(ledger_error)? {
+            let recorded = record_truncation(&*context.metadata, &mut info, next_index, options.now.unix_ms);
+            Box::pin(recorded).await.map_err(metadata_error)?;
+            needs_id = true;
+        }
+        if has_lost {
+            tracing::warn!(
+                managed_ledger = name,
+                "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice"
+            );
+            record_skipped(&mut info, next_index..next_index + MAX_MESSAGES_PER_LEDGER);
+            next_index += MAX_MESSAGES_PER_LEDGER;
+        }
     }
 
-    async fn delete_from(
-        context: &Context,
-        name: &str,
-        closed_at: Option<i64>,
-        store: &StoreSettings,
-    ) -> Result<(), OpenError> {
-        let path = path_of(name);
-        let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
-        let contended = || OpenError::Contended { name: name.to_owned() };
-        let Some(mut node) = stored_list::read(&*context.metadata, name).await? else { return Ok(()) };
-        let found = node.stat.version;
-        if closed_at.is_some_and(|version| version != found) {
-            return Err(contended());
-        }
-        let mut info = node.info;
-        shadow::drop_borrowed_ledgers(context, name, &mut info).await?;
-        // Deleting it would leave such data in tiered storage forever.
-        check_offloaded(context, name, &info)?;
-        // Increase the version first. With a concurrent open, one of the two operations then fails before any cursor is
-        // deleted.
-        node.stat = match context.metadata.put(&path, node.node, Expected::Version(found)).await {
-            Err(error) if error.is_bad_version() => return Err(contended()),
-            claimed => claimed.map_err(metadata_error)?,
-        };
-        let managed_ledger = Arc::from(name);
-        let deletion = |ledger: &LedgerInfo| {
-            let offload = Arc::new(ledger.offload_context.clone()?);
-            Deletion::of_objects(&managed_ledger, LedgerId(ledger.ledger_id), offload, store)
-        };
-        let offloaded: Vec<Deletion> = info.ledger_info.iter().filter_map(deletion).collect();
-        deletions::record(context, &offloaded).await.map_err(metadata_error)?;
-        for child in context.metadata.children(&path).await.map_err(metadata_error)? {
-            let child = format!("{path}/{child}");
-            let node = context.metadata.get(&child).await.map_err(metadata_error)?;
-            context.metadata.delete_recursive(&child).await.map_err(metadata_error)?;
-            let cursor = node.and_then(|node| decode_node::<ManagedCursorInfo>(&node.value).ok());
-            if let Some(cursor) = cursor.filter(|cursor| cursor.cursors_ledger_id >= 0) {
-                remove(context, LedgerId(cursor.cursors_ledger_id)).await;
+    let properties = Properties::new(info.properties);
+    let mut log = Log {
+        name: name.into(),
+        owner: options.owner,
+        config,
+        created_ms,
+        ledger_list,
+        properties,
+        terminated,
+        source,
+    };
+    let mut writer = Writer::new(options.now, &log, next_index);
+    let mut appender = None;
+    if takes_adds && first == FirstLedger::AtOnce {
+        let previous = Some(log.ledger_list.highest_id()).filter(|_| !needs_id);
+        let custom = custom_metadata(&log.config, name, None);
+        match task::create_ledger(context, previous, log.config.quorums, custom).await {
+            Ok(created) => appender = Some(created),
+            Err(error) => {
+                tracing::warn!(managed_ledger = name, error = %ErrorChain(&error), "cannot create the next ledger, trying again");
+                // The caller learns of it from `write_failure`.
+                let cause = WriteFailure::NoLedger(Arc::new(error));
+                writer.interrupt(cause, options.now.monotonic_ms + RETRY_MS, &mut Effects::new());
             }
         }
-        match context.metadata.delete(&path, Expected::Version(node.stat.version)).await {
-            Err(error) if error.is_bad_version() => return Err(contended()),
-            Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
-            _ => {}
-        }
-        if let Err(error) = stored_list::delete_leftover_pages(&*context.metadata, name).await {
-            tracing::debug!(managed_ledger = name, %error, "cannot delete the pages of the ledger list now");
-        }
-        for ledgers in info.ledger_info.chunks(MAX_CONCURRENCY) {
-            join_all(ledgers.iter().map(|ledger| remove(context, LedgerId(ledger.stored_in())))).await;
-        }
-        // The deletion of the topic does not wait for a store that may be down.
-        if let Some(tiered) = context.tiered.as_ref().filter(|_| !offloaded.is_empty()) {
-            tiered.retry_deletions(context);
-        }
-        Ok(())
     }
+    if let Some(appender) = &mut appender {
+        appender.cleanup.naming(version);
+        if let Some((unused, _)) = log.ledger_list.newest().filter(|(_, part)| part.entries == 0) {
+            log.ledger_list.remove(unused);
+            empty.push(unused);
+        }
+        log.ledger_list.insert(appender.ledger(), LedgerSummary::default());
+    } else if takes_adds && needs_id {
+        log.ledger_list.note_used(context.ledgers.allocate_id().await.map_err(ledger_error)?);
+    }
+    // Write the node even if nothing in it changes, because the new version fences earlier owners.
+    let mut node = NodeWriter::new(head, unknown, context.ledgers.new_token());
+    if let Err(source) = node.claim(&*context.metadata, &log, next_index, version, before).await {
+        // After any other error the node may list the new ledger, so it must not be deleted.
+        if !source.is_bad_version() {
+            return Err(metadata_error(source));
+        }
+        if let Some(appender) = &appender {
+            remove(context, appender.ledger()).await;
+        }
+        return Err(OpenError::Contended { name: name.to_owned() });
+    }
+    if let Some(appender) = appender {
+        writer.begin(options.now, appender);
+    }
+    if log.ledger_list.thinned() > 0 {
+        Box::pin(load_remainders(context, &mut log)).await.map_err(ledger_error)?;
+    }
+    let removals = join_all(empty.into_iter().map(|ledger| remove(context, ledger)));
+    if let Some(shadow) = &shadow {
+        shadow.borrow_for_loading(&mut log);
+    }
+    let cursors = join(load_cursors(context, &log, options.now), removals).await.0?;
+    if let Some(shadow) = &mut shadow {
+        shadow.borrow_after_loading(&mut log, &cursors);
+    }
+    Ok(ManagedLedger {
+        log,
+        life: Lifecycle::default(),
+        writer,
+        node,
+        cursors,
+        reader: Reader::new(Arc::clone(&context.cache)),
+        searches: Searches::default(),
+        trimmer: Trimmer::new(),
+        gaps: Gaps::new(last.ledger),
+        carrier: None,
+        offloader: None,
+        shadow,
+    })
+}
+
+/// Reads which entries the thinned ledgers still have.
+async fn load_remainders(context: &Context, log: &mut Log) -> Result<(), LedgerError> {
+    let listed = |(ledger, part): (LedgerId, &LedgerSummary)| Some((ledger, part.remainder.as_ref()?.to_info()));
+    let (thinned, listed): (Vec<_>, Vec<_>) = log.ledger_list.iter().filter_map(listed).unzip();
+    let loaded = remainder::load(context, listed, &Remainders::new()).await?;
+    for ledger in thinned {
+        let part = log.ledger_list.get(ledger).cloned().unwrap_or_default();
+        let remainder = loaded.get(&part.stored_in(ledger)).cloned();
+        log.ledger_list.insert(ledger, LedgerSummary { remainder, ..part });
+    }
+    remainder::report_lost(&log.name, &loaded);
+    remainder::delete_replaced(context, &loaded).await;
+    Ok(())
+}
+
+async fn load_cursors(context: &Context, log: &Log, now: Now) -> Result<Cursors, OpenError> {
+    let mut cursors = Cursors::new(now);
+    let path = log.path();
+    let children = context.metadata.children(&path).await.map_err(|source| OpenError::Metadata { path, source })?;
+    for children in children.chunks(MAX_CONCURRENCY) {
+        // Wait for every load, even after an error: the write of a cancelled load might land after that of the next
+        // attempt.
+        for loaded in join_all(children.iter().map(|child| load_cursor(context, log, child))).await {
+            let Some(cursor) = loaded? else { continue };
+            cursors.insert_loaded(cursor);
+        }
+    }
+    Ok(cursors)
+}
+
+/// Finds out what `hulse node abandon` may have given up of a cursor that names ledgers. An older state loses its
+/// reference to a compacted ledger that has been deleted since, for which readers would wait for ever.
+async fn check_abandoned(context: &Context, log: &Log, store: &mut Persistence) -> Result<Abandoned, LedgerError> {
+    let (ledger, properties) = (store.ledger_in_node, store.properties_mut());
+    let compacted = properties.iter().position(|property| property.name == "CompactedTopicLedger");
+    let has_obsolete = properties.iter().any(|property| property.name.starts_with(crate::OBSOLETE_LEDGER));
+    let mut abandoned = Abandoned::default();
+    if let Some(ledger) = ledger.filter(|_| compacted.is_some() || has_obsolete) {
+        abandoned.latest_state = is_abandoned(context, ledger).await? == Some(true);
+    }
+    if let Some(index) = compacted {
+        let ledger = LedgerId(properties[index].value);
+        let found = is_abandoned(context, ledger).await?;
+        abandoned.compacted_entries = found.unwrap_or(abandoned.latest_state);
+        if found.is_none() && abandoned.latest_state {
+            properties.remove(index);
+            tracing::error!(managed_ledger = %log.name, %ledger, "the successor of this compacted ledger was given up; compacted entries are lost unless the topic still has them");
+        }
+    }
+    Ok(abandoned)
+}
+
+/// Loads a cursor, or returns `None` if it was deleted in the meantime.
+///
+/// The node is rewritten to increase its version before its content is trusted. A previous owner that is still
+/// running can then no longer change it: its next write fences that owner instead of this one.
+async fn load_cursor(context: &Context, log: &Log, child: &str) -> Result<Option<Cursor>, OpenError> {
+    let metadata_error = |path: &str, source| OpenError::Metadata { path: path.to_owned(), source };
+    let path = format!("{}/{child}", log.path());
+    let Some(node) = context.metadata.get(&path).await.map_err(|source| metadata_error(&path, source))? else {
+        return Ok(None);
+    };
+    let info = decode_node::<ManagedCursorInfo>(&node.value)
+        .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+    let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
+    let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
+    let version = match put {
+        Ok(stat) => stat.version,
+        Err(error) if error.is_bad_version() || error.is_not_found() => {
+            return Err(OpenError::Contended { name: log.name.to_string() });
+        }
+        Err(source) => return Err(metadata_error(&path, source)),
+    };
+    let mut store = Persistence::new(&info, unknown, version);
+    let mut is_current = store.ledger_in_node.is_none();
+    let acks = match store.ledger_in_node {
+        None => acks_of_info(&info, &log.ledger_list),
+        Some(ledger) => match replay(context, ledger, &log.ledger_list).await {
+            Ok(Some((replay, corruption))) => {
+                is_current = corruption.is_none();
+                if let Some(error) = corruption {
+                    tracing::error!(managed_ledger = %log.name, cursor = %child, %ledger, error = %ErrorChain(&error),
+                            "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
+                }
+                store.counts.read_bytes = u32::try_from(replay.read_bytes).unwrap_or(u32::MAX);
+                let (acks, attached) = replay.finish();
+                store.set_extras(attached);
+                acks
+            }
+            // The ledger was never written to, so the node has the position.
+            Ok(None) => {
+                is_current = true;
+                acks_of_info(&info, &log.ledger_list)
+            }
+            Err(ReplayError::Gone(error) | ReplayError::Corrupt(error)) => {
+                tracing::error!(managed_ledger = %log.name, cursor = %child, %ledger, error = %ErrorChain(&error),
+                        "cursor ledger is unreadable: falling back to the position in the metadata node, messages will be redelivered");
+                acks_of_info(&info, &log.ledger_list)
+            }
+            Err(ReplayError::Temporary(source)) => {
+                return Err(OpenError::Ledger { name: log.name.to_string(), source });
+            }
+        },
+    };
+    let checked = check_abandoned(context, log, &mut store).await;
+    let abandoned = checked.map_err(|source| OpenError::Ledger { name: log.name.to_string(), source })?;
+    is_current &= !abandoned.latest_state;
+    // The log may have the last copy of the lost entries, so the cursor must keep it from being trimmed.
+    let acks = if abandoned.compacted_entries { Acks::new(log.ledger_list.start()) } else { acks };
+    for ledger in if is_current { Vec::new() } else { store.spare_obsolete_ledgers() } {
+        tracing::warn!(managed_ledger = %log.name, cursor = %child, ledger, "keeping a compacted ledger, because the state that calls it obsolete may be outdated");
+    }
+    let name = decode_form(child).map_or_else(|| child.to_owned(), Cow::into_owned);
+    Ok(Some(Cursor::new(name, acks, Some(store))))
+}
+
+async fn delete_from(
+    context: &Context,
+    name: &str,
+    closed_at: Option<i64>,
+    store: &StoreSettings,
+) -> Result<(), OpenError> {
+    let path = path_of(name);
+    let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
+    let contended = || OpenError::Contended { name: name.to_owned() };
+    let Some(mut node) = stored_list::read(&*context.metadata, name).await? else { return Ok(()) };
+    let found = node.stat.version;
+    if closed_at.is_some_and(|version| version != found) {
+        return Err(contended());
+    }
+    let mut info = node.info;
+    shadow::drop_borrowed_ledgers(context, name, &mut info).await?;
+    // Deleting it would leave such data in tiered storage forever.
+    check_offloaded(context, name, &info)?;
+    // Increase the version first. With a concurrent open, one of the two operations then fails before any cursor is
+    // deleted.
+    node.stat = match context.metadata.put(&path, node.node, Expected::Version(found)).await {
+        Err(error) if error.is_bad_version() => return Err(contended()),
+        claimed => claimed.map_err(metadata_error)?,
+    };
+    let managed_ledger = Arc::from(name);
+    let deletion = |ledger: &LedgerInfo| {
+        let offload = Arc::new(ledger.offload_context.clone()?);
+        Deletion::of_objects(&managed_ledger, LedgerId(ledger.ledger_id), offload, store)
+    };
+    let offloaded: Vec<Deletion> = info.ledger_info.iter().filter_map(deletion).collect();
+    deletions::record(context, &offloaded).await.map_err(metadata_error)?;
+    for child in context.metadata.children(&path).await.map_err(metadata_error)? {
+        let child = format!("{path}/{child}");
+        let node = context.metadata.get(&child).await.map_err(metadata_error)?;
+        context.metadata.delete_recursive(&child).await.map_err(metadata_error)?;
+        let cursor = node.and_then(|node| decode_node::<ManagedCursorInfo>(&node.value).ok());
+        if let Some(cursor) = cursor.filter(|cursor| cursor.cursors_ledger_id >= 0) {
+            remove(context, LedgerId(cursor.cursors_ledger_id)).await;
+        }
+    }
+    match context.metadata.delete(&path, Expected::Version(node.stat.version)).await {
+        Err(error) if error.is_bad_version() => return Err(contended()),
+        Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
+        _ => {}
+    }
+    if let Err(error) = stored_list::delete_leftover_pages(&*context.metadata, name).await {
+        tracing::debug!(managed_ledger = name, %error, "cannot delete the pages of the ledger list now");
+    }
+    for ledgers in info.ledger_info.chunks(MAX_CONCURRENCY) {
+        join_all(ledgers.iter().map(|ledger| remove(context, LedgerId(ledger.stored_in())))).await;
+    }
+    // The deletion of the topic does not wait for a store that may be down.
+    if let Some(tiered) = context.tiered.as_ref().filter(|_| !offloaded.is_empty()) {
+        tiered.retry_deletions(context);
+    }
+    Ok(())
 }
 
 /// Why a cursor ledger could not be replayed.

@@ -13,11 +13,12 @@ use prost::Message;
 use pulsar_proto::TopicName;
 
 use super::info::NEXT_INDEX;
+use super::log::Source;
 use super::opening::stored_ledgers;
 use super::*;
 use crate::effect::ReadError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo};
-use crate::ledger_list::LedgerSummary;
+
 use crate::remainder::{self, Remainders};
 use crate::stored_list::{path_of, properties_of};
 use crate::task::Context;
@@ -34,10 +35,6 @@ const REFRESH_MS: u64 = 10_000;
 
 /// What a shadow knows about its source.
 pub(super) struct Shadow {
-    /// The name of the source's managed ledger.
-    source: Arc<str>,
-    /// The newest ledger that belongs to the shadow itself. Only a shadow that once stored copies has any.
-    last_own: Option<LedgerId>,
     announced: Position,
     /// The ledgers of the source when its node was last read.
     of_source: SourceLedgers,
@@ -46,6 +43,7 @@ pub(super) struct Shadow {
     read_at: u64,
     /// Reads that have found no ledger. They are answered once the node has shown whether the source has trimmed it.
     failed_reads: Vec<(Position, ReadError)>,
+    failed_listings: LogThrottle,
 }
 
 /// The ledgers that the node of a source lists.
@@ -90,7 +88,7 @@ impl Shadow {
         name: &str,
         info: &mut ManagedLedgerInfo,
         now: Now,
-    ) -> Result<Option<Box<Shadow>>, OpenError> {
+    ) -> Result<Option<(Box<Shadow>, Box<Source>)>, OpenError> {
         let property = |key: &str| info.properties.iter().find(|property| property.key == key);
         let Some(source) = property(SHADOW_SOURCE).and_then(|source| TopicName::parse(&source.value).ok()) else {
             return Ok(None);
@@ -105,33 +103,25 @@ impl Shadow {
         let announced = stored.or(listed).unwrap_or(Position::EARLIEST);
         drop_borrowed_ledgers(context, name, info).await?;
         let source = source.managed_ledger_name();
-        Ok(Some(Box::new(Shadow {
+        let shadow = Box::new(Shadow {
             of_source: Box::pin(SourceLedgers::read(context, &source, &Remainders::new())).await?,
-            source: source.into(),
-            last_own: None,
+
             announced,
             is_reading: false,
             read_at: now.monotonic_ms + REFRESH_MS,
             failed_reads: Vec::new(),
-        })))
+            failed_listings: LogThrottle::default(),
+        });
+        Ok(Some((shadow, Box::new(Source { name: source.into(), last_own: None }))))
     }
 
-    /// Notes the ledgers with entries that the shadow's own node lists.
-    pub(super) fn owning(mut self: Box<Self>, own: &LedgerList) -> Box<Self> {
-        self.last_own = own.iter().next_back().map(|(ledger, _)| ledger);
-        self
-    }
-
-    fn borrows(&self, ledger: LedgerId) -> bool {
-        self.last_own.is_none_or(|own| ledger > own)
-    }
-
-    /// Replaces the borrowed ledgers of `list` with those of the source up to `end`.
-    fn borrow(&self, list: &mut LedgerList, end: Position) {
-        let before = std::mem::take(list);
+    /// Replaces the borrowed ledgers of the log with those of the source up to `end`.
+    fn borrow(&self, log: &mut Log, end: Position) {
+        let before = std::mem::take(&mut log.ledger_list);
+        let mut list = LedgerList::default();
         before
             .iter()
-            .filter(|(ledger, _)| !self.borrows(*ledger))
+            .filter(|(ledger, _)| !log.borrows(*ledger))
             .for_each(|(own, part)| list.insert(own, part.clone()));
         // A source without entries announces the position before its next one.
         if end.entry.is_none() {
@@ -139,7 +129,7 @@ impl Shadow {
         }
         for listed in &self.of_source.listed {
             let ledger = LedgerId(listed.ledger_id);
-            if !self.borrows(ledger) || ledger > end.ledger {
+            if !log.borrows(ledger) || ledger > end.ledger {
                 continue;
             }
             let closed = listed.timestamp.filter(|ms| *ms > 0).zip(listed.entries.map(|entries| entries as u64));
@@ -163,136 +153,110 @@ impl Shadow {
                 break;
             }
         }
+        log.ledger_list = list;
+    }
+
+    /// Lists all closed ledgers of the source, because the cursors that are about to be loaded may refer to any of them.
+    pub(super) fn borrow_for_loading(&self, log: &mut Log) {
+        self.borrow(log, Position::LATEST);
+    }
+
+    /// Limits the list to what has been announced, which includes all that a cursor has acknowledged.
+    pub(super) fn borrow_after_loading(&mut self, log: &mut Log, cursors: &Cursors) {
+        for acks in cursors.slots().map(cursors::CursorSlot::acks) {
+            let ranges = acks.ranges().map(|(ledger, _, last)| Position::new(ledger.0, last));
+            let acked = ranges.chain(acks.partial().map(|(position, _)| position));
+            self.announced = acked.fold(self.announced.max(acks.mark_delete()), Position::max);
+        }
+        self.borrow(log, self.announced);
+    }
+
+    /// Reads the source's node if that is due.
+    pub(super) fn drive(&mut self, now: Now, log: &Log, life: &Lifecycle, out: &mut Effects) {
+        if life.is_serving() && !self.is_reading && self.read_at <= now.monotonic_ms {
+            (self.is_reading, self.read_at) = (true, now.monotonic_ms + REFRESH_MS);
+            let managed_ledger = log.source.as_ref().expect("a shadow has a source").name.clone();
+            run(out, Purpose::Source, Work::ListLedgers { managed_ledger, known: self.of_source.remainders.clone() });
+        }
+    }
+
+    /// Holds back a read that has failed because its data is gone. If the source has trimmed it, the readers get the error
+    /// when this log does not contain their position any more.
+    pub(super) fn read_found_nothing(&mut self, first: Position, error: ReadError) {
+        self.failed_reads.push((first, error));
+        self.read_at = 0;
+    }
+
+    /// Takes the ledgers that the source's node lists. Returns `false` if it could not be read.
+    fn follow(&mut self, now: Now, result: Result<SourceLedgers, OpenError>, log: &mut Log) -> bool {
+        self.is_reading = false;
+        match result {
+            Ok(ledgers) => self.of_source = ledgers,
+            Err(error) => {
+                if self.failed_listings.failed() {
+                    tracing::warn!(managed_ledger = %log.name, error = %ErrorChain(&error), "cannot read the ledgers of the shadow topic's source, trying again");
+                }
+                self.read_at = now.monotonic_ms + RETRY_MS;
+                return false;
+            }
+        }
+        self.failed_listings.succeeded();
+        self.borrow(log, self.announced);
+        // The source writes to its next ledger before it has recorded the end of the previous one.
+        if self.of_source.listed.iter().rev().nth(1).is_some_and(|previous| previous.entries.is_none()) {
+            self.read_at = self.read_at.min(now.monotonic_ms + RETRY_MS / 2);
+        }
+        true
     }
 }
 
 impl ManagedLedger {
-    /// Whether this managed ledger was opened as a shadow's, and so takes announcements instead of entries.
-    #[must_use]
-    pub fn is_shadow(&self) -> bool {
-        self.shadow.is_some()
-    }
-
     /// Makes the source's entries up to and including `end` visible. [`Effect::NewEntries`] follows, now or later.
     ///
     /// Returns the position up to which no durable cursor of the shadow needs the source's entries.
     pub fn announce(&mut self, now: Now, end: Position, out: &mut Effects) -> Position {
         if let Some(shadow) = self.shadow.as_mut().filter(|shadow| end > shadow.announced) {
             shadow.announced = end;
-            let last = self.ledger_list.iter().next_back().map(|(ledger, _)| ledger);
-            match self.ledger_list.get_mut(end.ledger).filter(|_| last == Some(end.ledger)) {
-                Some(part) if shadow.borrows(end.ledger) && part.remainder.is_none() => {
+            let last = self.log.ledger_list.iter().next_back().map(|(ledger, _)| ledger);
+            let is_borrowed = self.log.borrows(end.ledger);
+            match self.log.ledger_list.get_mut(end.ledger).filter(|_| last == Some(end.ledger)) {
+                Some(part) if is_borrowed && part.remainder.is_none() => {
                     part.entries = (end.entry.0 + 1) as u64;
                     out.push(Effect::NewEntries);
                 }
                 Some(_) | None => {
                     shadow.read_at = 0;
-                    self.drive_shadow(now, out);
+                    shadow.drive(now, &self.log, &self.life, out);
                 }
             }
         }
-        if !self.is_shadow() {
+        if !self.log.is_shadow() {
             return Position::EARLIEST;
         }
-        self.slowest_durable().map_or(end, |slowest| slowest.min(end))
-    }
-
-    /// Whether the ledger belongs to the source of this shadow.
-    pub(super) fn borrows(&self, ledger: LedgerId) -> bool {
-        self.shadow.as_ref().is_some_and(|shadow| shadow.borrows(ledger))
-    }
-
-    /// The managed ledger whose node says where this ledger is.
-    pub(super) fn lister_of(&self, ledger: Option<LedgerId>) -> &Arc<str> {
-        let borrowing = self.shadow.as_ref().filter(|shadow| ledger.is_some_and(|ledger| shadow.borrows(ledger)));
-        borrowing.map_or(&self.name, |shadow| &shadow.source)
-    }
-
-    /// Lists all closed ledgers of the source, because the cursors that are about to be loaded may refer to any of them.
-    pub(super) fn borrow_for_loading(&mut self) {
-        if let Some(shadow) = &self.shadow {
-            shadow.borrow(&mut self.ledger_list, Position::LATEST);
-        }
-    }
-
-    /// Limits the list to what has been announced, which includes all that a cursor has acknowledged.
-    pub(super) fn borrow_after_loading(&mut self) {
-        let Some(shadow) = &mut self.shadow else { return };
-        for acks in self.cursors.values().map(|slot| &slot.cursor.acks) {
-            let ranges = acks.ranges().map(|(ledger, _, last)| Position::new(ledger.0, last));
-            let acked = ranges.chain(acks.partial().map(|(position, _)| position));
-            shadow.announced = acked.fold(shadow.announced.max(acks.mark_delete()), Position::max);
-        }
-        shadow.borrow(&mut self.ledger_list, shadow.announced);
-    }
-
-    fn is_following_source(&self) -> bool {
-        matches!(self.writing, Writing::Borrowing) && self.closing.is_none()
-    }
-
-    /// Reads the source's node if that is due.
-    pub(super) fn drive_shadow(&mut self, now: Now, out: &mut Effects) {
-        let is_open = self.is_following_source();
-        let Some(shadow) = self.shadow.as_mut().filter(|_| is_open) else { return };
-        if !shadow.is_reading && shadow.read_at <= now.monotonic_ms {
-            (shadow.is_reading, shadow.read_at) = (true, now.monotonic_ms + REFRESH_MS);
-            let known = shadow.of_source.remainders.clone();
-            run(out, Purpose::Source, Work::ListLedgers { managed_ledger: shadow.source.clone(), known });
-        }
-    }
-
-    /// Handles a read that has failed because its data is gone. If the source has trimmed it, the readers get the error
-    /// when this log does not contain their position any more.
-    pub(super) fn read_found_nothing(&mut self, now: Now, first: Position, error: ReadError, out: &mut Effects) {
-        let is_open = self.is_following_source();
-        match self.shadow.as_mut().filter(|shadow| is_open && shadow.borrows(first.ledger)) {
-            Some(shadow) => {
-                shadow.failed_reads.push((first, error));
-                shadow.read_at = 0;
-                self.drive_shadow(now, out);
-            }
-            None => self.read_finished(first, Err(error), out),
-        }
+        self.cursors.slowest_durable().map_or(end, |slowest| slowest.min(end))
     }
 
     pub(super) fn source_was_read(&mut self, now: Now, result: Result<SourceLedgers, OpenError>, out: &mut Effects) {
-        self.follow_source(now, result, out);
-        let is_open = self.is_following_source();
-        // If the node is due again, what was just read may be older than the failures.
-        let Some(shadow) = self.shadow.as_mut().filter(|shadow| shadow.read_at != 0 || !is_open) else { return };
-        for (first, error) in std::mem::take(&mut shadow.failed_reads) {
-            self.read_finished(first, Err(error), out);
-        }
-    }
-
-    fn follow_source(&mut self, now: Now, result: Result<SourceLedgers, OpenError>, out: &mut Effects) {
         let before = self.last_confirmed();
-        let Some(shadow) = &mut self.shadow else { return };
-        shadow.is_reading = false;
-        match result {
-            Ok(ledgers) => shadow.of_source = ledgers,
-            Err(error) => {
-                if self.failed_recoveries.failed() {
-                    tracing::warn!(managed_ledger = %self.name, error = %ErrorChain(&error), "cannot read the ledgers of the shadow topic's source, trying again");
-                }
-                shadow.read_at = now.monotonic_ms + RETRY_MS;
-                return;
+        let shadow = self.shadow.as_mut().expect("only a shadow reads a source");
+        let has_followed = shadow.follow(now, result, &mut self.log);
+        let announced = shadow.announced.to_string();
+        // If the node is due again, what was just read may be older than the failures.
+        let is_current = shadow.read_at != 0 || !self.life.is_serving();
+        let failed_reads = if is_current { std::mem::take(&mut shadow.failed_reads) } else { Vec::new() };
+        if has_followed {
+            self.reader.drop_before(self.log.ledger_list.start());
+            self.cursors.normalize(&self.log.ledger_list);
+            if self.last_confirmed() != before {
+                out.push(Effect::NewEntries);
+            }
+            if self.node_access() == NodeAccess::Free && self.property(ANNOUNCED) != Some(&announced) {
+                self.log.properties.change(&[(ANNOUNCED.to_owned(), Some(announced))]);
+                self.write_node(NodeWrite::of(InfoChange::OwnProperty), out);
             }
         }
-        self.failed_recoveries.succeeded();
-        shadow.borrow(&mut self.ledger_list, shadow.announced);
-        // The source writes to its next ledger before it has recorded the end of the previous one.
-        if shadow.of_source.listed.iter().rev().nth(1).is_some_and(|previous| previous.entries.is_none()) {
-            shadow.read_at = shadow.read_at.min(now.monotonic_ms + RETRY_MS / 2);
-        }
-        let announced = shadow.announced.to_string();
-        self.cache.drop_before(self.ledger_list.start());
-        self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));
-        if self.last_confirmed() != before {
-            out.push(Effect::NewEntries);
-        }
-        if self.may_change_node() && self.property(ANNOUNCED) != Some(&announced) {
-            self.put_own_property(ANNOUNCED, announced, out);
+        for (first, error) in failed_reads {
+            self.reader.read_finished(&self.log, first, Err(error), out);
         }
     }
 }

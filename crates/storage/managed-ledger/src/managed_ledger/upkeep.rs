@@ -12,18 +12,19 @@ impl ManagedLedger {
     /// The time may have passed. It only schedules a look, and permits no deletion.
     #[must_use]
     pub fn next_upkeep_ms(&self) -> Option<u64> {
-        if self.is_shadow() {
+        if self.log.is_shadow() {
             return None;
         }
-        let age = self.config.max_rollover_time;
-        let rollover_ms = (!age.is_zero()).then(|| after(self.ledger_created_ms, age));
-        // The last ledger is never deleted, and that of a terminated topic gets no successor.
-        let stays = self.terminated.is_some() && self.ledger_list.len() == 1;
-        let trim_ms = next_trim_ms(&self.ledger_list, &self.config, self.slowest_durable(), rollover_ms);
+        let age = self.log.config.max_rollover_time;
+        let rollover_ms = (!age.is_zero()).then(|| after(self.writer.ledger_created_ms(), age));
+        // The last ledger of a terminated topic is never deleted.
+        let stays = self.log.terminated.is_some() && self.log.ledger_list.len() == 1;
+        let trim_ms =
+            next_trim_ms(&self.log.ledger_list, &self.log.config, self.cursors.slowest_durable(), rollover_ms);
         trim_ms
             .filter(|_| !stays)
             .into_iter()
-            .chain(next_offload_ms(&self.ledger_list, &self.config, rollover_ms))
+            .chain(next_offload_ms(&self.log.ledger_list, &self.log.config, rollover_ms))
             .min()
     }
 }

@@ -22,15 +22,8 @@ const MIN_PART_BYTES: u64 = 1 << 20;
 impl ManagedLedger {
     /// Starts a rollover, unless the open ledger is empty or none is possible now.
     pub fn request_rollover(&mut self, out: &mut Effects) {
-        let has_entries = self.ledger_list.iter().next_back().is_some_and(|(_, part)| part.entries > 0);
-        if has_entries
-            && self.is_writable()
-            && self.has_few_ledgers()
-            && let Writing::Open { roll: roll @ Roll::NotDue, .. } = &mut self.writing
-        {
-            *roll = Roll::Creating;
-            run(out, Purpose::NextLedger, self.data_ledger());
-        }
+        let (writer, mut cx) = self.writer_mut();
+        writer.request_rollover(&mut cx, out);
     }
 
     /// Rolls over a ledger that is large for a disk with `spare_bytes` left. Its consumed entries could otherwise fill it.
@@ -38,72 +31,85 @@ impl ManagedLedger {
     /// Settings that ask for larger ledgers hold. Readers without a durable cursor miss what is trimmed before they have
     /// read it, so they keep the ledger open too.
     pub fn roll_over_for_space(&mut self, spare_bytes: u64, out: &mut Effects) {
-        let Writing::Open { appender, .. } = &self.writing else { return };
+        let Writing::Open { appender, .. } = &self.writer.writing else { return };
         if appender.sent_length() < (spare_bytes / PARTS_OF_SPACE).max(MIN_PART_BYTES) {
             return;
         }
         let default = ManagedLedgerConfig::default();
-        if self.config.min_rollover_time <= default.min_rollover_time
-            && self.config.max_bytes_per_ledger <= default.max_bytes_per_ledger
-            && self.cursors.values().all(|slot| slot.cursor.persistence.is_some())
-            && !self.is_sealing()
+        if self.log.config.min_rollover_time <= default.min_rollover_time
+            && self.log.config.max_bytes_per_ledger <= default.max_bytes_per_ledger
+            && self.cursors.are_all_durable()
+            && !self.node.is_sealing()
         {
             self.request_rollover(out);
+        }
+    }
+}
+
+impl Writer {
+    fn request_rollover(&mut self, cx: &mut WriteContext<'_>, out: &mut Effects) {
+        let has_entries = cx.log.ledger_list.iter().next_back().is_some_and(|(_, part)| part.entries > 0);
+        if has_entries
+            && self.is_writable(cx.life)
+            && has_few_ledgers(cx.log)
+            && let Writing::Open { roll: roll @ Roll::NotDue, .. } = &mut self.writing
+        {
+            *roll = Roll::Creating;
+            run(out, Purpose::NextLedger, self.data_ledger(cx.log));
         }
     }
 
     /// Whether an open ledger of this size and age has reached [`ManagedLedgerConfig::early_rollover`].
     #[inline]
-    pub(super) fn rolls_early(&self, bytes: u64, age: Duration) -> bool {
-        self.config
+    pub(super) fn rolls_early(&self, log: &Log, bytes: u64, age: Duration) -> bool {
+        log.config
             .early_rollover
             .is_some_and(|at| bytes > 0 && (bytes >= at.bytes || age >= at.age || self.held_until_ms.is_some()))
-            && self.has_few_ledgers()
+            && has_few_ledgers(log)
     }
 
     /// Whether the open ledger takes `entry` now. With a retention by size, a full ledger does not grow while the next is
     /// created, because all of it stays until its last entry is beyond the limit.
     #[inline]
-    pub(super) fn has_room_for(&self, now: Now, entry: &NewEntry) -> bool {
-        let (Some(at), Writing::Open { appender, .. }) = (self.config.early_rollover, &self.writing) else {
+    pub(super) fn has_room_for(&self, now: Now, entry: &NewEntry, cx: &WriteContext<'_>) -> bool {
+        let (Some(at), Writing::Open { appender, .. }) = (cx.log.config.early_rollover, &self.writing) else {
             return true;
         };
         let bytes = appender.sent_length();
         bytes + entry.payload.len() as u64 <= at.bytes.max(MIN_HELD_BYTES)
             || bytes == 0
-            || self.config.retention.size == RetentionSize::Unlimited
+            || cx.log.config.retention.size == RetentionSize::Unlimited
             || self.held_until_ms.is_some_and(|until_ms| until_ms.get() <= now.monotonic_ms)
-            || self.closing.is_some()
-            || !self.terminating.is_empty()
-            || !self.has_few_ledgers()
+            || !cx.life.takes_adds()
+            || !has_few_ledgers(cx.log)
     }
 
     /// Sends the queued adds for which the open ledger has room, and starts a rollover for the others.
-    pub(super) fn send_queued(&mut self, now: Now, out: &mut Effects) {
+    pub(super) fn send_queued(&mut self, now: Now, cx: &mut WriteContext<'_>, out: &mut Effects) {
         let mut queued = self.queued.take_all();
-        while let Some(add) = queued.pop_front_if(|add| self.has_room_for(now, &add.entry)) {
-            self.send(now, add, out);
+        while let Some(add) = queued.pop_front_if(|add| self.has_room_for(now, &add.entry, cx)) {
+            self.send(now, add, cx.log, out);
         }
         if !queued.is_empty() {
             self.queued = queued.into();
             self.held_until_ms = self.held_until_ms.or(NonZeroU64::new(now.monotonic_ms + MAX_HELD_MS));
-            if !self.is_sealing() {
-                self.request_rollover(out);
+            if !cx.node.is_sealing() {
+                self.request_rollover(cx, out);
             }
         }
     }
 
     /// Ends the wait of adds for a rollover that is late, unless the open ledger is only draining.
-    pub(super) fn drive_held(&mut self, now: Now, out: &mut Effects) {
+    pub(super) fn drive_held(&mut self, now: Now, cx: &mut WriteContext<'_>, out: &mut Effects) {
         if self.held_until_ms.is_some()
             && let Writing::Open { roll, .. } = &self.writing
-            && (self.info_put.is_some() || !matches!(roll, Roll::Ready(_)))
+            && (cx.node.is_busy() || !matches!(roll, Roll::Ready(_)))
         {
-            self.send_queued(now, out);
+            self.send_queued(now, cx, out);
         }
     }
+}
 
-    fn has_few_ledgers(&self) -> bool {
-        self.ledger_list.iter().nth(MAX_LEDGERS - 1).is_none()
-    }
+fn has_few_ledgers(log: &Log) -> bool {
+    log.ledger_list.len() < MAX_LEDGERS
 }

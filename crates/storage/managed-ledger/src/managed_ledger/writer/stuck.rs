@@ -7,10 +7,14 @@ use ledger::EnsembleChangeOutcome;
 
 use super::*;
 
-impl ManagedLedger {
+impl Writer {
     /// Marks the open ledger as stuck if that is the outcome of its ensemble change. Its writer does not learn of the
     /// outcome, and so confirms nothing any more.
-    pub(super) fn becomes_stuck(&mut self, ledger: LedgerId, change: &EnsembleChangeOutcome) -> bool {
+    pub(in crate::managed_ledger) fn becomes_stuck(
+        &mut self,
+        ledger: LedgerId,
+        change: &EnsembleChangeOutcome,
+    ) -> bool {
         match (&mut self.writing, change) {
             (Writing::Open { appender, roll, .. }, EnsembleChangeOutcome::NeedsNewLedger)
                 if appender.ledger() == ledger =>
@@ -25,17 +29,17 @@ impl ManagedLedger {
         }
     }
 
-    /// Moves the adds of a stuck ledger back to the queue once the next ledger exists, or fails them if it could not be
-    /// created.
-    pub(super) fn drive_stuck(&mut self, now: Now, out: &mut Effects) {
-        let Writing::Open { appender, roll, .. } = &self.writing else { return };
+    /// Moves the adds of a stuck ledger back to the queue once the next ledger exists, or returns the response that
+    /// fails them if it could not be created.
+    pub(super) fn drive_stuck(&mut self, node: &NodeWriter) -> Option<WriterResponse> {
+        let Writing::Open { appender, roll, .. } = &self.writing else { return None };
         if !appender.is_stuck {
-            return;
+            return None;
         }
         match roll {
             Roll::NotDue | Roll::Creating => {}
             // The switch follows at once. Until then the writer may still be fenced, which fails the adds in flight.
-            Roll::Ready(_) if self.info_put.is_none() => {
+            Roll::Ready(_) if !node.is_busy() => {
                 let again = self.adding.drain(..).zip(appender.unconfirmed_payloads()).map(|(add, payload)| {
                     let payload_crc = crc32c::crc32c(&payload);
                     let entry = NewEntry { payload, payload_crc, messages: add.messages, token: add.token };
@@ -47,8 +51,9 @@ impl ManagedLedger {
             Roll::Ready(_) => {}
             Roll::RetryAt(_) => {
                 let (ledger, change) = (appender.ledger(), EnsembleChangeOutcome::NeedsNewLedger);
-                self.on_response(now, WriterResponse::EnsembleChanged { ledger, change }, out);
+                return Some(WriterResponse::EnsembleChanged { ledger, change });
             }
         }
+        None
     }
 }

@@ -39,50 +39,65 @@ pub struct LostTails {
     pub after: Position,
 }
 
+/// Holds back writes that may refer to entries which are not synced. It has the open ledger, if there is one.
+pub(in crate::managed_ledger) struct SyncBarrier<'a>(Option<&'a mut Appender>);
+
 impl ManagedLedger {
     /// Returns `None` if the log neither is to have a write cache nor may have lost entries of one.
     #[must_use]
     pub fn write_cache_stats(&self) -> Option<WriteCacheStats> {
         let (is_wanted, lost_tails) =
-            (self.config.wants_write_cache(), self.property(LOST_TAILS).and_then(LostTails::parse));
+            (self.log.config.wants_write_cache(), self.log.properties.get(LOST_TAILS).and_then(LostTails::parse));
         (is_wanted || lost_tails.is_some()).then(|| WriteCacheStats {
-            window_ms: self.config.write_cache_ms,
+            window_ms: self.log.config.write_cache_ms,
             is_active: is_wanted
-                && matches!(&self.writing, Writing::Open { appender, .. } if appender.has_write_cache()),
-            unsynced_entries: self.unsynced(),
+                && matches!(&self.writer.writing, Writing::Open { appender, .. } if appender.has_write_cache()),
+            unsynced_entries: self.writer.unsynced(),
             lost_tails,
         })
     }
+}
 
+impl Writer {
     /// The number of confirmed entries that are not synced.
     pub(super) fn unsynced(&self) -> u64 {
         if let Writing::Open { appender, .. } = &self.writing { appender.unsynced() } else { 0 }
     }
 
-    /// Holds back the writes that follow the first `earlier_effects` in `out`, until all entries that are confirmed by now
-    /// are synced.
     #[inline]
-    pub(super) fn delay_until_synced(&mut self, earlier_effects: usize, out: &mut Effects) {
-        if out.len() > earlier_effects
-            && let Writing::Open { appender, .. } = &mut self.writing
-            && appender.unsynced() > 0
-        {
-            let is_write = |effect: &mut Effect| matches!(effect, Effect::Append { .. } | Effect::Run(_));
-            let last = appender.last_confirmed();
-            appender.after_sync.extend(out.extract_if(earlier_effects.., is_write).map(|write| (last, write)));
-        }
+    pub(in crate::managed_ledger) fn barrier(&mut self) -> SyncBarrier<'_> {
+        SyncBarrier(if let Writing::Open { appender, .. } = &mut self.writing { Some(appender) } else { None })
     }
 
     /// Acts on the last event of the open ledger's writer: starts the writes that have waited, and gives up if needed.
-    pub(super) fn follow_write_cache(&mut self, out: &mut Effects) {
-        let Writing::Open { appender, .. } = &mut self.writing else { return };
+    pub(super) fn follow_write_cache(&mut self, out: &mut Effects) -> Result<(), Fence> {
+        let Writing::Open { appender, .. } = &mut self.writing else { return Ok(()) };
         let synced = appender.last_synced();
         while appender.after_sync.front().is_some_and(|(awaited, _)| *awaited <= synced) {
             out.extend(appender.after_sync.pop_front().map(|(_, write)| write));
         }
         if appender.unsynced() > 0 && appender.has_failed() {
             let ledger = appender.ledger();
-            self.fence(format!("ledger {ledger} failed before its last entries were synced, and needs recovery"), out);
+            return Err(Fence(format!(
+                "ledger {ledger} failed before its last entries were synced, and needs recovery"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl SyncBarrier<'_> {
+    /// Holds back the writes that follow the first `earlier_effects` in `out`, until all entries that are confirmed by now
+    /// are synced.
+    #[inline]
+    pub(in crate::managed_ledger) fn delay_until_synced(&mut self, earlier_effects: usize, out: &mut Effects) {
+        if out.len() > earlier_effects
+            && let Some(appender) = &mut self.0
+            && appender.unsynced() > 0
+        {
+            let is_write = |effect: &mut Effect| matches!(effect, Effect::Append { .. } | Effect::Run(_));
+            let last = appender.last_confirmed();
+            appender.after_sync.extend(out.extract_if(earlier_effects.., is_write).map(|write| (last, write)));
         }
     }
 }
@@ -108,7 +123,12 @@ pub(super) fn window_ms(config: &ManagedLedgerConfig, block: &[u8]) -> u32 {
 }
 
 /// Reports that confirmed entries after `after` may be lost, in the log and in the properties of the node.
-pub(super) fn record_lost_tail(name: &str, properties: &mut Vec<KeyValue>, after: Position, now: Now) {
+pub(in crate::managed_ledger) fn record_lost_tail(
+    name: &str,
+    properties: &mut Vec<KeyValue>,
+    after: Position,
+    now: Now,
+) {
     tracing::warn!(
         managed_ledger = name,
         %after,
