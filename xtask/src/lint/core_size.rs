@@ -1,18 +1,22 @@
-//! Keeps features out of `Broker` and `Topic`, and the released forms of options in one module.
+//! Keeps features out of `Broker`, `Topic` and `ManagedLedger`, and the released forms of options in one module.
 
 use xtask::run::{self, Failed};
 
 const BROKER: &str = "crates/broker/broker/src/";
 const TOPICS: &str = "crates/broker/topics/src/";
+const MANAGED_LEDGER: &str = "crates/storage/managed-ledger/src/";
 const FORMATS: &str = "crates/broker/topics/src/formats/";
 
 const MAX_BROKER_FILES: usize = 20;
 const MAX_TOPIC_METHODS: usize = 200;
+const MAX_MANAGED_LEDGER_METHODS: usize = 125;
+const MAX_MANAGED_LEDGER_FIELDS: usize = 13;
 
 const ADVICE: &str = "give the feature a part with its own state, as ARCHITECTURE.md describes";
 
 pub(super) fn check() -> Result<(), Failed> {
-    let listed = run::output("git", &["ls-files", "--cached", "--others", "--exclude-standard", BROKER, TOPICS])?;
+    let arguments = ["ls-files", "--cached", "--others", "--exclude-standard", BROKER, TOPICS, MANAGED_LEDGER];
+    let listed = run::output("git", &arguments)?;
     let listed = String::from_utf8_lossy(&listed);
     let mut files = Vec::new();
     // A file that was just deleted is still listed.
@@ -27,10 +31,14 @@ fn problems(files: &[(&str, String)]) -> Vec<String> {
     let below = |directory: &'static str| files.iter().filter(move |(path, _)| path.starts_with(directory));
     let broker_files = below(BROKER).filter(|(_, text)| methods(text, "Broker") > 0).count();
     let topic_methods = below(TOPICS).map(|(_, text)| methods(text, "Topic")).sum();
+    let ledger_methods = below(MANAGED_LEDGER).map(|(_, text)| methods(text, "ManagedLedger")).sum();
+    let ledger_fields = below(MANAGED_LEDGER).map(|(_, text)| fields(text, "ManagedLedger")).sum();
     let mut problems = Vec::new();
     for (count, max, what) in [
         (broker_files, MAX_BROKER_FILES, "files with `impl Broker`"),
         (topic_methods, MAX_TOPIC_METHODS, "methods of `Topic`"),
+        (ledger_methods, MAX_MANAGED_LEDGER_METHODS, "methods of `ManagedLedger`"),
+        (ledger_fields, MAX_MANAGED_LEDGER_FIELDS, "fields of `ManagedLedger`"),
     ] {
         if count == 0 {
             problems.push(format!("found no {what}: update {}", file!()));
@@ -61,6 +69,14 @@ fn methods(text: &str, of: &str) -> usize {
     count
 }
 
+/// Counts the fields of a struct. The text must have been formatted by `rustfmt`.
+fn fields(text: &str, of: &str) -> usize {
+    let head = format!("struct {of} {{");
+    let body = text.lines().skip_while(|line| !line.ends_with(&head)).take_while(|line| *line != "}");
+    let items = body.filter_map(|line| line.strip_prefix("    "));
+    items.filter(|item| item.starts_with(char::is_alphabetic)).count()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -77,7 +93,6 @@ mod tests {
 
     #[test]
     fn each_rule_is_enforced() {
-        let block = |name: &str, count| format!("impl {name} {{\n{}}}\n", "    fn a() {}\n".repeat(count));
         for (broker_files, topic_methods, path, text, expected) in [
             (20, 200, FORMATS, "\"hulse.a\"", 0),
             (20, 200, TOPICS, "\nmod tests {\"hulse.a\"", 0),
@@ -88,7 +103,25 @@ mod tests {
         ] {
             let mut files = vec![(BROKER, block("Broker", 2)); broker_files];
             files.extend([(TOPICS, block("Topic", topic_methods)), (path, text.to_owned())]);
+            files.push((MANAGED_LEDGER, managed_ledger(125, 13)));
             assert_eq!(problems(&files).len(), expected, "{:?}", problems(&files));
         }
+        for (methods, fields, expected) in [(126, 13, 1), (125, 14, 1), (0, 0, 2)] {
+            let files = [
+                (BROKER, block("Broker", 1)),
+                (TOPICS, block("Topic", 1)),
+                (MANAGED_LEDGER, managed_ledger(methods, fields)),
+            ];
+            assert_eq!(problems(&files).len(), expected, "{:?}", problems(&files));
+        }
+    }
+
+    fn block(name: &str, methods: usize) -> String {
+        format!("impl {name} {{\n{}}}\n", "    fn a() {}\n".repeat(methods))
+    }
+
+    fn managed_ledger(methods: usize, fields: usize) -> String {
+        let fields = "    /// A field.\n    pub a: Map<\n        u8,\n    >,\n".repeat(fields);
+        format!("pub struct ManagedLedger {{\n{fields}}}\n{}", block("ManagedLedger", methods))
     }
 }
