@@ -45,9 +45,11 @@ def reminds(server):
 
 def test_the_program_its_metrics_and_the_status_name_the_version_and_the_commit(tmp_path):
     languages.need("git")
+    if not (ROOT / ".git").exists():
+        pytest.skip("the sources are not a clone, so they have no commit")
     commit = re.fullmatch(rf"hulse {VERSION} \((\S+)\)\n", output([BINARY, "--version"]))[1]
-    head = output(["git", "-C", ROOT, "rev-parse", "HEAD"])
-    assert commit == os.environ.get("HULSE_COMMIT") or head.startswith(commit.removesuffix("-dirty"))
+    # Somebody may have committed since the build.
+    output(["git", "-C", ROOT, "merge-base", "--is-ancestor", commit.removesuffix("-dirty"), "HEAD"])
     with running_nodes(tmp_path) as nodes:
         node = nodes.add().start()
         assert f"hulse {VERSION} ({commit}) is ready" in node.log_text()
