@@ -322,6 +322,25 @@ impl Broker {
         self.stored_message(topic, entry).await
     }
 
+    /// Returns the next unacknowledged messages from a position on, about a megabyte of them, or none at the end of the
+    /// topic. Unlike [`Self::peek`], it does not tell what has become of their transactions.
+    pub async fn backlog_from(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        from: Position,
+    ) -> Result<impl Iterator<Item = Result<StoredMessage, BrokerError>> + use<>, BrokerError> {
+        let ask = |reply| SubscriptionRequest::Unacked { from, reply };
+        let entries = self.ask_subscription(topic, subscription, ask).await?;
+        let max_bytes = self.max_uncompressed_bytes();
+        Ok(entries.into_iter().map(move |unacked| StoredMessage::of(&unacked.entry, max_bytes)))
+    }
+
+    /// A message may exceed the maximum message size before compression.
+    fn max_uncompressed_bytes(&self) -> usize {
+        self.config().max_message_bytes * 8
+    }
+
     /// Returns the message at a position, or `None` if it does not exist (any more).
     pub async fn message(&self, topic: &TopicName, position: Position) -> Result<Option<StoredMessage>, BrokerError> {
         let entry = self.read_entry(topic, EntryChoice::At(position)).await?;
@@ -356,10 +375,8 @@ impl Broker {
         topic: &TopicName,
         entry: Option<Entry>,
     ) -> Result<Option<StoredMessage>, BrokerError> {
-        // A message may exceed the maximum message size before compression.
-        let max_bytes = self.config().max_message_bytes * 8;
         let Some(entry) = entry else { return Ok(None) };
-        let mut message = StoredMessage::of(&entry, max_bytes)?;
+        let mut message = StoredMessage::of(&entry, self.max_uncompressed_bytes())?;
         let transaction = message.metadata.txnid_most_bits.zip(message.metadata.txnid_least_bits);
         let transaction = transaction.map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
         let ask =
