@@ -127,14 +127,15 @@ def test_exactly_the_refused_definitions_fail_an_import(configured, tmp_path):
     server, file = configured(**amqp_support.listening()), tmp_path / "all.json"
     route = {"destination": "amq.topic", "destination_type": "exchange", "source": "amq.headers"}
     for section, item, is_refused in [
-        ("vhosts", {"name": "my shop"}, True),
+        ("vhosts", {"name": "__shop"}, True),
+        ("vhosts", {"name": "my shop"}, False),
         ("vhosts", {"name": "shop"}, False),
         ("exchanges", {"name": "e", "type": "x-random"}, True),
         ("exchanges", {"name": "e", "type": "x-consistent-hash"}, False),
         ("queues", {"name": "__q"}, True),
         ("queues", {"name": "q", "arguments": {"x-max-age": "1D"}}, True),
         ("queues", {"name": "q", "arguments": {"x-unknown": 1}}, False),
-        ("policies", {"name": "p", "pattern": "(?<=a)", "definition": {}}, True),
+        ("policies", {"name": "p", "pattern": "(?<=a+)", "definition": {}}, True),
         ("policies", {"name": "p", "pattern": "a", "definition": {"federation-upstream": "u"}}, False),
         ("bindings", route | {"source": "amq.rabbitmq.trace"}, True),
         ("bindings", route | {"arguments": {"x-match": "some"}}, True),

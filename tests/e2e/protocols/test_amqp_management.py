@@ -123,7 +123,7 @@ def test_an_export_imports_to_the_same_definitions(configured):
         ],
         "exchanges": [{"name": "spread", "type": "x-consistent-hash", "arguments": {"hash-property": "timestamp"}}],
         "bindings": [{"source": "spread", "destination": "log", "destination_type": "queue", "routing_key": "2"}],
-        "policies": [{"name": "p", "pattern": "", "definition": {"max-age": "7D", "message-ttl": 5}}],
+        "policies": [{"name": "p", "pattern": "", "definition": {"max-age": "7D"}}],
     }
     assert api(server, "definitions/shop", more)["queues"] == 2
     with connect(server, virtual_host="shop") as connection:
@@ -264,6 +264,12 @@ def test_a_tenant_sees_only_its_own_virtual_hosts_also_through_the_proxy(guarded
             assert api(door, "queues/red%2Fjobs/b", login="reader:secret")[0] == 404
             assert api(door, "queues/red%2Fjobs/a", login=blue)[0] == 404
             assert api(door, "definitions/red%2Fjobs", file, blue)[0] == 403
+            cap = {"pattern": "", "definition": {"max-length": 1}}
+            assert api(door, "operator-policies/blue%2Fjobs/cap", cap, blue, "PUT")[0] == 403
+            assert api(door, "vhosts/red%2Fjobs", login=blue, method="DELETE")[0] == 403
+            taking = {"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"}
+            assert api(door, "queues/red%2Fjobs/b/get", taking, "reader:secret")[0] == 403
+            assert {row["vhost"] for row in api(door, "channels", login=blue)} <= {"blue/jobs"}
             assert api(door, "queues")[0] == api(door, "queues", login=blue[:-4])[0] == 401
     finally:
         proxy.stop()

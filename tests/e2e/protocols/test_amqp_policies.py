@@ -5,7 +5,7 @@ import tarfile
 
 import pytest
 import rabbitmq
-from amqp_support import Inbox, confirming, connect, listening, port_of, publish
+from amqp_support import Inbox, confirming, connect, listening, port_of, publish, ready
 from harness import E2E
 from hulse import until
 from test_amqp_management import api, names
@@ -26,6 +26,55 @@ def test_stored_policies_apply_beside_those_that_an_earlier_import_made_argument
     assert api(server, "queues/shop/late")["type"] == "quorum"
     assert names(api(server, "policies")) == ["late"]
     assert len(api(server, "definitions/shop")["policies"]) > 1
+
+
+def test_what_the_previous_release_would_misread_waits_for_the_cluster_version(configured, tmp_path):
+    with tarfile.open(E2E / "golden/amqp-policies-1.tar.gz") as stored_folder:
+        stored_folder.extractall(tmp_path / "data0")
+    server = configured(**listening())
+    channel = confirming(connect(server))
+    channel.queue_declare("q", durable=True)
+    foreign = {"pattern": "^q$", "definition": {"max-length": 1, "delivery-limit": 1}}
+    assert api(server, "policies/%2F/p", foreign, method="PUT") == 201
+    new = [
+        ("operator-policies/%2F/o", {"pattern": "^none$", "definition": {"max-length": 1}}),
+        ("policies/%2F/behind", {"pattern": "(?<=a)b", "definition": {"max-length": 1}}),
+        ("vhosts/my%20app", {}),
+    ]
+    for path, body in new:
+        status, text = api(server, path, body, method="PUT")
+        assert status == 400 and "cluster version 0.7" in text, text
+    assert server.call("POST", "/admin/v2/hulse/cluster-version")[0] == 200
+    assert [api(server, path, body, method="PUT") for path, body in new] == [201, 201, 201]
+    # Finalizing does not change what a stored policy means.
+    for expected in (1, 3):
+        publish(channel, "q", b"1", b"2")
+        assert ready(channel, "q") == expected
+        assert api(server, "policies/%2F/p", foreign, method="PUT") == 204
+
+
+def test_a_publisher_is_told_while_the_broker_does_not_read_from_it(configured):
+    server = configured(backlogQuotaCheckIntervalInSeconds=1, **listening())
+    connection, told = connect(server), []
+    quota = "/admin/v2/persistent/public/default/q/backlogQuota"
+
+    def on_blocked(*_):
+        told.append("blocked")
+        assert server.call("DELETE", quota)[0] == 204
+
+    connection.add_on_connection_blocked_callback(on_blocked)
+    connection.add_on_connection_unblocked_callback(lambda *_: told.append("unblocked"))
+    channel = confirming(connection)
+    channel.queue_declare("q", durable=True)
+    publish(channel, "q", b"first")
+    assert server.call("POST", quota, {"limitSize": 1, "limitTime": -1, "policy": "producer_request_hold"})[0] == 204
+    until(lambda: not server.get("/admin/v2/persistent/public/default/q/stats")["publishers"])
+    # The declaration waits for the publish, and pika's asynchronous channel does not wait for the declaration.
+    channel = connection.channel()
+    publish(channel, "q", b"second")
+    channel._impl.queue_declare("q", passive=True, callback=lambda _: None)
+    until(lambda: connection.process_data_events(0.1) or told == ["blocked", "unblocked"])
+    assert ready(channel, "q") == 2
 
 
 @pytest.mark.long

@@ -11,14 +11,29 @@ use crate::listener::Shared;
 const SYSTEM_TENANT: &str = "pulsar";
 
 /// The way out for a virtual host that [`namespace_in`] refuses.
-pub(crate) const NAMING_RULE: &str = "rename it to letters, digits and the signs -_.=:";
+pub(crate) const NAMING_RULE: &str = "give it a name of at most 255 bytes that does not begin with __ or pulsar/";
 
 /// Returns the namespace of a virtual host, whose name may have a tenant of its own.
 pub(crate) fn namespace_in(default_tenant: &str, vhost: &str) -> Option<NamespaceName> {
     let name = if vhost == "/" { "default" } else { vhost.strip_prefix('/').unwrap_or(vhost) };
-    let (tenant, local) = name.split_once('/').unwrap_or((default_tenant, name));
+    let has_tenant = |(tenant, _): &(&str, &str)| !tenant.is_empty() && tenant.bytes().all(is_plain);
+    let (tenant, local) = name.split_once('/').filter(has_tenant).unwrap_or((default_tenant, name));
     let is_system = local.starts_with("__") || tenant == SYSTEM_TENANT && tenant != default_tenant;
-    NamespaceName::parse(&format!("{tenant}/{local}")).ok().filter(|_| !is_system && !local.contains('/'))
+    if is_system || vhost.len() > 255 && !local.bytes().all(is_plain) {
+        return None;
+    }
+    let escape = |byte: u8| if is_plain(byte) { char::from(byte).to_string() } else { format!("={byte:02X}") };
+    NamespaceName::parse(&format!("{tenant}/{}", String::from_iter(local.bytes().map(escape)))).ok()
+}
+
+/// Whether the name of a virtual host has bytes that its namespace has as `=` and two hexadecimal digits.
+pub(crate) fn is_escaped(vhost: &str, namespace: &NamespaceName) -> bool {
+    vhost != "/" && !vhost.ends_with(namespace.local_name())
+}
+
+/// Whether the name of a namespace may have this byte.
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-=:._".contains(&byte)
 }
 
 impl Shared {
@@ -27,8 +42,18 @@ impl Shared {
         namespace_in(&self.settings.tenant, vhost)
     }
 
-    /// Returns the shortest name of a virtual host.
-    pub(crate) fn name_of<'a>(&self, namespace: &'a NamespaceName) -> &'a str {
+    /// Returns the name that an open virtual host has been given, or else the shortest one.
+    pub(crate) fn name_of(&self, namespace: &NamespaceName) -> String {
+        let given = self.open_vhost(namespace).and_then(|vhost| vhost.policies().settings.name.clone());
+        given.unwrap_or_else(|| self.shortest_name_of(namespace).to_owned())
+    }
+
+    /// Whether a name of a virtual host must be stored, because [`Self::name_of`] would otherwise show another.
+    pub(crate) fn must_store(&self, vhost: &str, namespace: &NamespaceName) -> bool {
+        is_escaped(vhost, namespace) || vhost.starts_with('/') && self.shortest_name_of(namespace) != "/"
+    }
+
+    fn shortest_name_of<'a>(&self, namespace: &'a NamespaceName) -> &'a str {
         match namespace.local_name() {
             _ if namespace.tenant() != self.settings.tenant => namespace.as_str(),
             "default" => "/",
@@ -89,4 +114,29 @@ pub(crate) fn host_of(caller: &Caller) -> Option<IpAddr> {
 /// Returns the client for which [`roles_of`] and [`host_of`] were stored.
 pub(crate) fn stored_caller(roles: Option<&str>, host: Option<IpAddr>) -> Caller {
     Caller::new(roles.map(Into::into), None, host.map(|host| SocketAddr::new(host, 0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The namespaces of escaped names are a stored format.
+    #[test]
+    fn every_name_that_is_not_reserved_has_a_namespace() {
+        for (vhost, expected) in [
+            ("/", Some(("public/default", false))),
+            ("/shop", Some(("public/shop", false))),
+            ("acme/shop", Some(("acme/shop", false))),
+            ("a=20b", Some(("public/a=20b", false))),
+            ("my app", Some(("public/my=20app", true))),
+            ("acme/größe/2", Some(("acme/gr=C3=B6=C3=9Fe=2F2", true))),
+            ("my app/test", Some(("public/my=20app=2Ftest", true))),
+            ("__kafka", None),
+            ("pulsar/my app", None),
+            ("", None),
+        ] {
+            let namespace = namespace_in("public", vhost);
+            assert_eq!(namespace.as_ref().map(|found| (found.as_str(), is_escaped(vhost, found))), expected, "{vhost}");
+        }
+    }
 }

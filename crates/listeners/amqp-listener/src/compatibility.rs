@@ -14,7 +14,7 @@ use crate::queue::topic_of;
 use crate::records::{ExchangeSpec, QueueArguments};
 use crate::routing::check_binding;
 
-pub use crate::definitions::{SECTIONS, SKIPPED};
+pub use crate::definitions::{OPERATOR_POLICY, SECTIONS, SKIPPED};
 pub use crate::policies::MAX_POLICIES;
 
 /// An import that stores nothing. Add the objects in the order of [`SECTIONS`].
@@ -50,6 +50,11 @@ impl TrialImport {
     /// Returns the arguments or policy keys of an object that have no effect, or the reason why an import refuses it.
     pub fn add(&mut self, section: &str, vhost: &str, item: &Value) -> Result<Vec<String>, String> {
         self.try_add(section, vhost, item).map_err(|refusal| refusal.text)
+    }
+
+    /// Returns the reason why an import leaves out one of the `parameters` that is an [`OPERATOR_POLICY`].
+    pub fn add_operator_policy(&mut self, vhost: &str, item: &Value) -> Result<(), String> {
+        self.accepted.add_operator_policy(Some(vhost), item).map_err(|refusal| refusal.text)
     }
 
     fn try_add(&mut self, section: &str, vhost: &str, item: &Value) -> Result<Vec<String>, Exception> {

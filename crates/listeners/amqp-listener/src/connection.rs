@@ -3,6 +3,7 @@
 //! Publishes wait only for memory, and deliveries and acknowledgements never. Any other method is awaited before the next
 //! frame is read, and first waits for the connection's own publishes if its outcome depends on them.
 
+mod blocking;
 mod channels;
 mod consuming;
 mod declaring;
@@ -14,8 +15,10 @@ mod publishing;
 mod rereading;
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
@@ -28,7 +31,9 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tracing::{Instrument, debug, info, info_span, warn};
 
+use self::blocking::Blocking;
 use self::channels::{Channel, Commit};
+pub(crate) use self::consuming::reply_topic;
 use self::delivering::Consumer;
 use self::handshake::Terms;
 use self::memory::Memory;
@@ -130,6 +135,7 @@ struct Connection {
     /// The bytes other than deliveries that were queued since the output last had room.
     unread_bytes: usize,
     has_published: bool,
+    blocking: Blocking,
     throttled_until: Option<Instant>,
     /// The number of ticks since a frame has arrived.
     silent_ticks: u32,
@@ -260,6 +266,7 @@ impl Connection {
             unconfirmed_bytes: 0,
             unread_bytes: 0,
             has_published: false,
+            blocking: Blocking::default(),
             throttled_until: None,
             silent_ticks: 0,
             transport,
@@ -281,6 +288,7 @@ impl Connection {
             TaskKind::Connection("AMQP connection"),
             move || async move {
                 self.transport.arrive();
+                self.blocking.drop_timer();
                 self.tick = Box::pin(sleep_until(self.tick.deadline()));
                 self.run().await;
             },
@@ -336,17 +344,43 @@ impl Connection {
     /// Writes the output, and waits until there may be something to do.
     async fn wait(&mut self, intake: Intake, until: Option<Instant>) -> Result<(), Stop> {
         self.transport.update_budget();
+        let was_blocked = self.blocking.is_blocked();
+        let may_block = self.has_published || was_blocked;
+        let io = poll_fn(|cx| {
+            let outcome = self.transport.poll_io(intake, cx);
+            match self.blocking.poll_change(may_block && self.transport.is_paused(), cx) {
+                Poll::Ready(()) if outcome.is_pending() => Poll::Ready(Ok(())),
+                Poll::Ready(()) | Poll::Pending => outcome,
+            }
+        });
         // Every branch is cancel-safe. The tick is first so that a busy socket cannot starve it, and the outbox is last
         // because the caller looks at it anyway.
         runtime::select! {
             biased;
             () = &mut self.tick => self.on_tick()?,
-            outcome = self.transport.io(intake) => outcome?,
+            outcome = io => outcome?,
             () = self.links.outbox().ready() => {}
             () = self.memory.room_for_deliveries() => {}
             Some(()) = async { sleep_until(until?).await; Some(()) } => {}
         }
+        if self.blocking.is_blocked() != was_blocked {
+            self.announce_blocking();
+        }
         Ok(())
+    }
+
+    #[cold]
+    fn announce_blocking(&mut self) {
+        self.listed.set_blocked(self.blocking.is_blocked());
+        let method = if self.blocking.is_blocked() {
+            let reason = short("low on memory, or a queue does not take messages");
+            connection::AMQPMethod::Blocked(connection::Blocked { reason })
+        } else {
+            connection::AMQPMethod::Unblocked(connection::Unblocked {})
+        };
+        if self.terms.takes_blocked {
+            self.send(0, AMQPClass::Connection(method));
+        }
     }
 
     /// Keeps confirming and delivering, but reads no frame, until `is_done` holds. Returns false after `limit`.
@@ -505,6 +539,7 @@ impl Connection {
         self.close_idle_producers();
         self.close_idle_getters();
         self.enforce_consumer_timeouts();
+        self.channels.keys().for_each(|number| self.list_channel(*number));
         self.links.shrink();
         self.memory.tick();
         self.transport.tick();

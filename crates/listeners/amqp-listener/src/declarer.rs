@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
-use authorization::{Permission, TopicOperation};
-use broker::api::{Access, Grant, Resource, Session, TopicName};
+use authorization::{Caller, Permission, TopicOperation};
+use broker::api::{Access, ClusterVersion, Grant, Resource, Session, TopicName};
 use runtime::random;
 
 use crate::admission::{host_of, roles_of};
@@ -16,8 +16,9 @@ use crate::exception::{Code, Exception};
 use crate::queue::{Queue, SUBSCRIPTION, patiently, topic_of};
 use crate::records::{Binding, ExchangeSpec, Holder, QueueArguments, QueueSpec};
 use crate::routing::{Name, check_binding};
-use crate::sweeping;
+use crate::ttl_history::TtlHistory;
 use crate::vhost::VirtualHost;
+use crate::{inspection, sweeping};
 
 /// One client in one virtual host.
 pub(crate) struct Declarer<'a> {
@@ -47,6 +48,7 @@ impl Declarer<'_> {
             role: roles_of(self.session.caller()).map(str::to_owned),
             host: host_of(self.session.caller()),
             arguments: self.arguments_of(declare, present.as_deref())?,
+            earlier_ttls: TtlHistory::default(),
             before_policy: None,
             unparsed: None,
         };
@@ -83,7 +85,8 @@ impl Declarer<'_> {
         let (vhost, arguments) = (self.vhost, &spec.arguments);
         // A role that can only produce may declare a queue that loses nothing, or on a new topic one that is temporary
         // or has limits by a policy.
-        let is_limited = vhost.policies().of_queue(name, spec).is_some_and(|(_, spec)| spec.arguments.needs_sweeping());
+        let is_limited =
+            vhost.policies().of_queue(name, spec).is_some_and(|applied| applied.spec.arguments.needs_sweeping());
         if arguments.needs_sweeping()
             || (spec.is_temporary() || is_limited) && vhost.broker().topic_exists(&topic).await?
         {
@@ -237,11 +240,24 @@ impl Declarer<'_> {
 }
 
 /// Purges a [readable](Declarer::readable_queue) queue, and returns the number of its messages.
-pub(crate) async fn purge(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<u64, Exception> {
+///
+/// Messages that have expired or overflowed have left the queue, as far as a client can tell. So nothing is purged until
+/// their dead letters are stored.
+pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Queue) -> Result<u64, Exception> {
     if queue.is_stream() {
         return Err(Code::NotImplemented.because("a stream cannot be purged"));
     }
-    sweeping::bring_up_to_date(vhost, queue).await;
+    let has_dead_letters = queue.current().arguments.dead_letter_exchange.is_some();
+    if has_dead_letters && vhost.broker().cluster_version() >= ClusterVersion::V0_7 {
+        inspection::sweep_at_owner(vhost, caller, queue).await.map_err(|error| match Exception::from(error) {
+            missing if missing.code == Code::NotFound => missing,
+            Exception { text, .. } => Code::PreconditionFailed.because(format!(
+                "nothing was purged, because overdue messages wait for their dead letters to be stored: {text}"
+            )),
+        })?;
+    } else {
+        sweeping::bring_up_to_date(vhost, queue).await;
+    }
     let purged = patiently(|| async {
         let ready = queue.settled_depth(vhost.broker()).await?.ready();
         vhost.broker().skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| ready)

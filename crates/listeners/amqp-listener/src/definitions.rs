@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use amq_protocol::protocol::exchange::Declare;
 use amq_protocol::types::{AMQPValue, FieldTable};
-use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::codec::{self, short, text_value};
 use crate::exception::{Code, Exception};
-use crate::policies::{HostSettings, MAX_POLICIES, Policy, QueueType};
+use crate::policies::{HostSettings, Level, MAX_POLICIES, Policy, QueueType};
 use crate::records::{Binding, ExchangeSpec, QueueArguments, QueueSpec};
 use crate::routing::Name;
 
@@ -23,14 +22,14 @@ pub const SKIPPED: [(&str, &str); 4] = [
     ("users", "give the applications tokens or passwords of the broker"),
     ("permissions", "use `hulse admin namespaces grant-permission`"),
     ("topic_permissions", "grant permissions on exchanges and queues"),
-    ("parameters", "there are no shovels, federation, limits of vhosts or operator policies"),
+    ("parameters", "there are no shovels, federation or limits of vhosts"),
 ];
+
+/// The `component` of the only `parameters` that are imported.
+pub const OPERATOR_POLICY: &str = "operator_policy";
 
 /// The arguments of an exchange that [`ExchangeSpec`] has.
 const EXCHANGE_ARGUMENTS: [&str; 4] = ["alternate-exchange", "x-delayed-type", "hash-header", "hash-property"];
-
-/// The most memory of one compiled pattern.
-const MAX_PATTERN_BYTES: usize = 32 << 10;
 
 /// The most problems that an error lists.
 const MAX_PROBLEMS: usize = 20;
@@ -42,6 +41,8 @@ pub(crate) struct Definitions {
     pub(crate) vhosts: BTreeMap<String, Declarations>,
     /// What the file has, and the import leaves out.
     pub(crate) warnings: Vec<String>,
+    /// A feature of cluster version 0.7 without which the file cannot be imported.
+    pub(crate) needed: Option<&'static str>,
 }
 
 /// The contents of one virtual host. The queues have no id and no role yet.
@@ -51,6 +52,7 @@ pub(crate) struct Declarations {
     pub(crate) queues: BTreeMap<String, QueueSpec>,
     pub(crate) bindings: Vec<(Name, Binding)>,
     pub(crate) policies: BTreeMap<String, Policy>,
+    pub(crate) operator_policies: BTreeMap<String, Policy>,
     pub(crate) settings: HostChange,
 }
 
@@ -120,6 +122,19 @@ impl Definitions {
                 }
             }
         }
+        if let Some(Value::Array(parameters)) = file.get_mut("parameters") {
+            let policies = Vec::from_iter(parameters.extract_if(.., |item| item["component"] == OPERATOR_POLICY));
+            if policies.len() > MAX_POLICIES {
+                return Err(invalid(format!("split the file: it has more than {MAX_POLICIES} operator policies")));
+            }
+            for item in policies {
+                sources.extend(item["vhost"].as_str().map(str::to_owned));
+                let added = all.add_operator_policy(target.or(item["vhost"].as_str()), &item);
+                let name = item["name"].as_str().unwrap_or_default();
+                let warning = |why: Exception| format!("operator policy '{name:.255}' is not imported: {}", why.text);
+                all.warnings.extend(added.err().map(warning));
+            }
+        }
         if target.is_some() && sources.len() > 1 {
             return Err(invalid("the file describes several vhosts: post it to /api/definitions"));
         }
@@ -140,7 +155,8 @@ impl Definitions {
             "vhosts" => vhost.settings = HostChange::parse(&item)?,
             "policies" => {
                 let name = item["name"].as_str().unwrap_or_default().to_owned();
-                let policy = policy_of(&name, item)?;
+                let (policy, needed) = policy_of(Level::Tenant, &name, item)?;
+                self.needed = self.needed.or(needed);
                 let ignored = policy.unsupported().join(", ");
                 if !ignored.is_empty() {
                     self.warnings.push(format!("policy '{name}' has keys without an effect: {ignored}"));
@@ -152,6 +168,14 @@ impl Definitions {
             "bindings" => vhost.add_binding(typed(item)?)?,
             _ => {}
         }
+        Ok(())
+    }
+
+    pub(crate) fn add_operator_policy(&mut self, vhost: Option<&str>, item: &Value) -> Result<(), Exception> {
+        let vhost = vhost.ok_or_else(|| invalid("it names no vhost"))?;
+        let name = item["name"].as_str().unwrap_or_default();
+        let (policy, _) = policy_of(Level::Operator, name, item["value"].clone())?;
+        self.vhosts.entry(vhost.to_owned()).or_default().operator_policies.insert(name.to_owned(), policy);
         Ok(())
     }
 }
@@ -237,13 +261,18 @@ impl HostChange {
     }
 }
 
-/// Reads and checks a policy. That can take milliseconds.
-pub(crate) fn policy_of(name: &str, mut item: Value) -> Result<Policy, Exception> {
-    // The author is the caller.
-    item.as_object_mut().into_iter().for_each(|fields| fields.retain(|name, value| name != "host" && !value.is_null()));
+/// Reads a policy, and returns it with the result of its [check](Policy::check). That can take milliseconds.
+pub(crate) fn policy_of(
+    level: Level,
+    name: &str,
+    mut item: Value,
+) -> Result<(Policy, Option<&'static str>), Exception> {
+    // The broker sets the author and the date.
+    let is_read = |name: &str, value: &Value| !["host", "sinceMs"].contains(&name) && !value.is_null();
+    item.as_object_mut().into_iter().for_each(|fields| fields.retain(|name, value| is_read(name, value)));
     let policy: Policy = serde_json::from_value(item).map_err(|error| invalid(error.to_string()))?;
     checked_table(Value::Object(policy.definition.clone()))?;
-    policy.check(name).map(|()| policy)
+    policy.check(level, name).map(|needed| (policy, needed))
 }
 
 /// Its arguments may be stored as they are.
@@ -254,16 +283,6 @@ fn entity_of(item: Value) -> Result<Entity, Exception> {
 
 fn boxed(arguments: Object) -> Option<Box<Object>> {
     (!arguments.is_empty()).then(|| Box::new(arguments))
-}
-
-/// Compiles a client's regular expression. That can take milliseconds.
-pub(crate) fn pattern(text: &str) -> Result<Regex, Exception> {
-    if text.len() > 4096 {
-        return Err(invalid("a pattern has at most 4096 bytes"));
-    }
-    let compiled =
-        RegexBuilder::new(text).unicode(false).size_limit(MAX_PATTERN_BYTES).dfa_size_limit(MAX_PATTERN_BYTES).build();
-    compiled.map_err(|error| invalid(format!("expected a pattern in RE2's syntax: {error}")))
 }
 
 /// Windows writes a byte order mark, and its PowerShell redirects output as UTF-16.

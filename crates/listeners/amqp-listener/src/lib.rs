@@ -24,7 +24,8 @@
 //! | where the consumer of a stream starts, and what a stream keeps | `streams` |
 //! | who may declare, bind and delete | `declarer` |
 //! | the arguments of queues and exchanges, and their stored form | `records` |
-//! | policies, and the default queue type | `policies`, `vhost::settings` |
+//! | policies, and the default queue type | `policies`, `patterns`, `vhost::settings` |
+//! | which TTL a message has | `ttl_history` |
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
@@ -54,6 +55,7 @@ mod hashing;
 mod inspection;
 mod listener;
 mod management;
+mod patterns;
 mod policies;
 mod properties;
 mod queue;
@@ -62,6 +64,7 @@ mod routing;
 mod steering;
 mod streams;
 mod sweeping;
+mod ttl_history;
 mod vhost;
 
 pub use self::listener::{AmqpListener, Settings, peak_publish_bytes};

@@ -157,6 +157,10 @@ impl Shared {
         slot.get_or_try_init(open).await.cloned()
     }
 
+    pub(crate) fn open_vhost(&self, namespace: &NamespaceName) -> Option<Arc<VirtualHost>> {
+        self.vhosts.get(namespace)
+    }
+
     /// Whether the virtual host is open or being opened.
     pub(crate) fn knows(&self, namespace: &NamespaceName) -> bool {
         self.vhosts.contains(namespace)

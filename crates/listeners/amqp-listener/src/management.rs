@@ -5,11 +5,13 @@
 
 mod changing;
 mod exporting;
+mod getting;
 mod importing;
 mod listing;
 mod policies;
 mod publishing;
 mod status;
+mod vhosts;
 mod views;
 
 use std::sync::Arc;
@@ -35,6 +37,7 @@ pub(crate) use self::status::Health;
 use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
+use crate::policies::Level;
 use crate::routing::Name;
 use crate::vhost::VirtualHost;
 
@@ -108,8 +111,14 @@ impl Call {
                 self.import(parts.get(1).copied(), body).await.map(Answer::Json)
             }
             ("PUT", ["vhosts", vhost]) => self.set_vhost(vhost, body).await,
-            ("PUT", ["policies", vhost, name]) => self.set_policy(vhost, name, body).await,
-            ("DELETE", ["policies", vhost, name]) => self.delete_policy(vhost, name).await,
+            ("DELETE", ["vhosts", vhost]) => Box::pin(self.delete_vhost(vhost)).await,
+            ("PUT", [kind @ ("policies" | "operator-policies"), vhost, name]) => {
+                self.set_policy(level(kind), vhost, name, body).await
+            }
+            ("DELETE", [kind @ ("policies" | "operator-policies"), vhost, name]) => {
+                self.delete_policy(level(kind), vhost, name).await
+            }
+            ("POST", ["queues", vhost, name, "get"]) => self.get(vhost, name, body).await,
             ("PUT", ["queues", vhost, name]) => self.declare_queue(vhost, name, body).await,
             ("DELETE", ["queues", vhost, name]) => self.delete_queue(vhost, name, &selection).await,
             ("DELETE", ["queues", vhost, name, "contents"]) => self.purge_queue(vhost, name).await,
@@ -129,7 +138,7 @@ impl Call {
                 .then_some(Answer::NoContent)
                 .ok_or_else(not_found),
             _ => Err(Code::NotImplemented
-                .because("only queues, exchanges, bindings, policies and connections can be changed here")),
+                .because("only vhosts, queues, exchanges, bindings, policies and connections can be changed here")),
         }
     }
 
@@ -140,11 +149,18 @@ impl Call {
             (["whoami"], _) => self.whoami().await,
             (["nodes"], _) => Ok(format!("[{}]", self.nodes(None, selection).await?.join(","))),
             (["nodes", name], _) => self.nodes(Some(name), selection).await?.pop().ok_or_else(not_found),
-            (["policies"] | ["policies", _], _) => self.list_policies(vhost, selection).await,
-            (["policies", vhost, name], _) => self.policy(vhost, name).await,
+            ([kind @ ("policies" | "operator-policies"), vhost, name], _) => {
+                self.policy(level(kind), vhost, name).await
+            }
+            ([kind @ ("policies" | "operator-policies")] | [kind @ ("policies" | "operator-policies"), _], _) => {
+                self.list_policies(level(kind), vhost, selection).await
+            }
             (["feature-flags"], _) => Ok(status::feature_flags()),
             (["definitions"] | ["definitions", _], _) => self.export(vhost).await,
             (["connections", name], _) => self.connection(name, selection).await,
+            (["connections", name, "channels"], _) => self.channels_of(name, selection).await,
+            (["channels", name], _) => self.channel(name, selection).await,
+            (["vhosts", _, "channels"], _) => self.list(Kind::Channels, vhost, selection).await,
             (["vhosts", _, "connections"], _) => self.list(Kind::Connections, vhost, selection).await,
             (["queues", vhost, name, "bindings"], _) => {
                 self.list_bindings(vhost, None, Some(destination("q", name)?)).await
@@ -161,7 +177,7 @@ impl Call {
             (["bindings", vhost, "e", source, kind, name, key], _) => {
                 let (vhost, destination) = (self.enter(vhost).await?, destination(kind, name)?);
                 let binding = self.binding(&vhost, exchange(source), &destination, key).await?;
-                Ok(views::binding(self.shared.name_of(&vhost.namespace), &destination, &binding).to_string())
+                Ok(views::binding(&self.shared.name_of(&vhost.namespace), &destination, &binding).to_string())
             }
             (["vhosts", name] | ["queues" | "exchanges", _, name], Some(kind)) => {
                 self.one(kind, vhost, name, selection).await
@@ -178,6 +194,12 @@ impl Call {
 
     fn declarer<'a>(&'a self, vhost: &'a Arc<VirtualHost>) -> Declarer<'a> {
         Declarer { vhost, session: &self.session, holder: None }
+    }
+
+    /// Counts a request that may wait for a queue against its tenant's share of the HTTP port, until the result is dropped.
+    fn admit_long_request(&self, vhost: &VirtualHost, body_bytes: usize) -> Result<[Charge; 2], Exception> {
+        let admitted = self.long_requests.admit(vhost.namespace.tenant(), body_bytes);
+        admitted.map_err(|exceeded| Code::InternalError.because(format!("{exceeded}: repeat the request later")))
     }
 
     fn empty_charge(&self, tenant: &str) -> Charge {
@@ -228,6 +250,10 @@ impl Rows {
 /// Returns the name that an exchange in a path has in AMQP.
 fn exchange(name: &str) -> &str {
     if name == "amq.default" { "" } else { name }
+}
+
+fn level(kind: &str) -> Level {
+    if kind == "policies" { Level::Tenant } else { Level::Operator }
 }
 
 fn destination(kind: &str, name: &str) -> Result<Name, Exception> {

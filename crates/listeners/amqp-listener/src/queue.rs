@@ -26,6 +26,7 @@ use tracing::debug;
 
 use crate::content::Content;
 use crate::exception::{Code, Exception};
+use crate::policies::Applied;
 use crate::properties::Field;
 use crate::records::{Overflow, QueueSpec};
 use crate::sweeping::Sweeper;
@@ -95,8 +96,7 @@ pub(crate) struct Queue {
 /// A queue that a policy or an import has changed.
 pub(crate) struct Changed {
     stored: QueueSpec,
-    /// The name of its policy, and what that makes of the record.
-    by_policy: Option<(String, QueueSpec)>,
+    by_policy: Option<Applied>,
 }
 
 /// A queue as it is now, with its policy applied.
@@ -124,6 +124,8 @@ pub(crate) struct Depth {
     pub(crate) has_exclusive_consumer: bool,
     /// Whether a message may count as several entries. It is known only for queues with a length limit, and for streams.
     pub(crate) has_chunks: bool,
+    /// The size of the whole topic, which is at least that of the bodies as they were sent. [`Depth::of`] leaves it 0.
+    pub(crate) topic_bytes: u64,
     /// The queue has just moved, and may have more consumers and unacknowledged messages.
     is_provisional: bool,
 }
@@ -163,7 +165,7 @@ impl Queue {
         self.changed.read().as_ref().map_or(&self.spec, |changed| &changed.stored).clone()
     }
 
-    pub(crate) fn change(&self, stored: QueueSpec, by_policy: Option<(String, QueueSpec)>) {
+    pub(crate) fn change(&self, stored: QueueSpec, by_policy: Option<Applied>) {
         if self.current().arguments.expires_ms.is_none() {
             // Its uses have not been noted.
             self.used_ms.store(now_ms(), Relaxed);
@@ -231,6 +233,7 @@ impl Queue {
         let depth = Depth::of(&subscription);
         Ok(Depth {
             has_chunks: depth.has_chunks || topic.msg_chunk_published || self.has_chunks.load(Relaxed),
+            topic_bytes: topic.storage_size,
             ..depth
         })
     }
@@ -378,7 +381,9 @@ impl Queue {
 
     /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.
     pub(crate) fn expiry_ms(&self, published_ms: u64, due_ms: Option<u64>, own_expiry_ms: Option<u64>) -> Option<u64> {
-        let by_queue = self.current().arguments.message_ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
+        let spec = self.current();
+        let ttl_ms = spec.earlier_ttls.at(published_ms, spec.arguments.message_ttl_ms);
+        let by_queue = ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
         let delay_ms = due_ms.map_or(0, |due_ms| due_ms.saturating_sub(published_ms));
         by_queue.into_iter().chain(own_expiry_ms).min().map(|expiry| expiry.saturating_add(delay_ms))
     }
@@ -408,9 +413,9 @@ impl Queue {
 }
 
 impl Current<'_> {
-    pub(crate) fn policy(&self) -> Option<&str> {
+    pub(crate) fn by_policy(&self) -> Option<&Applied> {
         let Current::Changed(changed) = self else { return None };
-        changed.by_policy.as_ref().map(|(name, _)| name.as_str())
+        changed.by_policy.as_ref()
     }
 }
 
@@ -421,7 +426,7 @@ impl Deref for Current<'_> {
     fn deref(&self) -> &QueueSpec {
         match self {
             Current::Unchanged(spec) => spec,
-            Current::Changed(changed) => changed.by_policy.as_ref().map_or(&changed.stored, |(_, spec)| spec),
+            Current::Changed(changed) => changed.by_policy.as_ref().map_or(&changed.stored, |applied| &applied.spec),
         }
     }
 }
@@ -447,6 +452,7 @@ impl Depth {
             permits: consumers.iter().map(permits_of).sum(),
             has_exclusive_consumer: consumers.iter().any(|consumer| has_purpose(consumer, CONSUME_EXCLUSIVELY)),
             has_chunks: SubscriptionFlag::Chunks.is_in(&subscription.subscription_properties),
+            topic_bytes: 0,
             is_provisional: subscription.consumers_returning,
         }
     }

@@ -16,6 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, as_integer, as_text};
 use crate::exception::{Code, Exception};
+use crate::ttl_history::TtlHistory;
 
 const VERSION: u32 = 1;
 
@@ -89,6 +90,9 @@ pub(crate) struct QueueSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<IpAddr>,
     pub(crate) arguments: QueueArguments,
+    /// The TTLs before that of `arguments`. A record has those that an import has replaced, from cluster version 0.7 on.
+    #[serde(default, skip_serializing_if = "TtlHistory::is_empty")]
+    pub(crate) earlier_ttls: TtlHistory,
     /// What clients declare, if a policy has changed `arguments`. Only the imports of 0.5.0 and earlier have stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) before_policy: Option<Box<QueueArguments>>,

@@ -52,6 +52,16 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client waits for a sweep that may itself wait for a dead letter queue.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(1);
 
+/// How long [`remove_all_overdue`] goes on while more messages become overdue.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// For how long after the last expiry under an earlier TTL a broker that starts still sweeps the queue. Later, what is left
+/// expires when a consumer asks for it.
+const SWEPT_AFTER_TTL_MS: u64 = 7 * 24 * 3_600_000;
+
+/// What [`sweep`] returns if more messages are overdue than it has taken.
+const DUE_AT_ONCE: Option<u64> = Some(0);
+
 /// The most bytes and rounds that one sweep takes, so that it ends although producers keep up with it.
 const MAX_TAKEN_BYTES: usize = 4 << 20;
 const MAX_ROUNDS: usize = 64;
@@ -84,8 +94,11 @@ struct Sizes {
     entries: VecDeque<Size>,
     bytes: u64,
     messages: u64,
+    measured_through: Option<Position>,
     /// Whether the entry before the first one is known not to fit.
     is_full: bool,
+    /// Whether that entry is also a chunk whose message goes on.
+    is_cut: bool,
     /// The limits in messages and in bytes for which the entries were measured.
     limits: (Option<u64>, Option<u64>),
 }
@@ -138,6 +151,24 @@ pub(crate) fn start(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
     }
 }
 
+/// Whether a queue has limits, or may have messages with a TTL that it no longer has.
+pub(crate) fn is_needed(spec: &QueueSpec) -> bool {
+    let is_recent = |expiry_ms: u64| now_ms() < expiry_ms.saturating_add(SWEPT_AFTER_TTL_MS);
+    spec.arguments.needs_sweeping() || spec.earlier_ttls.last_expiry_ms().is_some_and(is_recent)
+}
+
+/// Sweeps a queue of this broker until nothing at its head is overdue.
+pub(crate) async fn remove_all_overdue(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<(), Exception> {
+    let mut sizes = queue.sweeper.sizes.lock().await;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while Box::pin(sweep(vhost, queue, &mut sizes)).await? == DUE_AT_ONCE {
+        if Instant::now() >= deadline {
+            return Err(Code::PreconditionFailed.because("there are many of them, so try again later"));
+        }
+    }
+    Ok(())
+}
+
 /// Sweeps now, so that a client does not see what is overdue. A failure is left for the task to report.
 pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
     if is_swept_here(vhost, queue).await {
@@ -145,9 +176,11 @@ pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
     }
 }
 
-/// Like [`bring_up_to_date`], but a held dead letter queue does not stop the caller, who may then see what is overdue.
+/// Like [`bring_up_to_date`], but neither a held dead letter queue nor the measuring of a long backlog stops the caller,
+/// who may then see what is overdue.
 pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
-    if queue.current().arguments.dead_letter_exchange.is_none() {
+    let may_take_long = |own: &QueueArguments| own.dead_letter_exchange.is_some() || own.max_length_bytes.is_some();
+    if !may_take_long(&queue.current().arguments) {
         return bring_up_to_date(vhost, queue).await;
     }
     if !is_swept_here(vhost, queue).await {
@@ -271,7 +304,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
             return Ok(None);
         }
     }
-    Ok(Some(0))
+    Ok(DUE_AT_ONCE)
 }
 
 fn empty_charge(vhost: &VirtualHost) -> Charge {
@@ -314,29 +347,36 @@ async fn allowed_length(
     }
     let by_count = arguments.max_length.filter(|_| arguments.overflow == Overflow::DropHead).unwrap_or(u64::MAX);
     let counts_chunks = depth.has_chunks && depth.ready() > by_count;
-    if arguments.max_length_bytes.is_none() && !counts_chunks {
+    if arguments.max_length_bytes.is_none_or(|max_bytes| depth.topic_bytes <= max_bytes) && !counts_chunks {
         return Ok(by_count);
     }
     let limits = Limits {
         messages: if counts_chunks { by_count } else { u64::MAX },
         bytes: arguments.max_length_bytes.unwrap_or(u64::MAX),
     };
-    // Each entry is measured once: the search goes back from the newest until it meets a known one.
-    let (known, mut new) = (sizes.entries.back().map(|last| last.position), Sizes::default());
-    for nth in (depth.unacked + 1..=depth.backlog).rev() {
-        let Some(entry) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, nth).await? else { continue };
-        if Some(entry.position) <= known || new.exceed(limits) {
-            break;
+    // Each entry is measured once. Those that have arrived since `depth` was read wait for the next round.
+    let last = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.backlog).await?;
+    let last = last.map_or(Position::LATEST, |last| last.position);
+    while sizes.measured_through < Some(last) {
+        let from = sizes.measured_through.map_or(Position::EARLIEST, |position| position.next_entry());
+        let mut new = Vec::new();
+        for entry in vhost.broker().backlog_from(&queue.topic, SUBSCRIPTION, from).await? {
+            new.extend(Some(Size::of(&entry?)).filter(|size| size.position <= last));
         }
-        // Acknowledgements shift the numbering during the search.
-        if new.entries.back().is_none_or(|later| entry.position < later.position) {
-            let (index, count) = (entry.metadata.chunk_id(), entry.metadata.num_chunks_from_msg());
-            let (position, bytes) = (entry.position, entry.payload.len() as u32);
-            new.push(Size { position, bytes, is_first: index == 0, is_last: index >= count.saturating_sub(1) });
-        }
+        let Some(newest) = new.last() else { break };
+        sizes.measured_through = Some(newest.position);
+        sizes.allowed(new.into_iter(), depth.ready(), limits);
     }
-    let measured = sizes.allowed(new.entries.into_iter().rev(), depth.ready(), limits);
+    let measured = sizes.allowed(std::iter::empty(), depth.ready(), limits);
     Ok(if counts_chunks { measured } else { measured.min(by_count) })
+}
+
+impl Size {
+    fn of(StoredMessage { position, metadata, payload, .. }: &StoredMessage) -> Size {
+        let index = metadata.chunk_id();
+        let is_last = index >= metadata.num_chunks_from_msg().saturating_sub(1);
+        Size { position: *position, bytes: payload.len() as u32, is_first: index == 0, is_last }
+    }
 }
 
 impl Sizes {
@@ -352,12 +392,14 @@ impl Sizes {
     /// Adds newer entries, and returns how many of the `ready` newest ones are within the limits.
     fn allowed(&mut self, new: impl Iterator<Item = Size>, ready: u64, limits: Limits) -> u64 {
         new.for_each(|size| self.push(size));
-        let mut is_cut = false;
-        while self.entries.len() as u64 > ready || self.exceed(limits) || is_cut {
+        while self.entries.len() as u64 > ready
+            || self.exceed(limits)
+            || self.is_cut && self.entries.front().is_some_and(|next| !next.is_first)
+        {
             self.is_full = self.entries.len() as u64 <= ready;
             let Some(gone) = self.entries.pop_front() else { break };
             (self.bytes, self.messages) = (self.bytes - u64::from(gone.bytes), self.messages - u64::from(gone.is_last));
-            is_cut = self.is_full && !gone.is_last && self.entries.front().is_some_and(|next| !next.is_first);
+            self.is_cut = self.is_full && !gone.is_last;
         }
         self.is_full &= ready > self.entries.len() as u64;
         if self.is_full { self.entries.len() as u64 } else { u64::MAX }
@@ -450,38 +492,45 @@ async fn remove(
     }
     broker.discards().add(permit, Unit::Entries, removed);
     let acks = feed.take_effects().acks;
-    if !acks.is_empty() {
-        // Without the acknowledgements, the next sweep removes these messages again.
-        let _ = timeout(MOVE_TIMEOUT, acknowledge(vhost, queue, &mut links, consumer, acks)).await;
-    }
+    acknowledge(vhost, queue, &mut links, consumer, acks).await;
     refusal.map_or(Ok(removed > 0), |error| Err(error.into()))
 }
 
 /// Acknowledges entries, and does so again if the topic has closed meanwhile.
-async fn acknowledge<T>(
+pub(crate) async fn acknowledge<T>(
     vhost: &VirtualHost,
     queue: &Queue,
     links: &mut Links<T>,
     consumer: ConsumerId,
     ids: Vec<AckId>,
 ) {
-    let mut is_due = true;
-    while std::mem::take(&mut is_due) {
-        links.ack(consumer, Ack::ByIndex(AckIds::Many(ids.clone())), None);
-        // The topic answers after it has taken them or closed the consumer. A receipt would wait for the disk.
-        let _ = queue.depth(vhost.broker()).await;
-        while let Some(event) = links.next_event() {
-            is_due |= matches!(event, LinkEvent::Subscribed { .. });
+    let mut is_due = !ids.is_empty();
+    let acknowledged = async {
+        while std::mem::take(&mut is_due) {
+            links.ack(consumer, Ack::ByIndex(AckIds::Many(ids.clone())), None);
+            // The topic answers after it has taken them or closed the consumer. A receipt would wait for the disk.
+            let _ = queue.depth(vhost.broker()).await;
+            while let Some(event) = links.next_event() {
+                is_due |= matches!(event, LinkEvent::Subscribed { .. });
+            }
+            while links.is_opening(consumer) {
+                links.event().await;
+                is_due = true;
+            }
         }
-        while links.is_opening(consumer) {
-            links.event().await;
-            is_due = true;
-        }
-    }
+    };
+    // Without the acknowledgements, the messages are in the queue again.
+    let _ = timeout(MOVE_TIMEOUT, acknowledged).await;
 }
 
 /// Moves up to `count` messages into `feed`, and the remaining chunks of the last. Returns their bytes.
-async fn take(queue: &Queue, links: &mut Links<()>, consumer: ConsumerId, feed: &mut Feed, count: u32) -> usize {
+pub(crate) async fn take(
+    queue: &Queue,
+    links: &mut Links<()>,
+    consumer: ConsumerId,
+    feed: &mut Feed,
+    count: u32,
+) -> usize {
     let (mut bytes, mut is_incomplete) = (0, false);
     links.flow(consumer, feed.permits_for(count, 0).unwrap_or_default());
     while feed.has_permits() && bytes < MAX_TAKEN_BYTES
@@ -544,7 +593,7 @@ mod tests {
     #[test]
     fn the_chunks_of_a_message_count_once_and_go_together() {
         for (entries, messages, bytes, expected) in
-            [("m<->", 2, 9, u64::MAX), ("m<->m", 2, 9, 4), ("<->mm", 2, 9, 2), ("<->m", 9, 3, 1)]
+            [("m<->", 2, 9, u64::MAX), ("m<->m", 2, 9, 4), ("<->mm", 2, 9, 2), ("<->m", 9, 3, 1), ("<->", 9, 1, 0)]
         {
             let size = |(kind, entry)| Size {
                 position: Position::new(1, entry),
@@ -553,7 +602,11 @@ mod tests {
                 is_last: matches!(kind, 'm' | '>'),
             };
             let (new, ready) = (entries.chars().zip(0..).map(size), entries.len() as u64);
-            assert_eq!(Sizes::default().allowed(new, ready, Limits { messages, bytes }), expected, "{entries}");
+            let limits = Limits { messages, bytes };
+            assert_eq!(Sizes::default().allowed(new.clone(), ready, limits), expected, "{entries}");
+            let mut sizes = Sizes::default();
+            let one_by_one = Vec::from_iter(new.map(|size| sizes.allowed([size].into_iter(), ready, limits)));
+            assert_eq!(one_by_one.last(), Some(&expected), "{entries}");
         }
     }
 }

@@ -38,7 +38,12 @@ impl ClusterVersion {
         match self {
             // No cluster is finalized to these.
             Self::V0_4 | Self::V0_5 | Self::V0_6 => &[],
-            Self::V0_7 => &[],
+            Self::V0_7 => &[
+                "An AMQP message keeps the TTL that its queue had when it was published, also if that is later raised or removed.",
+                "An AMQP policy that is set from now on does not apply to a queue whose type lacks one of its keys.",
+                "A purge of an AMQP queue is refused while the dead letters of its overdue messages cannot be stored.",
+                "AMQP gets operator policies, patterns with look-around, virtual hosts of any name, and their deletion.",
+            ],
         }
     }
 

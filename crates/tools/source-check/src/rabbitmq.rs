@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use admin_cli::ReadOnlyClient;
-use amqp_listener::compatibility::{MAX_POLICIES, SECTIONS, SKIPPED, TrialImport, read_definitions};
+use amqp_listener::compatibility::{MAX_POLICIES, OPERATOR_POLICY, SECTIONS, SKIPPED, TrialImport, read_definitions};
 use client::ClientConf;
 use hulse_config::KnownKeys;
 use serde_json::{Value, json};
@@ -122,7 +122,11 @@ fn check_definitions(report: &mut Report, file: &Value, tenant: &str) -> Result<
         for item in items(&file[section]) {
             let name = [text(item, "component"), text(item, "name"), text(item, "user")].join(" ");
             let object = format!("{section} '{}'", name.trim());
-            report.add(Level::Differs, &object, &format!("{section} are not imported"), instead);
+            if item["component"] != OPERATOR_POLICY {
+                report.add(Level::Differs, &object, &format!("{section} are not imported"), instead);
+            } else if let Err(why) = import.add_operator_policy(item["vhost"].as_str().unwrap_or("/"), item) {
+                report.add(Level::Differs, &object, &format!("it is not imported: {why}"), "change it");
+            }
         }
     }
     Ok(())
@@ -208,7 +212,8 @@ mod tests {
             json!({"x-queue-type": "quorum", "x-overflow": "drop-head", "x-message-ttl": 5, "x-queue-mode": "lazy"});
         let file = json!({
             "rabbit_version": "4.2.0",
-            "vhosts": [{"name": "/"}],
+            "vhosts": [{"name": "/"}, {"name": "my shop"}],
+            "parameters": [{"component": "operator_policy", "name": "o", "value": {"pattern": "(?<=a)b", "definition": {}}}],
             "policies": [{"vhost": "/", "name": "p", "pattern": "^a", "definition": {"ha-mode": "all", "expires": 9}}],
             "exchanges": [{"vhost": "/", "name": "e", "type": "topic", "arguments": {"alternate-exchange": "f"}}],
             "queues": [{"vhost": "/", "name": "a/b", "arguments": arguments}],
@@ -223,10 +228,10 @@ mod tests {
             "rabbit_version": "3.13.7",
             "users": [{"name": "app", "password_hash": "geheim"}],
             "parameters": [{"component": "shovel", "name": "s", "value": {"src-uri": "amqp://a:geheim@b"}}],
-            "vhosts": [{"name": "/"}, {"name": "default"}, {"name": "my shop"}, {"name": "acme/shop"}],
+            "vhosts": [{"name": "/"}, {"name": "default"}, {"name": "__shop"}, {"name": "acme/shop"}],
             "policies": [
                 {"name": "federated", "pattern": "", "definition": {"federation-upstream-set": "all"}},
-                {"name": "behind", "pattern": "(?<=a)b", "definition": {}},
+                {"name": "behind", "pattern": "(?<=a+)b", "definition": {}},
             ],
             "exchanges": [{"name": "dice", "type": "x-random"}, {"name": "ring", "type": "x-consistent-hash"}],
             "queues": [
@@ -241,7 +246,7 @@ mod tests {
             "differs users 'app': users are not imported",
             "differs parameters 'shovel s'",
             "refused vhost 'default': it and the vhost '/' would both be public/default",
-            "refused vhost 'my shop': it cannot be a namespace",
+            "refused vhost '__shop': it cannot be a namespace",
             "differs vhost 'acme/shop'",
             "ignored policy 'federated' in '/': federation-upstream-set has no effect",
             "refused policy 'behind' in '/'",

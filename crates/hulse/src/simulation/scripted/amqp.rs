@@ -1,6 +1,7 @@
 //! The timers of AMQP: TTLs, delays, temporary queues and the retention of streams.
 
 mod dead_letters;
+mod management;
 mod policies;
 
 use crate::simulation::protocols::amqp::*;
@@ -103,6 +104,30 @@ fn a_ttl_counts_from_the_commit() {
             reader.next_message().await.properties.into_iter().find(|it| it.0 == "expires-at").unwrap();
         assert!((before_ms..=unix_ms()).contains(&(expires_ms.parse::<u64>().unwrap() - 60_000)));
     });
+}
+
+#[test]
+fn a_limit_in_bytes_reads_the_backlog_once_and_only_if_it_may_be_exceeded() {
+    // The bodies have 1 MB, and the entries a tenth more.
+    for (max_bytes, most_reads) in [(10_000_000_000u64, 900), (1_000_000, 3000)] {
+        script(async move || {
+            let server = standalone("--amqp").await;
+            let mut channel = Channel::transactional(server.host(), "default").await;
+            channel.declare("q", json!({ "x-max-length-bytes": max_bytes })).await;
+            channel.publish("q", vec!["x".repeat(1000); 1000]).await;
+            channel.commit().await;
+            server.stop().await;
+            server.start().await;
+            let mut channel = server.amqp().await;
+            wait(3 * SECOND).await;
+            assert_eq!(channel.ready("q").await, 1000);
+            let reads = server.metric_sum("hulse_log_reads_total", &[]).await;
+            assert!(reads < most_reads, "{reads} entries are read under a limit of {max_bytes}");
+            channel.publish("q", ["x".repeat(1001)]).await;
+            wait(2 * SECOND).await;
+            assert_eq!(channel.ready("q").await, if max_bytes == 1_000_000 { 999 } else { 1001 });
+        });
+    }
 }
 
 #[test]

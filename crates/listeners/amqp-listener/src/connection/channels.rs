@@ -8,12 +8,13 @@ use gateway::ConsumerId;
 use rustc_hash::FxHashMap;
 
 use super::consuming::Replies;
-use super::delivering::{Fate, Unacked};
+use super::delivering::{Fate, Role, Unacked};
 use super::publishing::{Incoming, Prepared};
 use super::{Connection, MethodId, PUBLISH, Stop};
 use crate::codec::{Frame, short};
 use crate::confirms::Confirms;
 use crate::exception::{Code, Exception};
+use crate::inspection::ChannelView;
 
 #[derive(Default)]
 pub(super) struct Channel {
@@ -68,6 +69,25 @@ impl Connection {
         self.channels.get_mut(&number).expect("the channel is open")
     }
 
+    /// Shows the present state of a channel to the management API.
+    pub(super) fn list_channel(&self, number: u16) {
+        let Some(channel) = self.channels.get(&number) else { return };
+        let transaction = if let Mode::Transactional(transaction) = &channel.mode { Some(transaction) } else { None };
+        let consumers = channel.consumers.iter().filter_map(|id| self.consumers.get(id));
+        let consuming = consumers.filter(|consumer| matches!(consumer.role, Role::Consuming { .. }));
+        self.listed.set_channel(ChannelView {
+            number,
+            confirm: matches!(channel.mode, Mode::Confirming),
+            transactional: transaction.is_some(),
+            consumer_count: consuming.count() + usize::from(channel.replies.is_some()),
+            prefetch_count: channel.consumer_prefetch,
+            global_prefetch_count: channel.shared_prefetch,
+            messages_unacknowledged: channel.unacked.len(),
+            messages_uncommitted: transaction.map_or(0, |transaction| transaction.publishes.len()),
+            acks_uncommitted: transaction.map_or(0, |transaction| transaction.settlements.len()),
+        });
+    }
+
     pub(super) fn on_frame_without_channel(&mut self, number: u16, frame: &Frame) -> Result<(), Exception> {
         let method = if let Frame::Method(AMQPClass::Channel(method)) = frame { Some(method) } else { None };
         match (self.closing.contains(&number), method) {
@@ -80,7 +100,7 @@ impl Connection {
             (true, _) | (false, Some(channel::AMQPMethod::CloseOk(_))) => {}
             (false, Some(channel::AMQPMethod::Open(_))) if (1..=self.terms.tuning.channel_max).contains(&number) => {
                 self.channels.insert(number, Channel::default());
-                self.listed.set_channels(self.channels.len());
+                self.list_channel(number);
                 self.last_closed.take_if(|closed| *closed == number);
                 self.send(number, AMQPClass::Channel(channel::AMQPMethod::OpenOk(channel::OpenOk {})));
             }
@@ -96,6 +116,21 @@ impl Connection {
 
     /// Handles every method of an open channel other than `basic.publish` and `basic.ack`.
     pub(super) async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), Stop> {
+        // The counts of messages are listed only at each tick.
+        let changes_settings = matches!(
+            method,
+            AMQPClass::Basic(basic::AMQPMethod::Qos(_) | basic::AMQPMethod::Consume(_) | basic::AMQPMethod::Cancel(_))
+                | AMQPClass::Confirm(_)
+                | AMQPClass::Tx(tx::AMQPMethod::Select(_))
+        );
+        self.answer_method(number, method).await?;
+        if changes_settings {
+            self.list_channel(number);
+        }
+        Ok(())
+    }
+
+    async fn answer_method(&mut self, number: u16, method: AMQPClass) -> Result<(), Stop> {
         let answer = match method {
             AMQPClass::Basic(method) => return Box::pin(self.on_basic_method(number, method)).await,
             AMQPClass::Queue(method) => Box::pin(self.on_queue_method(number, method)).await?.map(AMQPClass::Queue),
@@ -280,7 +315,7 @@ impl Connection {
         self.requeue_all(number);
         self.take_failure(number);
         let Some(channel) = self.channels.remove(&number) else { return };
-        self.listed.set_channels(self.channels.len());
+        self.listed.remove_channel(number);
         self.memory.unbuffer(channel.incoming.as_ref().map_or(0, Incoming::bytes));
         for id in channel.consumers {
             if let Some(consumer) = self.consumers.remove(&id) {

@@ -50,7 +50,7 @@ pub(super) struct Replies {
 }
 
 /// Returns the topic of an address for direct replies, if `key` is one.
-pub(super) fn reply_topic(namespace: &NamespaceName, key: &str) -> Option<TopicName> {
+pub(crate) fn reply_topic(namespace: &NamespaceName, key: &str) -> Option<TopicName> {
     let token = key.strip_prefix(REPLY_TO)?.strip_prefix('.')?;
     let is_ours = token.len() == 32 && token.bytes().all(|byte| byte.is_ascii_hexdigit());
     TopicName::of(Domain::NonPersistent, namespace, key).ok().filter(|_| is_ours)

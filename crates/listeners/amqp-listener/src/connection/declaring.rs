@@ -125,7 +125,8 @@ impl Connection {
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
         let queue = self.readable_queue(number, name).await?;
         let vhost = self.vhost().clone();
-        self.while_serving(declarer::purge(&vhost, &queue)).await.map(count)
+        let caller = self.terms.principal.caller.clone();
+        self.while_serving(declarer::purge(&vhost, &caller, &queue)).await.map(count)
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Exception> {

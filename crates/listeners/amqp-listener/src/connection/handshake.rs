@@ -28,6 +28,7 @@ pub(super) struct Terms {
     /// The client's library and its version.
     pub(super) product: String,
     pub(super) takes_cancel: bool,
+    pub(super) takes_blocked: bool,
     /// The name that the application has given the connection, if any.
     pub(super) label: String,
 }
@@ -78,6 +79,7 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
         tuning,
         product,
         takes_cancel,
+        takes_blocked: has_capability(client, "connection.blocked"),
         label: format!("{:.255}", text("connection_name")),
     })
 }
@@ -88,6 +90,7 @@ fn start(shared: &Shared, has_certificate: bool) -> Start {
         "exchange_exchange_bindings",
         "basic.nack",
         "consumer_cancel_notify",
+        "connection.blocked",
         "consumer_priorities",
         "authentication_failure_close",
         "per_consumer_qos",

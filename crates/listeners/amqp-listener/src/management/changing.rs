@@ -63,7 +63,7 @@ impl Call {
     pub(super) async fn purge_queue(&self, vhost: &str, name: &str) -> Result<Answer, Exception> {
         let vhost = self.enter(vhost).await?;
         let queue = self.declarer(&vhost).readable_queue(name).await?;
-        declarer::purge(&vhost, &queue).await.map(|_| Answer::NoContent)
+        declarer::purge(&vhost, &self.caller, &queue).await.map(|_| Answer::NoContent)
     }
 
     pub(super) async fn declare_exchange(&self, vhost: &str, name: &str, body: Bytes) -> Result<Answer, Exception> {

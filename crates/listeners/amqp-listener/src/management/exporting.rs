@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{Call, Rows, views};
+use crate::definitions::OPERATOR_POLICY;
 use crate::exception::Exception;
 use crate::listener::RABBITMQ_VERSION;
+use crate::policies::{Level, Policy};
 use crate::records::ExchangeSpec;
 use crate::routing::Name;
 use crate::vhost::VirtualHost;
@@ -18,8 +20,16 @@ use crate::vhost::VirtualHost;
 const PATTERN_BYTES: usize = 400;
 
 /// The fields of the views that are no part of a definition.
-const OMITTED: [&str; 7] =
-    ["namespace", "topic", "state", "exclusive", "policy", "effective_policy_definition", "properties_key"];
+const OMITTED: [&str; 8] = [
+    "namespace",
+    "topic",
+    "state",
+    "exclusive",
+    "policy",
+    "operator_policy",
+    "effective_policy_definition",
+    "properties_key",
+];
 
 struct File {
     sections: BTreeMap<&'static str, Rows>,
@@ -40,7 +50,7 @@ impl Call {
             if self.shared.administers(&self.caller, namespace.tenant()).await? {
                 let vhost = self.shared.vhost(namespace).await?;
                 vhost.catch_up().await?;
-                file.add_vhost(self.shared.name_of(&vhost.namespace), &vhost).await?;
+                file.add_vhost(&self.shared.name_of(&vhost.namespace), &vhost).await?;
                 if only.is_some() {
                     text += &format!(r#","metadata":{}"#, views::metadata(&vhost.policies().settings));
                 }
@@ -57,8 +67,18 @@ impl File {
     async fn add_vhost(&mut self, host: &str, vhost: &VirtualHost) -> Result<(), Exception> {
         let stored = vhost.policies();
         self.add("vhosts", views::vhost(host, &vhost.namespace, &stored.settings)).await?;
-        for (name, policy) in &stored.settings.policies {
+        for (name, policy) in stored.settings.policies(Level::Tenant) {
             self.add("policies", views::policy(host, name, policy)).await?;
+        }
+        for (name, Policy { pattern, apply_to, priority, definition, .. }) in stored.settings.policies(Level::Operator)
+        {
+            let value =
+                json!({ "pattern": pattern, "apply-to": apply_to, "priority": priority, "definition": definition });
+            self.add(
+                "parameters",
+                json!({ "vhost": host, "component": OPERATOR_POLICY, "name": name, "value": value }),
+            )
+            .await?;
         }
         let mut names = BTreeSet::from_iter(vhost.exchange_names().into_iter().map(Name::Exchange));
         names.extend(vhost.queues().iter().map(|queue| Name::Queue(queue.name.clone())));
@@ -71,7 +91,7 @@ impl File {
                         continue;
                     };
                     let view = views::queue(host, &queue);
-                    let definition = Some(view["effective_policy_definition"].clone())
+                    let definition = Some(Value::from(views::policy_definition(&queue.stored())))
                         .filter(|all| *all != json!({}) && view["policy"].is_null());
                     ("queues", Some(view), definition)
                 }
@@ -102,7 +122,7 @@ impl File {
             for (part, pattern) in patterns.iter().enumerate() {
                 // An earlier export may have been imported here.
                 let mut name = format!("exported-{number}-{part}");
-                while stored.settings.policies.contains_key(&name) {
+                while stored.settings.policies(Level::Tenant).contains_key(&name) {
                     name.push('+');
                 }
                 let policy = json!({

@@ -15,7 +15,7 @@ use super::{Call, VALUE_BYTES, bad_request, off_shard};
 use crate::admission::{NAMING_RULE, host_of, roles_of};
 use crate::definitions::{Declarations, Definitions};
 use crate::exception::{Code, Exception};
-use crate::policies::HostSettings;
+use crate::policies::{HostSettings, Level};
 use crate::queue::{Queue, topic_of};
 use crate::records::{ExchangeSpec, QueueSpec};
 use crate::routing::{Name, check_binding};
@@ -40,12 +40,19 @@ impl Call {
         self.administered(target.unwrap_or("/")).await?;
         let memory = self.shared.gateway.broker().memory().account(NO_TENANT, Purpose::Requests);
         let target = target.map(str::to_owned);
-        let (_charge, Definitions { vhosts, warnings }) = off_shard(move || {
+        let (_charge, Definitions { mut vhosts, mut warnings, needed }) = off_shard(move || {
             let charge = memory.try_charge(file.len() + VALUE_BYTES * lenient_json::count_values(&file));
             let charge = charge.map_err(|why| Code::InternalError.because(format!("split the file: {why}")))?;
             Ok((charge, Definitions::parse(&file, target.as_deref())?))
         })
         .await?;
+        needed.map_or(Ok(()), |feature| self.require_0_7(feature))?;
+        if vhosts.values().any(|file| !file.operator_policies.is_empty())
+            && let Err(why) = self.may_change(Level::Operator).await
+        {
+            warnings.push(format!("operator policies are not imported: {}", why.text));
+            vhosts.values_mut().for_each(|file| file.operator_policies.clear());
+        }
         let (mut checked, mut taken) = (Vec::new(), BTreeSet::new());
         for (name, declarations) in &vhosts {
             let namespace = self.administered(name).await?;
@@ -54,12 +61,13 @@ impl Call {
                     "vhost '{name}' and another one would both be {namespace}: rename one"
                 )));
             }
+            self.check_name(name, &namespace)?;
             self.check(&namespace, declarations).await?;
-            checked.push((namespace, declarations));
+            checked.push((name, namespace, declarations));
         }
         let mut report = Report { warnings, ..Report::default() };
-        for (namespace, declarations) in checked {
-            let applied = self.apply(&namespace, declarations, &mut report).await;
+        for (name, namespace, declarations) in checked {
+            let applied = self.apply(name, &namespace, declarations, &mut report).await;
             applied.map_err(|Exception { code, text }| {
                 code.because(format!("the import has stopped in {namespace}, and can be repeated: {text}"))
             })?;
@@ -110,6 +118,7 @@ impl Call {
 
     async fn apply(
         &self,
+        host_name: &str,
         namespace: &NamespaceName,
         file: &Declarations,
         report: &mut Report,
@@ -149,10 +158,14 @@ impl Call {
             Ok::<_, Exception>(())
         };
         change_arguments(true).await?;
-        let signed = file.policies.iter().map(|(name, policy)| (name.clone(), self.signed(policy.clone())));
-        let change = |settings: &mut HostSettings| {
+        let change = |settings: &mut HostSettings, date_ms: Option<u64>| {
             file.settings.apply(settings);
-            settings.policies.extend(signed.clone());
+            self.store_name(host_name, namespace, settings, date_ms);
+            for (level, policies) in [(Level::Tenant, &file.policies), (Level::Operator, &file.operator_policies)] {
+                for (name, policy) in policies {
+                    settings.set_policy(level, name, &self.signed(policy.clone()), date_ms);
+                }
+            }
         };
         vhost.change_settings(change).await?;
         change_arguments(false).await?;

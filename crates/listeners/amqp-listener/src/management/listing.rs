@@ -10,9 +10,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Call, Rows, bad_request, not_found, off_shard, views};
-use crate::definitions::pattern;
 use crate::exception::{Code, Exception};
-use crate::inspection::ConnectionView;
+use crate::inspection::{ChannelView, ConnectionView};
+use crate::patterns;
 use crate::records::{Binding, BindingId};
 use crate::routing::Name;
 use crate::vhost::VirtualHost;
@@ -31,6 +31,7 @@ pub(super) enum Kind {
     Bindings,
     Consumers,
     Connections,
+    Channels,
 }
 
 /// The parameters of a request.
@@ -53,11 +54,12 @@ pub(super) struct Selection {
     pub(super) if_empty: bool,
 }
 
-/// A connection, a virtual host, or a queue or an exchange in one. Its bindings or consumers may be what is listed.
+/// A connection, a channel, a virtual host, or a queue or an exchange in one. Its bindings or consumers may be what is listed.
 pub(super) enum Object {
     VirtualHost(NamespaceName),
     Declared(Arc<VirtualHost>, Name),
     Connection(Box<ConnectionView>),
+    Channel(Arc<ConnectionView>, ChannelView),
 }
 
 impl Kind {
@@ -69,6 +71,7 @@ impl Kind {
             "bindings" => Some(Kind::Bindings),
             "consumers" => Some(Kind::Consumers),
             "connections" => Some(Kind::Connections),
+            "channels" => Some(Kind::Channels),
             _ => None,
         }
     }
@@ -117,7 +120,7 @@ impl Call {
         let total = all.len();
         let mut objects = self.matching(all, selection).await?;
         if selection.sort.is_some() {
-            objects.sort_by(|one, other| self.name_of(one).cmp(self.name_of(other)));
+            objects.sort_by_cached_key(|object| self.name_of(object));
         }
         if selection.sort_reverse {
             objects.reverse();
@@ -161,12 +164,19 @@ impl Call {
         if kind == Kind::VirtualHosts {
             return Ok(namespaces.into_iter().map(Object::VirtualHost).collect());
         }
-        if kind == Kind::Connections {
-            let mut all = self.shared.list_connections(&self.caller).await?;
-            let wanted = vhost.and(namespaces.first()).map(|namespace| self.shared.name_of(namespace));
-            all.retain(|one| wanted.is_none_or(|wanted| one.vhost == wanted));
+        if matches!(kind, Kind::Connections | Kind::Channels) {
+            let mut all = match kind {
+                Kind::Channels => self.shared.list_channels(&self.caller).await?,
+                _ => self.shared.list_connections(&self.caller).await?,
+            };
+            if let Some(wanted) = vhost.and(namespaces.first()) {
+                all.retain(|one| self.shared.namespace_of(&one.vhost).as_ref() == Some(wanted));
+            }
             all.sort_by(|one, other| one.name.cmp(&other.name));
-            return Ok(all.into_iter().map(|one| Object::Connection(Box::new(one))).collect());
+            return Ok(match kind {
+                Kind::Channels => all.into_iter().flat_map(channels_of).collect(),
+                _ => all.into_iter().map(|one| Object::Connection(Box::new(one))).collect(),
+            });
         }
         for namespace in namespaces {
             let (vhost, mut names) = (self.shared.vhost(namespace).await?, BTreeSet::new());
@@ -197,11 +207,12 @@ impl Call {
         Ok(self.shared.may_see(&self.caller, &topic).await?)
     }
 
-    fn name_of<'a>(&self, object: &'a Object) -> &'a str {
+    fn name_of(&self, object: &Object) -> String {
         match object {
             Object::VirtualHost(namespace) => self.shared.name_of(namespace),
-            Object::Declared(_, Name::Queue(name) | Name::Exchange(name)) => name,
-            Object::Connection(connection) => &connection.name,
+            Object::Declared(_, Name::Queue(name) | Name::Exchange(name)) => name.clone(),
+            Object::Connection(connection) => connection.name.clone(),
+            Object::Channel(connection, channel) => views::channel_name(connection, channel),
         }
     }
 
@@ -211,9 +222,9 @@ impl Call {
             return Ok(objects);
         }
         let wanted = if selection.use_regex { selection.name.clone() } else { regex::escape(&selection.name) };
-        let named = Vec::from_iter(objects.into_iter().map(|object| (self.name_of(&object).to_owned(), object)));
+        let named = Vec::from_iter(objects.into_iter().map(|object| (self.name_of(&object), object)));
         off_shard(move || {
-            let wanted = pattern(&format!("(?i){wanted}"))?;
+            let wanted = patterns::linear(&format!("(?i){wanted}"))?;
             Ok(named
                 .into_iter()
                 .filter(|(name, _)| wanted.is_match(name.as_bytes()))
@@ -250,12 +261,13 @@ impl Call {
         let (vhost, name) = match object {
             Object::VirtualHost(namespace) => {
                 let policies = self.shared.vhost(namespace.clone()).await?.policies();
-                return Ok(vec![views::vhost(self.name_of(object), namespace, &policies.settings)]);
+                return Ok(vec![views::vhost(&self.name_of(object), namespace, &policies.settings)]);
             }
             Object::Declared(vhost, name) => (vhost, name),
             Object::Connection(connection) => return Ok(vec![views::connection(connection)]),
+            Object::Channel(connection, channel) => return Ok(vec![views::channel(connection, channel)]),
         };
-        let host = self.shared.name_of(&vhost.namespace);
+        let host = &self.shared.name_of(&vhost.namespace);
         let queue = match name {
             Name::Exchange(name) => {
                 let spec = vhost.exchange(if name.is_empty() { "amq.direct" } else { name.as_str() });
@@ -285,6 +297,18 @@ impl Call {
     pub(super) async fn connection(&self, name: &str, selection: &Selection) -> Result<String, Exception> {
         let all = self.shared.list_connections(&self.caller).await?;
         Ok(selection.show(views::connection(all.iter().find(|one| one.name == name).ok_or_else(not_found)?)))
+    }
+
+    pub(super) async fn channels_of(&self, connection: &str, selection: &Selection) -> Result<String, Exception> {
+        let found = self.shared.list_channels(&self.caller).await?.into_iter().find(|one| one.name == connection);
+        let channels = Vec::from_iter(channels_of(found.ok_or_else(not_found)?));
+        Ok(self.array(Kind::Channels, &channels, selection).await?.0)
+    }
+
+    pub(super) async fn channel(&self, name: &str, selection: &Selection) -> Result<String, Exception> {
+        let mut all = self.shared.list_channels(&self.caller).await?.into_iter().flat_map(channels_of);
+        let found = all.find(|channel| self.name_of(channel) == name).ok_or_else(not_found)?;
+        self.rows(Kind::Channels, &found, selection).await?.pop().map(|row| selection.show(row)).ok_or_else(not_found)
     }
 
     /// Lists the bindings with this source, with this destination, or with both.
@@ -335,6 +359,7 @@ impl Call {
     ) -> Result<(), Exception> {
         for object in destinations {
             let Object::Declared(vhost, destination) = object else { continue };
+            let host = self.shared.name_of(&vhost.namespace);
             let mut all = vhost.bindings_to(destination);
             if let Name::Queue(name) = destination {
                 all.insert(
@@ -344,16 +369,18 @@ impl Call {
             }
             for binding in all.iter().filter(|binding| source.is_none_or(|source| binding.source == source)) {
                 if self.may_see(vhost, &Name::Exchange(binding.source.clone())).await? {
-                    rows.push(&selection.show(views::binding(
-                        self.shared.name_of(&vhost.namespace),
-                        destination,
-                        binding,
-                    )))?;
+                    rows.push(&selection.show(views::binding(&host, destination, binding)))?;
                 }
             }
         }
         Ok(())
     }
+}
+
+fn channels_of(mut connection: ConnectionView) -> impl Iterator<Item = Object> {
+    let channels = std::mem::take(&mut connection.channel_views);
+    let connection = Arc::new(connection);
+    channels.into_iter().map(move |channel| Object::Channel(connection.clone(), channel))
 }
 
 impl Selection {

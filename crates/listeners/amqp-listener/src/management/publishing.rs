@@ -25,7 +25,7 @@ use crate::properties::{Field, Properties};
 use crate::routing::Routed;
 use crate::vhost::VirtualHost;
 
-const PROPERTIES: [(&str, Field); 14] = [
+pub(super) const PROPERTIES: [(&str, Field); 14] = [
     ("content_type", Field::ContentType),
     ("content_encoding", Field::ContentEncoding),
     ("headers", Field::Headers),
@@ -60,10 +60,7 @@ struct Body {
 impl Call {
     pub(super) async fn publish(&self, vhost: &str, exchange: &str, body: Bytes) -> Result<Answer, Exception> {
         let vhost = self.enter(vhost).await?;
-        let _held_until_answered = self
-            .long_requests
-            .admit(vhost.namespace.tenant(), body.len())
-            .map_err(|exceeded| Code::InternalError.because(format!("{exceeded}: repeat the request later")))?;
+        let _held_until_answered = self.admit_long_request(&vhost, body.len())?;
         let account = self.shared.waiting_requests.account(vhost.namespace.tenant(), Purpose::Count);
         let mut publishing = Box::pin(self.publish_in(vhost, exchange, body));
         if let Ok(answer) = timeout(UNCOUNTED_TIME, &mut publishing).await {

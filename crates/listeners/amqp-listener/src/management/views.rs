@@ -9,10 +9,10 @@ use pulsar_proto::topic_name::encode_form;
 use serde_json::{Map, Value, json};
 
 use crate::content;
-use crate::inspection::ConnectionView;
+use crate::inspection::{ChannelView, ConnectionView};
 use crate::policies::{HostSettings, Policy};
 use crate::queue::{CHANNEL, CONSUME_EXCLUSIVELY, Depth, NO_ACK, PEER, PREFETCH, Queue, has_purpose};
-use crate::records::{Binding, ExchangeSpec, FEDERATION_TYPE, Hashed, without_nulls};
+use crate::records::{Binding, ExchangeSpec, FEDERATION_TYPE, Hashed, QueueSpec, without_nulls};
 use crate::routing::Name;
 
 pub(super) fn vhost(name: &str, namespace: &NamespaceName, settings: &HostSettings) -> Value {
@@ -72,8 +72,24 @@ pub(super) fn connection(connection: &ConnectionView) -> Value {
     let client = json!({ "product": connection.product, "connection_name": connection.user_provided_name });
     view["client_properties"] = without_nulls(client).into();
     view["protocol"] = "AMQP 0-9-1".into();
-    view["state"] = "running".into();
+    view["state"] = connection.state.as_deref().unwrap_or("running").into();
     view["type"] = "network".into();
+    view
+}
+
+pub(super) fn channel_name(connection: &ConnectionView, channel: &ChannelView) -> String {
+    format!("{} ({})", connection.name, channel.number)
+}
+
+pub(super) fn channel(connection: &ConnectionView, channel: &ChannelView) -> Value {
+    let ConnectionView { name, vhost, user, node, peer_host, peer_port, .. } = connection;
+    let mut view = json!(channel);
+    view["name"] = channel_name(connection, channel).into();
+    view["vhost"] = vhost.as_str().into();
+    view["user"] = user.as_str().into();
+    view["node"] = node.as_str().into();
+    view["state"] = "running".into();
+    view["connection_details"] = json!({ "name": name, "peer_host": peer_host, "peer_port": peer_port });
     view
 }
 
@@ -102,8 +118,6 @@ pub(super) fn binding(vhost: &str, destination: &Name, binding: &Binding) -> Val
 pub(super) fn queue(vhost: &str, queue: &Queue) -> Value {
     let (Queue { name, topic, .. }, spec) = (queue, queue.current());
     let mut declared = spec.declared_arguments().shown();
-    let by_policy = spec.arguments.shown().into_iter().filter(|(name, value)| declared.get(name) != Some(value));
-    let by_policy = Map::from_iter(by_policy.map(|(name, value)| (name.replacen("x-", "", 1), value)));
     declared.extend(spec.unparsed.as_deref().cloned().unwrap_or_default());
     json!({
         "vhost": vhost,
@@ -115,9 +129,17 @@ pub(super) fn queue(vhost: &str, queue: &Queue) -> Value {
         "auto_delete": spec.auto_delete,
         "exclusive": spec.exclusive.is_some(),
         "arguments": declared,
-        "policy": spec.policy(),
-        "effective_policy_definition": by_policy,
+        "policy": spec.by_policy().and_then(|applied| applied.policy.as_ref()),
+        "operator_policy": spec.by_policy().and_then(|applied| applied.operator_policy.as_ref()),
+        "effective_policy_definition": policy_definition(&spec),
     })
+}
+
+/// Returns the arguments of a queue that were not declared, as the keys of a policy.
+pub(super) fn policy_definition(spec: &QueueSpec) -> Map<String, Value> {
+    let declared = spec.declared_arguments().shown();
+    let by_policy = spec.arguments.shown().into_iter().filter(|(name, value)| declared.get(name) != Some(value));
+    by_policy.map(|(name, value)| (name.replacen("x-", "", 1), value)).collect()
 }
 
 pub(super) fn with_stats(mut queue: Value, topic: &TopicStats, subscription: &SubscriptionStats) -> Value {

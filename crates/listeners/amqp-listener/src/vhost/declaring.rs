@@ -226,7 +226,7 @@ impl VirtualHost {
     }
 
     /// Whether a subscription that is not the queue's keeps its topic.
-    async fn has_other_readers(&self, topic: &TopicName, is_stream: bool) -> Result<bool, BrokerError> {
+    pub(crate) async fn has_other_readers(&self, topic: &TopicName, is_stream: bool) -> Result<bool, BrokerError> {
         let is_own = |name: &str| name == SUBSCRIPTION || is_stream && name.starts_with(streams::READER_PREFIX);
         for name in self.broker().subscriptions(topic).await? {
             if is_own(&name) {

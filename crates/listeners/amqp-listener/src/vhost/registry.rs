@@ -31,6 +31,10 @@ impl OpenHosts {
         self.slots.lock().contains_key(namespace)
     }
 
+    pub(crate) fn get(&self, namespace: &NamespaceName) -> Option<Arc<VirtualHost>> {
+        self.slots.lock().get(namespace)?.get().cloned()
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<VirtualHost>> {
         self.slots.lock().values().filter_map(|slot| slot.get().cloned()).collect()
     }

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use broker::api::ClusterVersion;
+use gateway::now_ms;
 use metadata::{Expected, Node};
+use tokio::time::sleep;
 
 use super::{MAX_RECORD_BYTES, VirtualHost, store_failed, unreadable};
 use crate::exception::{Code, Exception};
-use crate::policies::{HostSettings, MAX_POLICIES, Policies};
+use crate::policies::{HostSettings, Level, MAX_POLICIES, Policies};
 use crate::queue::Queue;
 use crate::records::{Declared, QueueSpec};
 use crate::routing::Name;
@@ -17,15 +20,20 @@ use crate::sweeping;
 /// The name of their node, beside the records. No record has a name without a hyphen.
 pub(super) const NODE: &str = "settings";
 
+/// A change is dated a millisecond ahead, and is answered only when that time has come.
+const DATE_AHEAD: Duration = Duration::from_millis(1);
+
 impl VirtualHost {
     pub(crate) fn policies(&self) -> Arc<Policies> {
         self.topology.read().policies.clone()
     }
 
     /// Changes the settings by compare-and-set. On return the change is durable, and in effect on every broker.
+    ///
+    /// `change` also gets its [date](HostSettings::date_of_change).
     pub(crate) async fn change_settings<T>(
         self: &Arc<Self>,
-        change: impl Fn(&mut HostSettings) -> T,
+        change: impl Fn(&mut HostSettings, Option<u64>) -> T,
     ) -> Result<T, Exception> {
         let path = self.path_of_settings();
         let outcome = loop {
@@ -33,15 +41,19 @@ impl VirtualHost {
             let expected = node.as_ref().map_or(Expected::Absent, |node| Expected::Version(node.stat.version));
             let old = self.decode_settings(node)?;
             let mut new = old.clone();
-            let outcome = change(&mut new);
+            let outcome = change(&mut new, old.date_of_change(self.broker().cluster_version(), now_ms()));
             if new == old {
                 break outcome;
             }
-            if (&new.policies, new.default_queue_type) != (&old.policies, old.default_queue_type) {
+            if (new.policies(Level::Tenant), new.default_queue_type)
+                != (old.policies(Level::Tenant), old.default_queue_type)
+            {
                 self.check_brokers_follow()?;
             }
+            new.make_room(MAX_RECORD_BYTES);
             let value = new.encode();
-            if new.policies.len() > MAX_POLICIES || value.len() > MAX_RECORD_BYTES {
+            let count: usize = Level::ALL.iter().map(|level| new.policies(*level).len()).sum();
+            if count > MAX_POLICIES || value.len() > MAX_RECORD_BYTES {
                 let text = format!("a vhost has at most {MAX_POLICIES} policies, of {MAX_RECORD_BYTES} bytes together");
                 return Err(Code::PreconditionFailed.because(text));
             }
@@ -53,6 +65,7 @@ impl VirtualHost {
                 Err(error) => return Err(store_failed(error)),
             }
         };
+        sleep(DATE_AHEAD).await;
         self.reload_settings().await?;
         self.announce_path(&path, || format!("the settings of vhost '{}'", self.namespace.local_name())).await?;
         Ok(outcome)
@@ -66,11 +79,18 @@ impl VirtualHost {
                 && spec.id == queue.spec.id
             {
                 let QueueSpec { id, created_topic, joined_subscription, .. } = *spec;
-                *spec = QueueSpec { id, created_topic, joined_subscription, ..wanted.clone() };
+                let mut earlier_ttls = spec.earlier_ttls.clone();
+                if self.broker().cluster_version() >= ClusterVersion::V0_7 {
+                    earlier_ttls.push(now_ms() + 1, spec.arguments.message_ttl_ms);
+                    earlier_ttls.drop_last_if(wanted.arguments.message_ttl_ms);
+                }
+                *spec = QueueSpec { id, created_topic, joined_subscription, earlier_ttls, ..wanted.clone() };
             }
             Ok(())
         })
-        .await
+        .await?;
+        sleep(DATE_AHEAD).await;
+        Ok(())
     }
 
     pub(super) async fn reload_settings(self: &Arc<Self>) -> Result<(), Exception> {
@@ -104,7 +124,7 @@ impl VirtualHost {
     pub(super) fn apply_policies(self: &Arc<Self>, queue: &Arc<Queue>, stored: QueueSpec, policies: &Policies) {
         let by_policy = policies.of_queue(&queue.name, &stored);
         queue.change(stored, by_policy);
-        if queue.current().arguments.needs_sweeping() {
+        if sweeping::is_needed(&queue.current()) {
             sweeping::start(self, queue);
         }
     }

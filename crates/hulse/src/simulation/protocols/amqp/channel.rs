@@ -108,7 +108,11 @@ impl Channel {
     }
 
     pub(crate) async fn purge(&mut self, queue: &str) {
-        self.ask([50, 30], &[&[0, 0], &short(queue), &[0]]).await.unwrap();
+        self.try_purge(queue).await.unwrap();
+    }
+
+    pub(crate) async fn try_purge(&mut self, queue: &str) -> Answer<()> {
+        self.ask([50, 30], &[&[0, 0], &short(queue), &[0]]).await.map(drop)
     }
 
     /// Publishes each body through the default exchange.

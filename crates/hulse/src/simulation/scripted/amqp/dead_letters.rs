@@ -118,3 +118,46 @@ fn dead_letters_that_wait_for_a_held_queue_are_not_repeated_in_the_others() {
         });
     }
 }
+
+#[test]
+fn a_purge_on_any_broker_drops_no_overdue_message_whose_dead_letter_cannot_be_stored() {
+    script(async || {
+        announce("cannot enforce the limits of an AMQP queue");
+        let servers: [Server; 3] = nodes("--amqp backlogQuotaCheckIntervalInSeconds=1").await;
+        let mut channel = servers[0].amqp().await;
+        channel.declare("dead", NONE).await;
+        channel.declare("q", dead_letters_to("dead")).await;
+        channel.publish("dead", ["first"]).await;
+        servers[0].post(&topic(QUOTA), json!({"limitSize": 1, "limitTime": -1, "policy": "producer_exception"})).await;
+        wait(2 * SECOND).await;
+        channel.try_publish("", "q", &expiring("expired", 1000)).await.unwrap();
+        channel.publish("q", ["alive"]).await;
+        wait(3 * SECOND).await;
+        for server in &servers {
+            assert_eq!(server.amqp().await.try_purge("q").await, Err(406));
+        }
+        servers[0].delete(&topic(QUOTA)).await;
+        until_equal(async || servers[1].amqp().await.try_purge("q").await, Ok(())).await;
+        assert_eq!([channel.ready("dead").await, channel.ready("q").await], [2, 0]);
+        announce_the_final_stop();
+    });
+}
+
+#[test]
+fn a_publisher_is_blocked_while_the_broker_does_not_read_from_it() {
+    script(async || {
+        let (server, _idle) = with_held_queue(HOLD).await;
+        let count_blocked = async || server.get("/api/connections").await.to_string().matches(r#""blocked""#).count();
+        let mut publisher = Channel::transactional(server.host(), "default").await;
+        publisher.publish("dead", ["second"]).await;
+        let watching = async {
+            for expected in [0, 1, 1] {
+                wait(1500 * MILLISECOND).await;
+                assert_eq!(count_blocked().await, expected);
+            }
+            server.delete(&topic(QUOTA)).await;
+        };
+        tokio::join!(publisher.commit(), watching);
+        assert_eq!(count_blocked().await, 0);
+    });
+}

@@ -74,19 +74,121 @@ fn a_policy_is_in_effect_on_all_brokers_when_it_is_answered() {
 }
 
 #[test]
-fn a_ttl_is_changed_by_a_policy_or_by_an_import() {
+fn a_new_ttl_spares_the_messages_that_wait() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        channel.declare("q", NONE).await;
+        channel.publish("q", numbers(0..20)).await;
+        server.publish("q", ["from Pulsar"]).await;
+        wait(10 * SECOND).await;
+        set_policy(&server, "^q$", json!({"message-ttl": 5000})).await;
+        channel.publish("q", ["expires"]).await;
+        wait(10 * SECOND).await;
+        server.crash().await;
+        let mut channel = server.amqp().await;
+        channel.consume("q").await;
+        let bodies = Vec::from_iter(channel.deliveries().await.into_iter().map(|delivery| delivery.content.body));
+        assert_eq!(bodies, [numbers(0..20), vec!["from Pulsar".to_owned()]].concat());
+    });
+}
+
+#[test]
+fn retries_expire_although_their_ttl_has_been_removed() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        channel.declare("work", NONE).await;
+        channel.declare("retries", super::dead_letters_to("work")).await;
+        set_policy(&server, "^retries$", json!({"message-ttl": 60_000})).await;
+        channel.publish("retries", numbers(0..5)).await;
+        server.delete("/api/policies/%2F/p").await;
+        channel.publish("retries", ["stays"]).await;
+        server.crash().await;
+        let mut channel = server.amqp().await;
+        for expected in [[0, 6], [5, 1], [5, 1]] {
+            wait(40 * SECOND).await;
+            assert_eq!([channel.ready("work").await, channel.ready("retries").await], expected);
+        }
+    });
+}
+
+#[test]
+fn a_policy_does_not_apply_to_a_queue_whose_type_lacks_one_of_its_keys() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        set_policy(&server, "", json!({"delivery-limit": 5, "message-ttl": 1000})).await;
+        for kind in ["classic", "quorum"] {
+            channel.declare(kind, json!({ "x-queue-type": kind })).await;
+            channel.publish(kind, numbers(0..20)).await;
+        }
+        wait(5 * SECOND).await;
+        assert_eq!([channel.ready("classic").await, channel.ready("quorum").await], [20, 0]);
+        assert_eq!(server.get("/api/queues/%2F/classic").await["policy"], NONE);
+    });
+}
+
+#[test]
+fn a_pattern_may_look_ahead() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        assert_eq!(set_policy(&server, r"^(?!(sys\.)|(.*_tmp_)).*", json!({"max-length": 1})).await, 201);
+        let mut channel = server.amqp().await;
+        for (queue, expected) in [("jobs", json!("p")), ("sys.log", NONE), ("a_tmp_b", NONE)] {
+            channel.declare(queue, NONE).await;
+            assert_eq!(server.get(&format!("/api/queues/%2F/{queue}")).await["policy"], expected);
+        }
+    });
+}
+
+#[test]
+fn an_operator_policy_limits_the_policies_and_arguments_of_a_tenant() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let path = "/api/operator-policies/%2F/cap";
+        let value = json!({"pattern": "", "apply-to": "queues", "priority": 0, "definition": {"max-length": 3}});
+        assert_eq!(server.call("PUT", path, &value).await.0, 201);
+        assert_eq!(server.call("PUT", path, json!({"pattern": "", "definition": dead_letters()})).await.0, 400);
+        set_policy(&server, "^long$", json!({"max-length": 9})).await;
+        let mut channel = server.amqp().await;
+        for (queue, arguments, expected) in [("long", NONE, 3), ("short", json!({"x-max-length": 2}), 2)] {
+            channel.declare(queue, arguments).await;
+            channel.publish(queue, numbers(0..5)).await;
+            assert_eq!(channel.ready(queue).await, expected);
+        }
+        let shown = server.get("/api/queues/%2F/long").await;
+        assert_eq!([&shown["policy"], &shown["operator_policy"]], ["p", "cap"]);
+
+        let export = server.get("/api/definitions").await;
+        assert_eq!(
+            export["parameters"],
+            json!([{"vhost": "/", "component": "operator_policy", "name": "cap", "value": value}])
+        );
+        assert_eq!(export["policies"].as_array().unwrap().len(), 1);
+        server.delete(path).await;
+        channel.publish("long", numbers(0..5)).await;
+        assert_eq!(channel.ready("long").await, 8);
+        import(&server, &export).await;
+        assert_eq!(channel.ready("long").await, 3);
+        assert_eq!(server.get("/api/operator-policies").await[0]["name"], "cap");
+    });
+}
+
+#[test]
+fn a_ttl_is_changed_for_later_messages_by_a_policy_or_by_an_import() {
     script(async || {
         let server = standalone("--amqp").await;
         let file = |ttl: u64| json!({"queues": [{"vhost": "/", "name": "own", "arguments": {"x-message-ttl": ttl}}]});
-        import(&server, &file(20_000)).await;
-        assert_eq!(set_policy(&server, "^q$", json!({"message-ttl": 20_000})).await, 201);
         let mut channel = server.amqp().await;
         channel.declare("q", NONE).await;
-        for queue in ["own", "q"] {
-            channel.publish(queue, ["m"]).await;
+        for (ttl_ms, status) in [(20_000, 201), (60_000, 204)] {
+            import(&server, &file(ttl_ms)).await;
+            assert_eq!(set_policy(&server, "^q$", json!({ "message-ttl": ttl_ms })).await, status);
+            for queue in ["own", "q"] {
+                channel.publish(queue, ["m"]).await;
+            }
         }
-        import(&server, &file(60_000)).await;
-        assert_eq!(set_policy(&server, "^q$", json!({"message-ttl": 60_000})).await, 204);
         for expected in [1, 0] {
             wait(40 * SECOND).await;
             assert_eq!([channel.ready("own").await, channel.ready("q").await], [expected; 2]);
@@ -99,14 +201,13 @@ fn a_ttl_is_changed_by_a_policy_or_by_an_import() {
 }
 
 #[test]
-fn an_import_expires_no_message_before_the_route_of_its_dead_letters_exists() {
+fn an_import_drops_no_message_before_the_route_of_its_dead_letters_exists() {
     script(async || {
         let server = standalone("--amqp").await;
         let mut channel = server.amqp().await;
         channel.declare("jobs", NONE).await;
         channel.publish("jobs", numbers(0..3)).await;
-        wait(5 * SECOND).await;
-        let definition = json!({"message-ttl": 1000, "dead-letter-exchange": "dlx"});
+        let definition = json!({"max-length": 0, "dead-letter-exchange": "dlx"});
         let file = json!({
             "policies": [{"vhost": "/", "name": "p", "pattern": "^jobs$", "definition": definition}],
             "exchanges": [{"vhost": "/", "name": "dlx", "type": "fanout"}],
