@@ -444,6 +444,11 @@ impl Broker {
         Ok(())
     }
 
+    /// Asks a topic of this broker to start a new ledger, because only closed ones are trimmed. It does not wait for that.
+    pub async fn roll_over(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::RollOver { reply }).await
+    }
+
     /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
     /// ledger that is being written is kept with its contents. A compacted ledger is deleted.
     pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {

@@ -269,6 +269,10 @@ pub enum TopicRequest {
         kept: TrimKeeps,
         reply: Reply<()>,
     },
+    /// Starts a new ledger if that is possible now, and replies at once.
+    RollOver {
+        reply: Reply<()>,
+    },
     /// Discards the compacted ledger, and moves the compaction cursor past the closed ledgers so that they can be trimmed.
     DiscardCompacted {
         reply: Reply<()>,
@@ -473,6 +477,7 @@ impl TopicRequest {
             | TopicRequest::Entry { .. }
             | TopicRequest::FindPublished { .. }
             | TopicRequest::Trim { .. }
+            | TopicRequest::RollOver { .. }
             | TopicRequest::WasInactive { .. }
             | TopicRequest::DiscardCompacted { .. }
             | TopicRequest::Terminate { .. }
@@ -514,6 +519,7 @@ impl TopicRequest {
             | TopicRequest::EndTransaction { reply, .. }
             | TopicRequest::ChangeProperties { reply, .. }
             | TopicRequest::Trim { reply, .. }
+            | TopicRequest::RollOver { reply }
             | TopicRequest::WasInactive { reply, .. }
             | TopicRequest::Migrate { reply, .. }
             | TopicRequest::Offload { reply, .. }

@@ -1,6 +1,7 @@
 //! Stream queues. Each consumer is a reader of the topic, and an offset is the index of a message there.
 //!
 //! Nobody consumes from the queue's own subscription. Its backlog is what the stream keeps, and `retention` shortens it.
+//! A reader keeps nothing: one that falls behind continues at the oldest message that is still stored.
 
 pub(crate) mod retention;
 

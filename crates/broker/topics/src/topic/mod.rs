@@ -502,6 +502,12 @@ impl Topic {
                 None => drop(reply.send(Ok(()))),
             },
             TopicRequest::Trim { kept, reply } => self.tell_retention(RetentionEvent::TrimRequested(kept, reply), ctx),
+            TopicRequest::RollOver { reply } => {
+                if let Some(log) = self.ledger.managed_mut() {
+                    log.request_rollover(ctx.effects);
+                }
+                drop(reply.send(Ok(())));
+            }
             TopicRequest::Compact { reply } => {
                 drop(reply.send(self.follow(Followers::compaction, ctx, |one, topic, ctx| one.request(topic, ctx))));
             }

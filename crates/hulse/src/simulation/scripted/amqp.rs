@@ -265,6 +265,38 @@ fn a_stream_keeps_its_newest_bytes_and_drops_what_is_too_old() {
 }
 
 #[test]
+fn the_limits_of_a_stream_hold_beside_a_stalled_consumer() {
+    for (limit, value) in [("x-max-length-bytes", json!(1_000_000)), ("x-max-age", json!("1s"))] {
+        script(async move || {
+            runtime::simulation::speed_up_network();
+            let server = standalone("--amqp").await;
+            let (mut publisher, mut stalled) = (server.amqp().await, server.amqp().await);
+            let arguments = json!({"x-queue-type": "stream", "x-stream-max-segment-size-bytes": 100_000, limit: value});
+            publisher.declare("s", arguments).await;
+            stalled.limit_prefetch(1).await;
+            stalled.consume("s").await;
+            for _ in 0..40 {
+                publisher.publish("s", ["x".repeat(500_000)]).await;
+                wait(500 * MILLISECOND).await;
+            }
+            wait(5 * SECOND).await;
+            publisher.publish("s", ["last"]).await;
+            wait(5 * SECOND).await;
+            // Of 20 MB, the limit and one ledger of a little more than 4 MiB may stay.
+            let stored_bytes = server.get(&topic("s/stats")).await["storageSize"].as_u64().unwrap();
+            assert!(stored_bytes < 7_000_000, "{stored_bytes} bytes are stored under {limit}");
+
+            let oldest = 41 - stored_bytes / 500_000 - 1;
+            for offset in [0].into_iter().chain(oldest..=40) {
+                let delivery = stalled.delivery().await;
+                assert_eq!(delivery.content.headers["x-stream-offset"], offset, "{limit}");
+                stalled.acknowledge(delivery.tag).await;
+            }
+        });
+    }
+}
+
+#[test]
 fn an_exclusive_consumer_shares_nothing_with_that_of_a_thawed_node() {
     script(async || {
         announce("");

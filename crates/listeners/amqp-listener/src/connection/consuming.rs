@@ -339,7 +339,8 @@ impl Connection {
     }
 
     async fn subscribe(&mut self, request: NewConsumer) -> Result<ConsumerId, Stop> {
-        let id = self.links.subscribe(request);
+        // The backlog of a stream's own subscription is all that it keeps, however far a reader is behind.
+        let id = self.links.subscribe_without_keeping(request);
         self.opening = Some((id, None));
         let waited = self.await_topics(|connection| matches!(connection.opening, Some((_, Some(_))))).await;
         let outcome = self.opening.take().and_then(|(_, outcome)| outcome);

@@ -2,6 +2,9 @@
 //!
 //! RabbitMQ removes only full segments, so programs can rely on a small stream keeping everything. Here too, nothing is
 //! removed from a stream that is smaller than a segment, and a limit in bytes may be exceeded by one.
+//!
+//! A topic frees only closed ledgers, and keeps its ledger open for hours once it has readers. So a ledger is closed here
+//! when it has the size of a segment.
 
 use std::time::Duration;
 
@@ -12,6 +15,10 @@ use crate::queue::{Queue, SUBSCRIPTION};
 use crate::records::{StreamLimits, interval_ms};
 
 const DEFAULT_SEGMENT_BYTES: u64 = 500_000_000;
+
+/// Each ledger costs writes to the metadata store, so it has at least this size, and this part of its topic.
+const MIN_LEDGER_BYTES: u64 = 4 << 20;
+const PARTS_OF_TOPIC: u64 = 16;
 
 /// The most that the size of a ledger counts for an entry besides its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
@@ -31,7 +38,14 @@ pub(crate) async fn enforce(
     removed: &mut Removed,
 ) -> Result<(), BrokerError> {
     let segment_bytes = limits.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
-    if queue.stats(broker).await?.0.backlog_size <= segment_bytes || queue.permit().is_none() {
+    let (topic, _) = queue.stats(broker).await?;
+    let ledger_bytes = segment_bytes.max(MIN_LEDGER_BYTES).max(topic.storage_size / PARTS_OF_TOPIC);
+    if topic.storage_size >= ledger_bytes
+        && broker.topic_internal_stats(&queue.topic).await?.current_ledger_size >= ledger_bytes
+    {
+        broker.roll_over(&queue.topic).await?;
+    }
+    if topic.backlog_size <= segment_bytes || queue.permit().is_none() {
         return Ok(());
     }
     if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {

@@ -91,6 +91,16 @@ impl<T> Links<T> {
         if !request.durable && request.topic.is_persistent() {
             request.options.resumes = true;
         }
+        self.add_consumer(request, naming)
+    }
+
+    /// Like [`Self::subscribe`], for a non-durable consumer for which the topic keeps nothing. If it falls behind, it
+    /// continues at the oldest entry that is still stored.
+    pub fn subscribe_without_keeping(&mut self, request: NewConsumer) -> ConsumerId {
+        self.add_consumer(request, None)
+    }
+
+    fn add_consumer(&mut self, request: NewConsumer, naming: Option<Naming>) -> ConsumerId {
         let id = self.new_id();
         let incarnation = Incarnation::first(id);
         let request = NewConsumer { peer: self.context.peer.clone(), outbox: self.outbox().clone(), ..request };
