@@ -84,6 +84,15 @@ fn a_topic_without_listed_ledgers_gets_its_own_and_none_of_a_deleted_one() {
 }
 
 #[test]
+fn a_topic_whose_ledgers_were_all_trimmed_gets_only_later_ones() {
+    let properties = vec![KeyValue { key: managed_ledger::LAST_LEDGER.into(), value: "3:0".into() }];
+    let node = ManagedLedgerInfo { properties, ..ManagedLedgerInfo::default() }.encode_to_vec();
+    // Ledger 5 has a reserved id, and the topic has no creation time.
+    let plan = plan_from([(PATH.into(), node.into())].into(), vec![(3, messages(0, 0)), (5, messages(0, 0))]);
+    assert_eq!(listed_in(&plan), [5]);
+}
+
+#[test]
 fn offsets_skip_ahead_unless_the_end_of_the_topic_is_found() {
     // Ledger 2 is open, and the index is 5. The last property is stored by the topics of Kafka's clients.
     let plain = &b"\x0a\x02\x08\x02\x1a\x15\x0a\x10hulse.next-index\x12\x015"[..];

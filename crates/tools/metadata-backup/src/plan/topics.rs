@@ -66,7 +66,7 @@ impl Planner<'_> {
             first_ledger: None,
             first_recovered: None,
         };
-        let last_listed = info.ledger_info.last().map_or(-1, |last| last.ledger_id);
+        let last_listed = last_id(&info);
         self.append_traced(&mut info, labels, &mut history);
         insert_thinned(&mut info, labels, &history, last_listed);
         self.locate_all(name, &mut info, labels, &mut history);
@@ -121,14 +121,10 @@ impl Planner<'_> {
     }
 
     /// Leaves out the ledgers of a topic with this name that was deleted before the backup, which bookies keep for a
-    /// while. If the backup lists ledgers, their higher ids do that.
+    /// while. If the backup knows a ledger id of the topic, that higher id does it.
     fn without_deleted<'l>(&self, info: &ManagedLedgerInfo, labels: &Labels<'l>) -> Labels<'l> {
         let mut labels = labels.clone();
-        if let Some(last) = last_ledger(info).filter(|_| info.ledger_info.is_empty()) {
-            // These were trimmed before the backup.
-            labels.retain(|ledger, label| *ledger > last.0 || label.kind() != LedgerKind::Messages);
-        }
-        if info.ledger_info.is_empty() {
+        if last_id(info) < 0 {
             // A topic takes the id of its first ledger before it writes its node, so the backup may begin in between.
             let was_being_created = |ledger: i64, label: &Label| {
                 label.created_ms.saturating_add(CREATION_MS) >= self.backup.taken_ms
@@ -144,7 +140,6 @@ impl Planner<'_> {
 
     /// Appends the ledgers that follow those of the backup.
     fn append_traced(&mut self, info: &mut ManagedLedgerInfo, labels: &Labels<'_>, history: &mut History) {
-        let last_id = |info: &ManagedLedgerInfo| info.ledger_info.last().map_or(-1, |last| last.ledger_id);
         let later = labels.range(last_id(info) + 1..).filter(|(_, label)| label.kind() == LedgerKind::Messages);
         for (&ledger_id, label) in later {
             // Whatever drops out below stays on its bookies as an orphan.
@@ -280,4 +275,9 @@ fn number(info: &ManagedLedgerInfo, key: &str) -> u64 {
 fn set_number(info: &mut ManagedLedgerInfo, key: &str, value: u64) {
     info.properties.retain(|pair| pair.key != key);
     info.properties.push(KeyValue { key: key.to_owned(), value: value.to_string() });
+}
+
+/// Returns the id of the last ledger of a topic, which may have been trimmed, or -1.
+fn last_id(info: &ManagedLedgerInfo) -> i64 {
+    info.ledger_info.last().map(|last| last.ledger_id).or(last_ledger(info).map(|last| last.0)).unwrap_or(-1)
 }
