@@ -19,7 +19,10 @@ export async function storage(view, topic) {
     const status = (/** @type {"compaction" | "offload"} */ work) => may[work] && getIfAvailable(`${topic.path}/${work}`);
     const [internal, compaction, offloading] = await Promise.all([get(`${topic.path}/internalStats`), status("compaction"), status("offload")]);
     const [ledgers, compacted] = [ledgersOf(internal), internal.compactedLedger];
-    const closed = ledgers.slice(0, -1).filter((ledger) => !ledger.offloaded);
+    // Only a closed ledger is listed with entries. A topic without a producer may have no open one.
+    const isLastClosed = internal.ledgers.at(-1)?.entries > 0;
+    const closed = (isLastClosed ? ledgers : ledgers.slice(0, -1)).filter((ledger) => !ledger.offloaded);
+    const firstKept = isLastClosed ? { ledgerId: ledgers.at(-1).ledgerId + 1 } : ledgers.at(-1);
     return [
       tiles({ Entries: count(internal.numberOfEntries), Size: bytes(internal.totalSize), "Last entry": internal.lastConfirmedEntry }),
       (may.compaction || may.offload) && columns(
@@ -32,7 +35,7 @@ export async function storage(view, topic) {
           muted(offloading.progress
             ? `${bytes(offloading.progress.bytesDone)} of ${bytes(offloading.progress.bytes)} are copied.`
             : closed.length > 0 ? `${plural(closed.length, "closed ledger")} can be offloaded.` : "No closed ledger is left to offload."),
-        ], offloading.status !== "RUNNING" && closed.length > 0 && changeButton("Offload", () => offload(topic, closed, ledgers[ledgers.length - 1]))),
+        ], offloading.status !== "RUNNING" && closed.length > 0 && changeButton("Offload", () => offload(topic, closed, firstKept))),
       ),
       card("Ledgers", table([
         text("Ledger", (ledger) => ledger.ledgerId),
