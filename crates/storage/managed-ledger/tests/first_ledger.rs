@@ -279,6 +279,20 @@ fn a_node_is_not_settled_after_a_broker_that_keeps_its_properties_has_added_a_le
 }
 
 #[test]
+fn a_closed_list_without_its_last_id_takes_no_reserved_one() {
+    let (mut fixture, owner) = with_backlog(ManagedLedgerConfig::default());
+    owner.close(&mut fixture);
+    block_on(fixture.context.ledgers.reserve_ids(1));
+    let forgotten = block_on(fixture.context.ledgers.allocate_id()).unwrap();
+    let mut attached = info(&fixture);
+    attached.properties.retain(|property| property.key != managed_ledger::LAST_LEDGER);
+    fixture.put(&format!("/managed-ledgers/{NAME}"), attached.encode_to_vec());
+    let mut owner = Owner::open(&fixture);
+    assert_eq!(owner.add(&mut fixture, 1), ["+"]);
+    assert!(owner.ml.last_confirmed().ledger > forgotten);
+}
+
+#[test]
 fn offsets_skip_ahead_once_if_a_settled_node_may_be_an_older_copy() {
     let (mut fixture, mut owner) = with_backlog(ManagedLedgerConfig::default());
     let changes = [(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))];

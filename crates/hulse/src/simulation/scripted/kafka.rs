@@ -406,7 +406,7 @@ fn an_idle_partition_that_has_grown_is_trimmed_again() {
             until(async || kafka.try_produce("t", 1, &[(NULL, "x".repeat(bytes))]).await.is_ok()).await;
             let newest = ledgers(&server, "t").await.pop().unwrap();
             server.put(&topic("t/unload"), ()).await;
-            until(async || matches!(ledgers(&server, "t").await[..], [closed, _] if closed == newest)).await;
+            until(async || ledgers(&server, "t").await == [newest]).await;
         }
     });
 }

@@ -118,6 +118,9 @@ impl ManagedLedger {
     pub(super) fn sealing_failed(&mut self, error: &PutError, out: &mut Effects) {
         let result = match error {
             PutError::Close(error) => Err(CloseError::Unclean { reason: error.to_string() }),
+            PutError::Put(error) if error.is_outcome_unknown() => {
+                Err(CloseError::Unclean { reason: error.to_string() })
+            }
             PutError::Put(_) => Ok(()),
         };
         self.finish_closing(result, out);

@@ -302,12 +302,15 @@ async fn open_once(
     let (mut recovered, mut is_end_unknown) = (None, false);
     // During a rollover, the ledger before the newest is open too.
     let mut listed_open = None;
+    let is_listed_closed = |listed: &LedgerInfo| listed.timestamp.unwrap_or(0) > 0 && listed.entries.is_some();
+    // A restore or an attachment leaves such a list, and the log may have had later ledgers.
+    let lacks_last_id = last_used.is_none() && info.ledger_info.last().is_none_or(is_listed_closed);
     let count = info.ledger_info.len();
     let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
     for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
         pace(index).await;
         let ledger = LedgerId(ledger_info.ledger_id);
-        let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
+        let is_closed = is_listed_closed(&ledger_info);
         let is_offloaded = ledger_info.offload_context.as_ref().is_some_and(|offload| offload.is_offloaded());
         let has_left = is_offloaded || ledger_info.remainder.is_some();
         let part = if is_closed && (index + 1 < count || terminated.is_some() || has_left || settled.is_some()) {
@@ -392,9 +395,8 @@ async fn open_once(
         record_skipped(&mut info, used..next_index);
     }
     let has_readers = terminated.is_none() && has_offsets(&info);
-    // A log without a ledger takes an id, so that its positions follow those of any former one. After a loss it does
-    // so too, so that the next opening does not find the same loss.
-    let mut needs_id = newest.or(last_used).is_none() || has_readers && tail.lost_entries > 0;
+    // A new id makes the positions follow all former ones. After a loss, it keeps the next opening from finding the same loss.
+    let mut needs_id = lacks_last_id || has_readers && tail.lost_entries > 0;
     if has_readers && newest.or(last_used).is_some() && (tail.lost_entries == 0 || is_end_unknown) {
         let is_before = async |path| match settled {
             Some(last) => Box::pin(was_settled_before(context, path, last, &config)).await,
