@@ -339,7 +339,7 @@ impl Client for Pulsar {
             Some(producer) => producer,
             None => self.client.producer(&self.topic, ProducerOptions { batching: None, ..Default::default() }).await?,
         };
-        producer.send(payload.clone().into()).await?;
+        producer.send(payload.clone()).await?;
         self.producer = Some(producer);
         Ok(())
     }
