@@ -89,6 +89,11 @@ impl BookieCluster {
         self.storage.ledgers.cluster_size()
     }
 
+    /// Whether enough bookies accept messages, as far as this broker knows.
+    pub fn is_writable(&self) -> bool {
+        self.storage.ledgers.check_writable(self.storage.ledgers.quorums()).is_ok()
+    }
+
     /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
     pub fn default_ensemble_size(&self) -> usize {
         self.storage.ledgers.quorums().ensemble()

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{BrokerError, LogRecord, TopicName};
+use broker::api::{BrokerError, Domain, LogRecord, TopicName};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mqtt_proto::Reason;
@@ -517,6 +517,13 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
     match request {
         Request::Retain(Retain { scope, messages }) => {
             let scope = scope_of(scope)?;
+            // The log has room in the reserve of a full disk. No topic has refused these messages, which could use it up.
+            if scope.domain == Domain::NonPersistent
+                && messages.iter().any(|message| !message.entry.is_empty())
+                && !shared.broker.bookie_cluster().is_writable()
+            {
+                return Ok(Answer { codes: vec![Reason::QUOTA_EXCEEDED.0; messages.len()], ..Answer::default() });
+            }
             let partition = shared.partitions.of_scope(&scope).open(shared).await?;
             partition.drop_deleted_retained(shared).await?;
             let messages = messages.iter().map(|message| (message.path.clone(), message.entry.clone())).collect();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bookie::{
     BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, CompactionRate, Compactor, PeriodicCompaction,
 };
-use bookkeeper_proto::{BookieError, EntryId, LedgerId};
+use bookkeeper_proto::{AddOp, BookieError, EntryId, LedgerId};
 use disk::Disk;
 use disk::simulated::SimDisk;
 use rand::rngs::SmallRng;
@@ -387,6 +387,9 @@ fn the_reserve_takes_flagged_entries_and_keeps_the_space_for_merges() {
         }
         assert!((2 * RESERVE..4 * RESERVE).contains(&taken), "{restarts}: {taken}");
         assert!(!log.add([(KEPT, 10)]));
+        let mut written_back = AddOp { recovery: true, ..plain_op(FLAGGED, 0, 15_000) };
+        written_back.bytes.set_uses_reserve(true);
+        assert!(add_all(&mut log.bookie, vec![written_back])[0].is_ok(), "{restarts}");
         log.delete(DELETED);
         assert!(log.resumes(), "{restarts}");
         log.after_crash(1).check();

@@ -98,6 +98,11 @@ impl<'a> OpenLedger<'a> {
         self.slots.label(label)
     }
 
+    /// Makes the following entries ordinary ones, if the ledger was created for the [reserve](crate::reserve).
+    pub fn leave_reserve(&mut self) {
+        self.writer.uses_reserve = false;
+    }
+
     /// Number of adds that are neither confirmed nor failed.
     pub fn pending(&self) -> usize {
         self.writer.pending()

@@ -26,7 +26,7 @@ pub(super) const IO_WINDOW_BYTES: usize = 1 << 20;
 
 /// A system topic whose compacted ledger is at most this large is compacted on a full disk too, which gives back the
 /// [reserve](ledger::reserve) that its records have taken. A larger copy would leave no room for new records.
-const MAX_BYTES_IN_RESERVE: u64 = 4 << 20;
+const MAX_BYTES_IN_RESERVE: u64 = 2 << 20;
 
 /// The input of one compaction run.
 #[derive(Debug)]
@@ -285,6 +285,7 @@ impl CompactionJob {
     ) -> Result<(Summary, Head), CompactingError> {
         let mut source = InputReader::new(self, context);
         let (mut unconfirmed_bytes, mut oldest) = (0, None);
+        let mut copied_bytes = 0;
         let mut label = Some(output.label(self.label()));
         while let Some(entries) = source.next().await? {
             for entry in &entries {
@@ -298,6 +299,10 @@ impl CompactionJob {
                     oldest = stored_ms(entry).map(|stored_ms| OldestEntry { position, stored_ms, bytes });
                 }
                 unconfirmed_bytes += kept.len();
+                copied_bytes += kept.len() as u64;
+                if copied_bytes > MAX_BYTES_IN_RESERVE {
+                    output.leave_reserve();
+                }
                 output.add(label.take().map(|label| insert_label(&label, &kept, 0).into()).unwrap_or(kept))?;
                 while unconfirmed_bytes > IO_WINDOW_BYTES && output.pending() > 0 {
                     output.progress().await;

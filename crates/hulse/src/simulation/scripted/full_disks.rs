@@ -202,7 +202,8 @@ fn retained_messages_do_not_use_the_reserve() {
             site.fill("ballast", Restart::None).await;
             let before = site.first().disk().used_bytes();
             for number in 0..16 {
-                let (name, payload) = (format!("r/{number}"), text(number));
+                let name = format!("{}://public/default/r{number}", ["persistent", "non-persistent"][number % 2]);
+                let payload = text(number).repeat(2);
                 let will = Some(Message::retained(&name, "gone"));
                 let mut device = site.first().mqtt(Login { will, ..Login::clean("d") }).await;
                 device.send(&Message::retained(&name, &payload)).await;

@@ -57,7 +57,7 @@ const PUBLISH_TYPE: u8 = 3;
 
 const REFUSED: &str = "a message was refused, which only MQTT 5 can report";
 const RESERVED: &str = "no client may publish below $SYS";
-const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of the memory";
+const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, its tenant its share of the memory, or the disk is full";
 
 #[derive(Default)]
 pub(super) struct Publishing {

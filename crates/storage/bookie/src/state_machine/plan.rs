@@ -285,7 +285,9 @@ impl BookieStateMachine {
 
     /// Returns the error with which the entry is refused for lack of space or after a failure, if it is.
     fn refuses(&self, op: &AddOp, priority: Priority, plan: &CommitPlan) -> Option<BookieError> {
-        let fits_into_reserve = || round_up((plan.bytes + op.bytes.len()) as u64) <= plan.reserve_room;
+        // Clients can use the reserve up, and must leave room for the recovery that a topic needs before it can be read.
+        let left = if op.recovery { 0 } else { self.shared.config.reserve_bytes / 32 };
+        let fits_into_reserve = || round_up((plan.bytes + op.bytes.len()) as u64) + left <= plan.reserve_room;
         let reason = match &self.mode {
             Mode::Writable => self.shared.gate.refusal_for(priority)?,
             Mode::Full if priority == Priority::Reserve && fits_into_reserve() => return None,
