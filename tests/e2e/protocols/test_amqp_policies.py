@@ -46,11 +46,11 @@ def test_what_the_previous_release_would_misread_waits_for_the_cluster_version(c
         assert status == 400 and "cluster version 0.7" in text, text
     assert server.call("POST", "/admin/v2/hulse/cluster-version")[0] == 200
     assert [api(server, path, body, method="PUT") for path, body in new] == [201, 201, 201]
-    # Finalizing does not change what a stored policy means.
-    for expected in (1, 3):
+    # Only a change of a stored policy changes what it means.
+    for priority, expected in ((0, 1), (1, 3)):
+        assert api(server, "policies/%2F/p", foreign | {"priority": priority}, method="PUT") == 204
         publish(channel, "q", b"1", b"2")
         assert ready(channel, "q") == expected
-        assert api(server, "policies/%2F/p", foreign, method="PUT") == 204
 
 
 def test_a_publisher_is_told_while_the_broker_does_not_read_from_it(configured):

@@ -222,10 +222,17 @@ impl HostSettings {
         (version >= ClusterVersion::V0_7 || self.is_dated()).then(|| dates.fold(now_ms + 1, u64::max))
     }
 
-    /// Returns whether it has replaced a policy. Setting a dated policy again changes nothing.
+    /// Returns whether it has replaced a policy.
+    ///
+    /// Setting the same policy again changes only its author. If that dated it, repeating an import after an upgrade could
+    /// take a queue's dead letter exchange away.
     pub(crate) fn set_policy(&mut self, level: Level, name: &str, policy: &Policy, date_ms: Option<u64>) -> bool {
-        let is_same = |old: &Policy| *old == Policy { since_ms: old.since_ms.or(date_ms), ..policy.clone() };
-        if self.policies(level).get(name).is_some_and(is_same) {
+        if let Some(old) = self.policies_mut(level).get_mut(name)
+            && (&old.pattern, old.apply_to, old.priority) == (&policy.pattern, policy.apply_to, policy.priority)
+            && old.definition == policy.definition
+        {
+            old.role.clone_from(&policy.role);
+            old.host = policy.host;
             return true;
         }
         let has_replaced = self.remove_policy(level, name, date_ms);
@@ -374,7 +381,7 @@ impl Policies {
             arguments.dead_letter_exchange.clone_from(&stored.arguments.dead_letter_exchange);
             arguments.dead_letter_routing_key.clone_from(&stored.arguments.dead_letter_routing_key);
         }
-        let mut earlier_ttls = self.earlier_ttls(&matching, stored);
+        let mut earlier_ttls = self.earlier_ttls(&matching, stored, &arguments);
         earlier_ttls.drop_last_if(arguments.message_ttl_ms);
         let author = match of_tenant.filter(|rule| rule.effects.apply(declared) != *declared) {
             // A client that names its own dead letter exchange must not get the permissions of an administrator for it.
@@ -407,7 +414,13 @@ impl Policies {
     }
 
     /// Goes through the times at which the rules that match a queue, or its own TTL, have changed.
-    fn earlier_ttls(&self, matching: &[&Rule], stored: &QueueSpec) -> TtlHistory {
+    fn earlier_ttls(&self, matching: &[&Rule], stored: &QueueSpec, present: &QueueArguments) -> TtlHistory {
+        // When an undated policy was set, its TTL could not outlast its dead letter exchange, so nobody meant it to.
+        let ttl_of = |rule: &Rule| {
+            let has_lost_exchange =
+                rule.effects.dead_letter_exchange.is_some() && present.dead_letter_exchange.is_none();
+            rule.effects.message_ttl.filter(|_| rule.policy.since_ms.is_some() || !has_lost_exchange)
+        };
         // The indexes of the rules that begin or end at each time.
         let mut changes = BTreeMap::<u64, Vec<usize>>::new();
         changes.extend(stored.earlier_ttls.ends().chain(self.settings.forgotten_ms).map(|time| (time, Vec::new())));
@@ -422,7 +435,7 @@ impl Policies {
             if let Some(last_ms) = until_ms.checked_sub(1) {
                 let first = holding.each_ref().map(|indexes| Some(matching[*indexes.first()?]));
                 let own = base_of(stored, first[Level::Tenant as usize]).message_ttl_ms;
-                let by_policy = first.iter().filter_map(|rule| (*rule)?.effects.message_ttl).min();
+                let by_policy = first.into_iter().flatten().filter_map(ttl_of).min();
                 let is_known = Some(until_ms) > self.settings.forgotten_ms;
                 history.push(until_ms, lower(stored.earlier_ttls.at(last_ms, own), by_policy.filter(|_| is_known)));
             }
@@ -611,6 +624,17 @@ mod tests {
             let spec = applied(&changes, json!({"x-message-ttl": 9})).unwrap().spec;
             let found = [5, 15, 25, 35, 45].map(|time| spec.earlier_ttls.at(time, spec.arguments.message_ttl_ms));
             assert_eq!(found, expected.map(Some), "{what}");
+        }
+    }
+
+    #[test]
+    fn an_undated_policy_drops_no_message_that_it_would_have_dead_lettered() {
+        let old = json!({"message-ttl": 1, "dead-letter-exchange": "x", "delivery-limit": 5});
+        let other = json!({"message-ttl": 1, "dead-letter-exchange": "x", "delivery-limit": 6});
+        for (later, expected) in [(old.clone(), (Some(1), Some("x"))), (other, (None, None))] {
+            let spec = applied(&[(0, "p", old.clone()), (10, "p", later)], json!({})).unwrap().spec;
+            let ttl_ms = spec.earlier_ttls.at(5, spec.arguments.message_ttl_ms);
+            assert_eq!((ttl_ms, spec.arguments.dead_letter_exchange.as_deref()), expected);
         }
     }
 
