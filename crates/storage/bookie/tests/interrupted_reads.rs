@@ -184,7 +184,7 @@ fn a_merge_outlives_the_deletion_of_its_ledgers() {
 
 #[test]
 fn a_backup_has_what_is_deleted_while_it_reads() {
-    interrupt_each_read(&[2, PADDING], |log, name| {
+    interrupt_each_read(&[1, 2, PADDING], |log, name| {
         let target = SimDisk::new(2);
         let mut copy = log.reader.copy();
         while copy.step(&target).unwrap().is_some() {}
@@ -192,6 +192,6 @@ fn a_backup_has_what_is_deleted_while_it_reads() {
             BookieStateMachine::open(log.config.clone(), Arc::new(target.after_crash(0))).unwrap();
         assert!(recovered.corruption.is_empty(), "{name}: {recovered:?}");
         check_answers(&restored.reader(), &[], name);
-        log.settle(10);
+        log.settle(12);
     });
 }

@@ -316,6 +316,26 @@ mod tests {
     }
 
     #[test]
+    fn a_segment_that_dies_is_not_read_further_and_is_freed() {
+        let disk = SimDisk::new(1);
+        let config = BookieConfig { segment_bytes: 32 << 10, ..BookieConfig::default() };
+        let (mut log, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+        log.commit_only([Request::Fence { ledger: LedgerId(1), key: MasterKey([0; 20]), done: Box::new(drop) }].into());
+        log.seal();
+        let exists = || disk.files().contains_key(Path::new("log/1.seg"));
+        let found = log.reader().scrub(SegmentId(1), |file, segment| {
+            // The segment has no entries, so this finds it dead.
+            log.tick();
+            assert!(exists());
+            let throttle = ScrubThrottle { scrubbing: Scrubbing::new(""), bytes_per_second: None };
+            Arc::new(ThrottledFile { file, segment, throttle })
+        });
+        assert_eq!((found.unwrap(), disk.read_bytes()), (Vec::new(), 0));
+        log.tick();
+        assert!(!exists());
+    }
+
+    #[test]
     fn a_pass_ends_within_a_week_unless_a_rate_is_set() {
         const TB: u64 = 1_000_000_000_000;
         let days = |config: ScrubConfig, bytes| bytes / config.rate_for(bytes) / 86_400;
