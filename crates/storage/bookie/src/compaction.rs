@@ -91,6 +91,8 @@ pub struct Compactor {
     run: Option<CompactionRun>,
     /// When each periodic compaction is next due. All times here are [`CompactionNow::monotonic`] values.
     due: BTreeMap<CompactionKind, Duration>,
+    /// The compaction that has left out the segments of a backup. It is repeated when they have been copied.
+    after_backup: Option<CompactionKind>,
     /// After a failure, no merge outside a minor or major compaction starts before this time.
     retry_at: Duration,
     /// The pause after the next failure. It grows until a merge succeeds, because each attempt writes its whole output.
@@ -166,6 +168,7 @@ impl Compactor {
             phase: Phase::Idle,
             run: None,
             due: BTreeMap::new(),
+            after_backup: None,
             retry_at: Duration::ZERO,
             retry_pause: RETRY_INTERVAL,
             sweep_at: Duration::ZERO,
@@ -373,6 +376,12 @@ impl Compactor {
         if self.run.is_some() {
             return;
         }
+        if let Some(kind) = self.after_backup
+            && !self.is_backup_running()
+        {
+            self.after_backup = None;
+            self.due.insert(kind, now.monotonic);
+        }
         let settings = [(CompactionKind::Major, self.config().major), (CompactionKind::Minor, self.config().minor)];
         let status = self.shared.compaction.status();
         let is_requested_early = self.shared.compaction.take_early_minor_request();
@@ -404,8 +413,15 @@ impl Compactor {
         }
     }
 
+    fn is_backup_running(&self) -> bool {
+        self.shared.state.read().segments.values().any(|segment| segment.file.awaits_backup())
+    }
+
     fn end_run(&mut self, now: CompactionNow) {
         let Some(run) = self.run.take() else { return };
+        if self.is_backup_running() {
+            self.after_backup = self.after_backup.max(Some(run.kind));
+        }
         self.shared.compaction.ended(run.kind, now.unix_ms);
         let mut done = vec![(run.kind, self.config().minor)];
         if run.kind == CompactionKind::Major {

@@ -133,6 +133,21 @@ fn merges_go_on_after_one_whose_sources_a_backup_keeps() {
 }
 
 #[test]
+fn a_compaction_during_a_backup_is_repeated_after_it() {
+    let mut log = Log::with_backlog(4);
+    log.consume(0..3);
+    let copy = log.bookie.reader().copy();
+    compact(&mut log.bookie, &mut log.compactor, 2);
+    let status = log.bookie.reader().compaction_status();
+    assert_eq!((status.major.runs, status.merges), (1, 0));
+    drop(copy);
+    // No time passes, so no compaction is due by its schedule.
+    compact(&mut log.bookie, &mut log.compactor, 2);
+    let status = log.bookie.reader().compaction_status();
+    assert!(status.major.runs == 2 && status.merges > 0, "{status:?}");
+}
+
+#[test]
 fn a_backup_is_in_the_way_only_if_space_is_short_and_it_keeps_dead_bytes() {
     let disk = SimDisk::new(1);
     let config = BookieConfig { segment_bytes: 1 << 20, prefill: false, ..config() };
