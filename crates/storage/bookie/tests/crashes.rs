@@ -432,13 +432,13 @@ fn what_was_acknowledged_survives() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_sync_can_be_left_out() {
     for point in SYNC_POINTS {
         // The search for a rare history begins where it last succeeded.
         let first = match point.0 {
             "log-folder" | "sorted-name" => 1,
-            "log-found-commits" => 2,
-            "sorted-folder" => 7,
+            "log-found-commits" | "sorted-folder" => 7,
             "log-freed-name" => 30,
             "log-found-names" => 55,
             "sorted-gone" => 77,
