@@ -111,10 +111,11 @@ fn retention_reaches_an_unloaded_topic_when_it_is_due_and_leaves_it_unloaded() {
             restart(&server).await;
             wait(MINUTE + 5 * SECOND).await;
             assert_eq!((unloaded(&server).await, openings("kept")), ((1, true), 1));
-            // Its last ledger is closed at the age at which an open topic would do that.
+            // Its last ledger was closed with it.
             later(5 * HOUR).await;
-            later(23 * HOUR).await;
-            assert_eq!((unloaded(&server).await, openings("kept")), ((1, true), 2));
+            later(18 * HOUR).await;
+            assert_eq!((unloaded(&server).await, openings("kept")), ((1, true), 1));
+            later(5 * HOUR).await;
             later(2 * HOUR).await;
             // The event with the topic's policy has been trimmed too.
             let trimmed = 3 + u64::from(level == "topic");
@@ -124,7 +125,7 @@ fn retention_reaches_an_unloaded_topic_when_it_is_due_and_leaves_it_unloaded() {
             );
             later(100 * DAY).await;
             // It has been inactive for long enough, but only a client's use begins that count.
-            assert_eq!((openings("kept"), discarded(&server, "topics", "inactive_topic").await), (3, 0));
+            assert_eq!((openings("kept"), discarded(&server, "topics", "inactive_topic").await), (2, 0));
         });
     }
 }
@@ -140,7 +141,7 @@ fn without_a_policy_nothing_is_read_or_opened() {
         assert_eq!((page.contains("hulse_evicted_topics{"), openings("idle")), (false, 1));
         server.post("namespaces/public/default/retention", retention_of_a_day()).await;
         later(HOUR).await;
-        assert_eq!((unloaded(&server).await, openings("idle")), ((1, true), 2));
+        assert_eq!((unloaded(&server).await, openings("idle")), ((1, false), 2));
     });
 }
 
@@ -338,7 +339,7 @@ fn the_ledgers_of_policy_events_go_once_they_are_compacted() {
             server.post(&topic("t/maxProducers"), limit).await;
             restart(&server).await;
         }
-        until_equal(async || ledger_count(&server, &topic("__change_events")).await, 1).await;
+        until_equal(async || ledger_count(&server, &topic("__change_events")).await, 0).await;
         server.crash().await;
         assert_eq!(server.get(&topic("t/maxProducers")).await, 4);
         server.post(&topic("t/maxConsumers"), 7).await;
