@@ -185,7 +185,8 @@ impl ClosedTopics {
     ) -> Result<Figures, OpenError> {
         log.measure(&self.storage).await?;
         let backlog = ClosedBacklog::read(log, policies, &self.storage).await?;
-        let offsets = if purpose == Purpose::Offsets { ClosedOffsets::read(log, &self.storage).await? } else { None };
+        let offsets =
+            if purpose == Purpose::Offsets { ClosedOffsets::read(log, policies, &self.storage).await? } else { None };
         Ok(Figures { tenure, backlog: backlog.map(Arc::new), offsets: offsets.map(Arc::new) })
     }
 }

@@ -46,6 +46,7 @@
 //! | the watches and consumer groups of the V5 client | `streams` |
 //! | topic lists, patterns and watchers | `topic_list` |
 //! | statistics of all open topics | `stats_collection` |
+//! | the offsets and backlogs of closed topics | `closed_topics`, `upkeep` |
 //! | admin operations on subscriptions and single messages | `subscriptions` |
 //! | state that one broker keeps in a compacted topic | `system_log` |
 //! | how the state machine of a system log is started, driven and restarted | `coordinator` |

@@ -7,7 +7,8 @@ use broker_types::COMPACTION_CURSOR;
 use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::unloaded::UnloadedLog;
 use managed_ledger::{
-    Context, LedgerStats, ManagedLedgerConfig, OpenError, Position, READ_BY_OFFSET, RetentionSize, RetentionTime, after,
+    Context, LedgerStats, ManagedLedgerConfig, OpenError, Position, READ_BY_OFFSET, RetentionSize, RetentionTime,
+    after, quorums_of_policy,
 };
 use policies::Effective;
 use pulsar_proto::TopicName;
@@ -81,12 +82,16 @@ pub fn policies_keep_offsets(policies: &Effective) -> bool {
 
 impl ClosedOffsets {
     /// Returns `None` if the stored state does not prove the offsets.
-    pub async fn read(log: &UnloadedLog, storage: &Context) -> Result<Option<Self>, OpenError> {
+    pub async fn read(log: &UnloadedLog, policies: &Effective, storage: &Context) -> Result<Option<Self>, OpenError> {
         // Only a scan finds the transactions that are open.
         if log.property(OPEN_FROM).is_some() {
             return Ok(None);
         }
-        let Some(indexes) = log.indexes(storage).await? else { return Ok(None) };
+        let quorums = policies.persistence.as_ref().map_or(storage.config.quorums, |policy| {
+            quorums_of_policy(policy.bookkeeper_ensemble, policy.bookkeeper_write_quorum, policy.bookkeeper_ack_quorum)
+        });
+        let config = ManagedLedgerConfig { quorums, ..(*storage.config).clone() };
+        let Some(indexes) = log.indexes(storage, &config).await? else { return Ok(None) };
         let compaction = compaction_of(log);
         let is_compacted =
             compaction.as_ref().and_then(|record| record.ledger).is_some_and(|id| id != CompactedLedger::NOT_STORED);

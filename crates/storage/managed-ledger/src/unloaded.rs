@@ -21,14 +21,16 @@ use crate::formats::{KeyValue, LongProperty, ManagedCursorInfo, PositionInfo};
 use crate::leader_epoch::OffsetHistory;
 use crate::ledger_list::{LedgerIter, LedgerList, LedgerSummary};
 use crate::managed_ledger::upkeep::{after, next_trim_ms};
-use crate::next_index::{SKIPPED, before_skipped, had_single_copy_before, has_offsets, parse_skipped};
+use crate::next_index::{
+    SKIPPED, before_skipped, had_single_copy_before, has_offsets, parse_skipped, was_settled_before,
+};
 use crate::offload::WRITTEN_BY;
 use crate::remainder::{self, Remainder, Remainders};
 use crate::source::LedgerLocations;
 use crate::stored_list::path_of;
 use crate::{
     Context, FirstIndex, LogSnapshot, ManagedLedger, NEXT_INDEX, OpenError, Position, SHADOW_SOURCE,
-    StoredManagedLedger, effect, task,
+    StoredManagedLedger, effect, is_settled, last_ledger, task,
 };
 
 /// The limits of one read of a cursor ledger, or of the entries after a LAC.
@@ -48,6 +50,8 @@ pub struct UnloadedLog {
     is_end_unknown: bool,
     /// The ledgers whose entries an opening suspects of having had a single copy.
     suspects: [Option<LedgerId>; 2],
+    /// The highest ledger id of a log that is [settled](is_settled).
+    settled: Option<LedgerId>,
     /// When the node was written last, in Unix milliseconds. No entry of a ledger that it lists as open is much older.
     written_ms: u64,
     is_terminated: bool,
@@ -125,18 +129,23 @@ impl UnloadedLog {
             ),
             node: cursor.info,
         });
+        // Users could set the last ledger on a new topic.
+        let last_used =
+            last_ledger(&info).filter(|_| info.properties.iter().any(|property| property.key == NEXT_INDEX));
         let mut log = Self {
             name: name.into(),
             ledgers: LedgerList::default(),
             unclosed: Vec::new(),
             is_end_unknown: false,
             suspects: [None, info.ledger_info.last().map(|newest| LedgerId(newest.ledger_id))],
+            settled: last_used.filter(|_| is_settled(&info)),
             written_ms: stat.modified_ms,
             is_terminated: info.terminated_position.is_some(),
             has_offsets: has_offsets(&info),
             properties: info.properties,
             cursors: cursors.collect(),
         };
+        last_used.into_iter().for_each(|ledger| log.ledgers.note_used(ledger));
         for listed in info.ledger_info {
             let ledger = LedgerId(listed.ledger_id);
             let closed_ms = listed.timestamp.filter(|ms| *ms > 0 && listed.entries.is_some()).map(|ms| ms as u64);
@@ -277,11 +286,16 @@ impl UnloadedLog {
     }
 
     /// Returns the indexes that the log would have if it were opened now, or `None` if only an opening can tell.
+    /// `config` has the quorums with which it would be opened.
     ///
     /// # Errors
     /// The metadata store cannot be read.
-    pub async fn indexes(&self, context: &Context) -> Result<Option<UnloadedIndexes>, OpenError> {
-        if !self.unclosed.is_empty() || self.is_end_unknown || self.may_have_lost_entries(context).await? {
+    pub async fn indexes(
+        &self,
+        context: &Context,
+        config: &ManagedLedgerConfig,
+    ) -> Result<Option<UnloadedIndexes>, OpenError> {
+        if !self.unclosed.is_empty() || self.is_end_unknown || self.may_have_lost_entries(context, config).await? {
             return Ok(None);
         }
         let stored = self.property(NEXT_INDEX).and_then(|text| text.parse().ok());
@@ -308,12 +322,16 @@ impl UnloadedLog {
     }
 
     /// Whether an opening would begin a new leader epoch, because the only bookie of the last entries has crashed.
-    async fn may_have_lost_entries(&self, context: &Context) -> Result<bool, OpenError> {
-        if !self.has_offsets || self.is_terminated || self.suspects == [None; 2] {
+    async fn may_have_lost_entries(&self, context: &Context, config: &ManagedLedgerConfig) -> Result<bool, OpenError> {
+        if !self.has_offsets || self.is_terminated || self.settled.is_none() && self.suspects == [None; 2] {
             return Ok(false);
         }
         for path in [LedgersRoot::default().lost_before(), LedgersRoot::default().crashed_before()] {
-            if had_single_copy_before(context, path, self.suspects).await.map_err(|source| self.failure(source))? {
+            let is_before = match self.settled {
+                Some(last) => was_settled_before(context, path, last, config).await,
+                None => had_single_copy_before(context, path, self.suspects).await,
+            };
+            if is_before.map_err(|source| self.failure(source))? {
                 return Ok(true);
             }
         }
@@ -322,6 +340,9 @@ impl UnloadedLog {
 
     /// Returns 0 where the node's index covers the last entry, and `None` if neither tells the index.
     async fn index_after_last_entry(&self, context: &Context) -> Option<u64> {
+        if self.settled.is_some() {
+            return Some(0);
+        }
         let last = self.ledgers.last();
         let Some(part) = self.ledgers.get(last.ledger).filter(|part| part.entries > 0) else {
             return self.property(PULSAR_LAST_INDEX).is_none().then_some(0);

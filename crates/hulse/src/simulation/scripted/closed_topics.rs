@@ -179,11 +179,7 @@ fn a_partition_is_opened_if_its_record_proves_nothing() {
                     [0, 2, 3]
                 }
                 _ => {
-                    // The second opening gives the ledger its time of closing, from which the retention counts.
-                    for _ in 0..2 {
-                        kafka.try_fetch("t", 0).await.unwrap();
-                        server.put(&topic("t-partition-0/unload"), ()).await;
-                    }
+                    server.put(&topic("t-partition-0/unload"), ()).await;
                     assert_eq!(ends(&mut kafka, "t").await, [0, 2, 2]);
                     leap(2 * HOUR).await;
                     [2, 2, 2]
