@@ -120,7 +120,7 @@ impl Upkeep {
         for name in names {
             if let Ok(Some(namespace)) = self.served(&name).await {
                 let bundle_of = |topic: &TopicName| namespace.bundles.of(name.as_str(), topic.bundle_hash());
-                let gone = HashSet::from_iter(namespace.bundles.all(name.as_str()).filter(|bundle| is_lost(bundle)));
+                let gone = HashSet::from_iter(namespace.bundles.all(name.as_str()).filter(is_lost));
                 self.memory.evicted.remove_where(&name, |topic| gone.contains(&bundle_of(topic)));
             }
         }

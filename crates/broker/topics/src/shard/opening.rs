@@ -208,6 +208,8 @@ impl<G: ShardRuntime> Shard<G> {
                 };
                 let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", ErrorChain(&error)));
                 waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
+                // A survey may have passed the topic because it was loading.
+                self.env.memory.evicted.note_changed(&name);
                 self.opening_failed(name, grant.pin, error, now);
             }
         }
