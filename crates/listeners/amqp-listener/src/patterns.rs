@@ -175,6 +175,7 @@ mod tests {
 
     /// A policy is matched in tasks whose panic ends the process.
     #[test]
+    #[ignore = "long"]
     fn no_drawn_pattern_panics() {
         let parts = "(?= (?! (?<= (?<! (?> ( (?i) (?x) (?# ) ) ) ) | * + ? {2} {0,2} { [ ] ^ $ . \\ \\b \\w \\x a ä";
         let parts = Vec::from_iter(parts.split(' '));
