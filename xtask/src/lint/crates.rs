@@ -415,7 +415,9 @@ pub(super) fn check(packages: &[Package]) -> Result<(), Failed> {
         let is_member = |name: &&str| members.iter().any(|member| member.name == *name);
         let normal = package.dependencies.iter().filter(|dependency| dependency.kind.is_none());
         problems.extend(wrong_dependencies(name, normal.map(|dependency| &*dependency.name).filter(is_member)));
-        if name != UNIFIED_FEATURES && !package.dependencies.iter().any(|other| other.name == UNIFIED_FEATURES) {
+        // The dependencies of a macro are built for the host, so all libraries would be compiled a second time.
+        let is_exempt = name == UNIFIED_FEATURES || package.targets.iter().any(|target| target.kind == ["proc-macro"]);
+        if !is_exempt && !package.dependencies.iter().any(|other| other.name == UNIFIED_FEATURES) {
             problems.push(format!("{name}: add `{UNIFIED_FEATURES}` to its dev-dependencies"));
         }
         if name != "hulse" && package.targets.iter().any(|target| target.doctest) {
