@@ -31,11 +31,19 @@ use crate::cluster::Cluster;
 const LISTED_PER_SECOND: usize = 20;
 const LONGEST_PACED_PAUSE: Duration = Duration::from_secs(900);
 
+/// The pause between the passes of a bookie that refuses entries, unless it has many ledgers to list.
+const READ_ONLY_PAUSE: Duration = Duration::from_secs(10);
+
 /// The ledgers that a bookie holds.
 #[async_trait]
 pub trait LocalLedgers: Send + Sync {
     /// Returns all ledgers that are not deleted, in ascending order.
     fn ledgers(&self) -> Vec<LedgerId>;
+
+    /// Whether the bookie refuses entries, as it does when its disks are full.
+    fn is_read_only(&self) -> bool {
+        false
+    }
 
     /// Deletes a ledger; durable on return, and idempotent.
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError>;
@@ -127,10 +135,12 @@ impl Collector {
         Self { is_paced, ..self }
     }
 
-    /// Returns the time until the next periodic pass, which is at least `interval`.
+    /// Returns the time until the next periodic pass. It is less than `interval` only for a read-only bookie, because
+    /// writes may be waiting for the space that consumers have freed.
     fn pause(&self, interval: Duration) -> Duration {
-        let listed = if self.is_paced { self.listed } else { 0 };
-        interval.max(LONGEST_PACED_PAUSE.min(Duration::from_secs((listed / LISTED_PER_SECOND) as u64)))
+        let paced = LONGEST_PACED_PAUSE.min(Duration::from_secs((self.listed / LISTED_PER_SECOND) as u64));
+        let usual = if self.is_paced { interval.max(paced) } else { interval };
+        if self.ledgers.is_read_only() { usual.min(paced.max(READ_ONLY_PAUSE)) } else { usual }
     }
 
     /// Runs one pass and returns the number of deleted ledgers.

@@ -13,6 +13,10 @@ impl LocalLedgers for Storage {
         Storage::ledgers(self)
     }
 
+    fn is_read_only(&self) -> bool {
+        Storage::is_read_only(self)
+    }
+
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError> {
         let (reply, answer) = oneshot::channel();
         let done = Box::new(move |result| {
