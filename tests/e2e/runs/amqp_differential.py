@@ -2,6 +2,7 @@
 
 Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more messages as redelivered; those are counted.
 RabbitMQ needs its plug-in for delayed exchanges; see `support/rabbitmq.py`.
+With `--policies`, any RabbitMQ will do, and by default it is fetched from conda-forge.
 """
 
 import collections
@@ -12,6 +13,7 @@ import tempfile
 import time
 from typing import Any
 
+import amqp_policy_histories
 import pika
 import rabbitmq
 from amqp_support import confirming, connect, listening, serve
@@ -329,23 +331,15 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
         totals["operations"] += 1
 
 
-def main() -> None:
-    parser = Options("differential rabbitmq", __doc__)
-    parser.add("seeds", "0..8", "the range of seeds", nargs="?")
-    parser.add("--steps", 120, "operations for each seed")
-    options = parser.parse_args()
-    if not rabbitmq.PROGRAM:
-        parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")
-    totals: collections.Counter[str] = collections.Counter()
+def compare(folder: pathlib.Path, seeds: range, steps: int, totals: collections.Counter[str]) -> None:
     with contextlib.ExitStack() as cleanup:
-        folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="hulse-amqp-")))
         peer = cleanup.enter_context(rabbitmq.running(folder))
         running = cleanup.enter_context(running_cluster(folder / "hulse"))
         brokers = [running.broker(**listening()) for _ in range(2)]
-        for seed in range(*map(int, options.seeds.split(".."))):
+        for seed in seeds:
             sides = Side([peer, peer], seed), Side(brokers, seed)
             try:
-                play(*sides, brokers, options.steps, totals)
+                play(*sides, brokers, steps, totals)
                 print(f"seed {seed}: equal", flush=True)
             except AssertionError as difference:
                 print(f"seed {seed}: {difference}", flush=True)
@@ -356,7 +350,21 @@ def main() -> None:
                     side.channel("admin").queue_delete(f"{side.prefix}dead-{queue}")
                 for connection in side.connections:
                     connection.close()
-        print(", ".join(f"{count} {what}" for what, count in totals.items()))
+
+
+def main() -> None:
+    parser = Options("differential rabbitmq", __doc__)
+    parser.add("seeds", "0..8", "the range of seeds", nargs="?")
+    parser.add("--steps", 120, "operations for each seed")
+    parser.add("--policies", False, "draw policies, queue types and their changes instead, on a standalone")
+    options = parser.parse_args()
+    if not rabbitmq.PROGRAM and not options.policies:
+        parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")
+    totals: collections.Counter[str] = collections.Counter()
+    with tempfile.TemporaryDirectory(prefix="hulse-amqp-") as folder:
+        run = amqp_policy_histories.compare if options.policies else compare
+        run(pathlib.Path(folder), range(*map(int, options.seeds.split(".."))), options.steps, totals)
+    print(", ".join(f"{count} {what}" for what, count in totals.items()))
     raise SystemExit(totals["seeds that differ"] > 0)
 
 
