@@ -104,7 +104,7 @@ fn cause(span: &Span) -> String {
     let (bookie, node) = (text(span::BOOKIE), &span.node);
     match &*span.name {
         span::RECEIVE => format!("in broker {node}, which was busy or waited for a new ledger"),
-        span::APPEND => "waiting for the bookies, for an earlier entry or for the replacement of a bookie".to_owned(),
+        span::APPEND => "waiting for the bookies, for an earlier entry, or for a new ledger or bookie".to_owned(),
         span::BOOKIE_ADD => format!("waiting for bookie {bookie}"),
         span::BOOKIE_WRITE => format!("in the queue of bookie {bookie}"),
         span::COMMIT => format!("in the write and fsync of bookie {bookie}"),

@@ -650,6 +650,7 @@ impl Topic {
 
     pub(crate) fn on_event(&mut self, event: Event, ctx: &mut ShardContext<'_>) {
         self.ledger.on_event(ctx.now, event, ctx.effects);
+        self.traces.on_log_event(&self.ledger, ctx);
         // These may have had to wait for another write of the node, such as that of a producer's first ledger.
         self.store_epoch(ctx);
         self.store_properties(ctx);

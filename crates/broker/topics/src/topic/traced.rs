@@ -72,7 +72,7 @@ struct TracedEntry {
 
 struct OpenPublish {
     token: u64,
-    /// Whether the entry had to wait for a new ledger. The subject's key is then a placeholder.
+    /// Whether the entry was queued for a new ledger and is not known to be sent. The subject's key is then a placeholder.
     was_queued: bool,
     subject: Subject,
     details: EntryDetails,
@@ -168,6 +168,25 @@ impl TopicTraces {
             self.remember(subject.clone(), ensemble.ensemble().iter().max().copied(), now_us);
         }
         self.recent(now_us).publishes.push_back(OpenPublish { token, was_queued: placed.is_none(), subject, details });
+    }
+
+    /// Follows the traced publishes that have waited for a new ledger, such as a topic's first, from when they are sent.
+    /// Call this before the effects of the log's event are performed.
+    pub(super) fn on_log_event(&mut self, log: &TopicLog, ctx: &ShardContext<'_>) {
+        let is_waiting = |recent: &Recent| recent.publishes.back().is_some_and(|open| open.was_queued);
+        let Some(log) = log.managed().filter(|_| self.recent.as_deref().is_some_and(is_waiting)) else { return };
+        let now_us = ctx.now.monotonic_us;
+        for (token, position) in log.sent_adds() {
+            let publishes = &mut self.recent(now_us).publishes;
+            let Ok(index) = publishes.binary_search_by_key(&token, |open| open.token) else { continue };
+            let open = &mut publishes[index];
+            let Some(ensemble) = log.ensemble(position.ledger).filter(|_| open.was_queued) else { continue };
+            open.was_queued = false;
+            open.subject.key = key_of(position);
+            let subject = open.subject.clone();
+            ctx.traces.watch(&subject);
+            self.remember(subject, ensemble.ensemble().iter().max().copied(), now_us);
+        }
     }
 
     /// Whether [`Self::on_answers`] has anything to do. `oldest_us` is when the oldest unanswered publish came.

@@ -170,6 +170,15 @@ impl ManagedLedger {
         }
     }
 
+    /// Returns the token and the position of each add that was sent to the open ledger and is not confirmed yet.
+    pub fn sent_adds(&self) -> impl Iterator<Item = (u64, Position)> {
+        let open = match &self.writer.writing {
+            Writing::Open { appender, .. } => Some(appender.ledger()),
+            _ => None,
+        };
+        self.writer.adding.iter().filter_map(move |add| Some((add.token, Position { ledger: open?, entry: add.entry })))
+    }
+
     /// Returns the bookies of `ledger` if that is the ledger being written.
     #[must_use]
     pub fn ensemble(&self, ledger: LedgerId) -> Option<&EnsembleSlots> {
