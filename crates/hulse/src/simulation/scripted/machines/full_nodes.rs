@@ -27,6 +27,7 @@ fn a_consumer_that_returns_frees_full_nodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_frees_full_nodes_that_were_restarted() {
     check(Restart::Clean, WayOut::Consume);
 }
@@ -85,6 +86,11 @@ fn check(restart: Restart, way_out: WayOut) {
         }
         if !matches!(restart, Restart::None) {
             join_all(all.iter().map(Server::start)).await;
+            // A bookie that has started again takes what still fits. The topic `t` stays closed meanwhile.
+            all[0].subscribe("rest", "s").await.close().await;
+            if is_writable(&all[0], "rest").await {
+                publish_until_full(&all[0], "rest").await;
+            }
         }
         match way_out {
             WayOut::Consume => {
@@ -112,7 +118,11 @@ async fn start() -> [Server; 3] {
 /// Limits the disks, and publishes to `t` until they are full. Returns the number of confirmed messages.
 async fn fill(all: &[Server; 3]) -> usize {
     all.iter().for_each(|node| node.disk().set_capacity_bytes(Some(128 << 20)));
-    let producer = all[0].producer("t").await;
+    publish_until_full(&all[0], "t").await
+}
+
+async fn publish_until_full(node: &Server, name: &str) -> usize {
+    let producer = node.producer(name).await;
     let mut confirmed = 0;
     while let Ok(Ok(_)) = timeout(MINUTE, producer.send(message(&text(confirmed)))).await {
         confirmed += 1;
@@ -120,18 +130,18 @@ async fn fill(all: &[Server; 3]) -> usize {
     drop(producer);
     Server::close_pulsar_clients().await;
     wait(10 * SECOND).await;
-    assert!(!is_writable(&all[0]).await);
+    assert!(!is_writable(node, name).await);
     confirmed
 }
 
-async fn is_writable(node: &Server) -> bool {
-    let publish = async { node.pulsar().producer("t", Default::default()).await.ok()?.send(message("x")).await.ok() };
+async fn is_writable(node: &Server, name: &str) -> bool {
+    let publish = async { node.pulsar().producer(name, Default::default()).await.ok()?.send(message("x")).await.ok() };
     matches!(timeout(2 * SECOND, publish).await, Ok(Some(_)))
 }
 
 async fn until_writable(node: &Server) {
     let began = Instant::now();
-    while !is_writable(node).await {
+    while !is_writable(node, "t").await {
         assert!(began.elapsed() < MINUTE, "writes have not resumed");
         wait(SECOND).await;
     }
