@@ -135,12 +135,22 @@ impl Collector {
         Self { is_paced, ..self }
     }
 
-    /// Returns the time until the next periodic pass. It is less than `interval` only for a read-only bookie, because
-    /// writes may be waiting for the space that consumers have freed.
+    /// Returns the time until the next periodic pass, which is at least `interval`.
     fn pause(&self, interval: Duration) -> Duration {
-        let paced = LONGEST_PACED_PAUSE.min(Duration::from_secs((self.listed / LISTED_PER_SECOND) as u64));
-        let usual = if self.is_paced { interval.max(paced) } else { interval };
-        if self.ledgers.is_read_only() { usual.min(paced.max(READ_ONLY_PAUSE)) } else { usual }
+        if self.is_paced { interval.max(self.paced_pause()) } else { interval }
+    }
+
+    /// Returns when a pass is due because the bookie is read-only: writes may be waiting for the space that consumers
+    /// have freed.
+    async fn until_due_for_space(&self) {
+        tokio::time::sleep(self.paced_pause().max(READ_ONLY_PAUSE)).await;
+        while !self.ledgers.is_read_only() {
+            tokio::time::sleep(READ_ONLY_PAUSE).await;
+        }
+    }
+
+    fn paced_pause(&self) -> Duration {
+        LONGEST_PACED_PAUSE.min(Duration::from_secs((self.listed / LISTED_PER_SECOND) as u64))
     }
 
     /// Runs one pass and returns the number of deleted ledgers.

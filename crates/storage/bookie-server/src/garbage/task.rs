@@ -80,9 +80,10 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
                 None => std::future::pending().await,
             }
         };
-        // Either branch triggers one pass. Cancelling `recv` loses no request.
+        // Each branch triggers one pass. Cancelling `recv` loses no request.
         runtime::select! {
             () = pause => {}
+            () = collector.until_due_for_space(), if interval.is_some() => {}
             asked = forced.recv() => match asked {
                 Some(()) => {}
                 None => return,
