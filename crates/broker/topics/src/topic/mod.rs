@@ -594,7 +594,6 @@ impl Topic {
                 if matches!(self.state, State::Open | State::DisconnectingProducers) {
                     self.state = State::Interrupted(Box::new(cause));
                 }
-                self.publishing.awaiting_ledger.take_all().into_iter().for_each(|joining| joining.resume(self, ctx));
                 self.release_held_publishes(ctx);
             }
             Effect::WritesResumed => {
@@ -654,10 +653,6 @@ impl Topic {
         // These may have had to wait for another write of the node, such as that of a producer's first ledger.
         self.store_epoch(ctx);
         self.store_properties(ctx);
-        // After a failure, they are refused once the topic has handled `Effect::WritesInterrupted`.
-        if self.ledger.managed().is_some_and(|log| log.write_failure().is_none()) {
-            self.publishing.awaiting_ledger.take_all().into_iter().for_each(|joining| joining.resume(self, ctx));
-        }
     }
 
     /// Takes the next `count` of a bookie's answers.
@@ -851,7 +846,6 @@ impl Topic {
         (self.fetching, self.retention) = (None, LogRetention::default());
         self.followers.closed();
         self.consuming.waiting_for_reset.clear();
-        self.publishing.awaiting_ledger.clear();
         self.peeks.clear();
         self.property_changes.clear();
         self.consuming.creating.clear();

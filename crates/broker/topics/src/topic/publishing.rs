@@ -124,8 +124,6 @@ pub(super) struct Publishing {
     pub producers: SmallMap<u64, Box<Producer>>,
     pub by_name: SmallMap<Arc<str>, u64>,
     pub access: Access,
-    /// The producers that wait until the topic has an open ledger, or has failed to create one.
-    pub awaiting_ledger: OnDemand<Vec<super::subscriptions::PendingJoin>>,
     /// The publishes passed to the managed ledger and not yet confirmed, in order.
     pub pending: VecDeque<PendingPublish>,
     /// The queued responses to publishes that were not stored, in order.
@@ -139,7 +137,6 @@ impl Publishing {
             producers: SmallMap::default(),
             by_name: SmallMap::default(),
             access: Access::new(epoch),
-            awaiting_ledger: OnDemand::default(),
             pending: VecDeque::new(),
             queued_responses: OnDemand::default(),
         }
@@ -264,6 +261,9 @@ impl Topic {
             if self.property_changes.iter().all(|(queued, _)| *queued != removal) {
                 self.change_properties(removal, oneshot::channel().0, ctx);
             }
+        }
+        if let Some(log) = self.ledger.managed_mut() {
+            log.expect_adds(ctx.effects);
         }
         let key = ctx.key();
         let producer = Producer {

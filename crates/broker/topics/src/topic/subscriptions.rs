@@ -283,15 +283,6 @@ impl Topic {
         }) {
             return drop(reply.send(Err(error)));
         }
-        if let Some(log) = self.ledger.managed_mut()
-            && log.is_writable()
-            && log.next_position().is_none()
-            && log.ledgers().all(|ledger| ledger.closed_ms.is_some())
-        {
-            log.expect_adds(ctx.effects);
-            self.publishing.awaiting_ledger.retain(|joining| !joining.is_abandoned());
-            return self.publishing.awaiting_ledger.push(PendingJoin::Producer { request, reply });
-        }
         if self.followers.replication.holds_producers() {
             return self.followers.replication.wait(PendingJoin::Producer { request, reply });
         }
