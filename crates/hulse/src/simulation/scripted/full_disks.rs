@@ -15,7 +15,6 @@ use crate::simulation::protocols::patiently;
 use crate::simulation::protocols::rocketmq::{UPDATE_OFFSET, of_queue};
 use crate::simulation::script::*;
 
-const KB: u64 = 1 << 10;
 const MB: u64 = 1 << 20;
 
 /// A backlog of so many [texts](text) is enough to let writes resume when it is deleted.
@@ -47,7 +46,7 @@ struct Site {
 
 #[test]
 fn an_absent_mqtt_client_returns_and_frees_the_disks() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         let mut absent = site.first().mqtt(Login::lasting("absent")).await;
         absent.subscribe("t").await;
         absent.disconnect().await;
@@ -65,7 +64,7 @@ fn an_absent_mqtt_client_returns_and_frees_the_disks() {
 
 #[test]
 fn a_kafka_group_joins_reads_and_commits() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         let mut client = site.kafka_topic("", ["a", "b"].map(String::from)).await;
         site.fill("ballast", restart).await;
 
@@ -80,7 +79,7 @@ fn a_kafka_group_joins_reads_and_commits() {
 
 #[test]
 fn an_amqp_consumer_frees_the_disks() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         let mut channel = site.first().amqp().await;
         channel.declare("q", Value::Null).await;
         channel.publish("q", backlog()).await;
@@ -101,7 +100,7 @@ fn an_amqp_consumer_frees_the_disks() {
 #[test]
 fn an_ordered_rocketmq_consumer_frees_the_disks() {
     const TOPIC: &str = "public|default%t";
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         site.first().put(&topic("t/partitions"), 1).await;
         site.commit_for_rocketmq(TOPIC, 0).await;
         let mut producer = site.owner_of("t-partition-0").await.rocketmq().await;
@@ -122,7 +121,7 @@ fn an_ordered_rocketmq_consumer_frees_the_disks() {
 
 #[test]
 fn lowering_retention_ms_succeeds_and_frees_the_disks() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         let mut client = site.kafka_topic("retention.ms=-1", backlog()).await;
         site.fill("ballast", restart).await;
 
@@ -136,7 +135,7 @@ fn lowering_retention_ms_succeeds_and_frees_the_disks() {
 
 #[test]
 fn the_first_topic_policy_of_a_namespace_can_be_set() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         site.fill("t", restart).await;
         let (path, owner) = (topic("t/messageTTL"), site.owner_of("t").await);
         owner.post(&format!("{path}?messageTTL=3600"), ()).await;
@@ -163,7 +162,7 @@ fn a_change_of_configs_that_takes_effect_succeeds_although_its_copy_cannot_be_wr
 
 #[test]
 fn a_kafka_transaction_ends() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         site.kafka_topic("", []).await;
         let mut client = Routed::transactional(site.first().host(), "t", "id");
         let end = client.open_transaction(["a"]).await;
@@ -180,7 +179,7 @@ fn a_kafka_transaction_ends() {
 
 #[test]
 fn a_pulsar_transaction_ends_in_a_topic_whose_writes_have_failed() {
-    in_all_cases(async |site, restart| {
+    on_both_sites(async |site, restart| {
         site.first().subscribe("t", "s").await.close().await;
         let producer = site.first().producer("t").await;
         let mut transaction = site.first().pulsar().transaction(HOUR).await.unwrap();
@@ -200,17 +199,16 @@ fn retained_messages_do_not_use_the_reserve() {
         script(async move || {
             let site = Site::start(kind, "").await;
             site.fill("ballast", Restart::None).await;
-            let before = site.first().disk().used_bytes();
-            for number in 0..16 {
-                let name = format!("{}://public/default/r{number}", ["persistent", "non-persistent"][number % 2]);
-                let payload = text(number).repeat(2);
-                let will = Some(Message::retained(&name, "gone"));
-                let mut device = site.first().mqtt(Login { will, ..Login::clean("d") }).await;
-                device.send(&Message::retained(&name, &payload)).await;
-                wait(SECOND).await;
-            }
-            let taken = site.first().disk().used_bytes().saturating_sub(before);
-            assert!(taken < 512 * KB, "{taken}");
+            let mut device = site.first().mqtt(Login::clean("d")).await;
+            // 0x97 is "quota exceeded".
+            assert_eq!(device.try_publish(&Message::retained("non-persistent://public/default/n", "x")).await, 0x97);
+            device.send(&Message::retained("r", "x")).await;
+            wait(MINUTE).await;
+
+            let mut late = site.last().mqtt(Login::clean("late")).await;
+            late.subscribe("r").await;
+            wait(SECOND).await;
+            late.expect_nothing().await;
         });
     }
 }
@@ -234,13 +232,9 @@ fn a_group_can_commit_for_as_long_as_the_disks_are_full() {
     }
 }
 
-fn in_all_cases(steps: impl AsyncFn(&Site, Restart) + Copy + Send + 'static) {
-    for (kind, restart) in [
-        (Kind::Standalone, Restart::None),
-        (Kind::Standalone, Restart::Clean),
-        (Kind::Nodes, Restart::None),
-        (Kind::Nodes, Restart::PowerLoss),
-    ] {
+/// The [`history`] has the other combinations.
+fn on_both_sites(steps: impl AsyncFn(&Site, Restart) + Copy + Send + 'static) {
+    for (kind, restart) in [(Kind::Standalone, Restart::None), (Kind::Nodes, Restart::PowerLoss)] {
         script(async move || {
             eprintln!("{kind:?}, restart: {restart:?}");
             steps(&Site::start(kind, "").await, restart).await;

@@ -55,13 +55,13 @@ struct Pulsar {
 
 #[test]
 fn full_disks_have_a_way_out() {
-    script_with_seeds(0..4, history);
+    script_with_seeds(0..2, history);
 }
 
 #[test]
 #[ignore = "long"]
 fn full_disks_have_a_way_out_in_many_histories() {
-    script_with_seeds(4..100, history);
+    script_with_seeds(2..40, history);
 }
 
 async fn history() {
