@@ -1,5 +1,6 @@
 //! Questions about closed topics, which are answered without opening them: their offsets and their backlogs.
 
+use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
@@ -122,7 +123,9 @@ fn a_lag_monitor_opens_no_partition_and_causes_no_write() {
             let first = OffsetForLeaderTopic::default().with_partitions(vec![OffsetForLeaderPartition::default()]);
             let request = OffsetForLeaderEpochRequest::default().with_topics(vec![first.with_topic(kafka_name("t"))]);
             assert_eq!(kafka.call(2, request).await.topics[0].partitions[0].end_offset, 3);
-            let directories = kafka.call(1, DescribeLogDirsRequest::default().with_topics(None)).await;
+            let all =
+                DescribableLogDirTopic::default().with_topic(kafka_name("t")).with_partitions((0..COUNT).collect());
+            let directories = kafka.call(1, DescribeLogDirsRequest::default().with_topics(Some(vec![all]))).await;
             let described = directories.results[0].topics.iter().find(|topic| topic.name == kafka_name("t")).unwrap();
             assert_eq!(described.partitions.iter().filter(|partition| partition.partition_size > 0).count(), 1);
             reads.push(server.disk().counts().reads);
@@ -195,6 +198,8 @@ fn a_partition_is_opened_if_its_record_proves_nothing() {
 fn a_backlog_and_its_age_are_reported_without_a_client() {
     for case in ["stop", "kill", "unload", "bundle"] {
         script(async move || {
+            // The final stop does not wait for the deletion of a cursor's ledger.
+            announce("cannot notify a bookie of a deleted ledger");
             let server = standalone("").await;
             leave_backlog(&server, 800).await;
             leap(HOUR).await;
