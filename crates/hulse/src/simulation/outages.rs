@@ -197,6 +197,8 @@ async fn former_owner(region: &Region) -> Result<(), String> {
     send(&producer, 3).await?;
     producer.close().await;
     region.change("PUT", "namespaces/public/default/unload", Value::Null).await;
+    // The owner tries to trim every two seconds. Some seeds must have it try just before it learns that it is fenced.
+    sleep(Duration::from_millis(runtime::random::value::<u64>() % 2000)).await;
     reconnect(owner);
     expect(&mut consumer, [3]).await?;
     // The bookies would collect deleted ledgers in this time.
@@ -292,7 +294,7 @@ fn fencing_and_not_the_session_keeps_two_owners_from_confirming() {
 fn a_broker_without_a_session_deletes_nothing() {
     let history = short_history(former_owner);
     history.check(0..3);
-    history.check_finds("a former owner trims", "message 1 is lost", 0..12);
+    history.check_finds("a former owner trims", "message 1 is lost", 0..60);
 }
 
 #[test]

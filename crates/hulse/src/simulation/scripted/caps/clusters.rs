@@ -134,10 +134,10 @@ fn the_open_ledger_of_an_idle_topic_counts_after_its_owner_and_the_coordinator_h
             wait(5 * SECOND).await;
         }
         assert!(used(&nodes[2], "storageBytes").await > Some(50_000));
-        for node in &nodes[1..] {
-            let loaded = node.call("GET", "/metrics/", ()).await.1;
-            assert!(!loaded.contains(&format!("public/default/{}\"", topics[0])), "counting has loaded the topic");
-        }
+        let opened = format!("topic opened topic=persistent://public/default/{}", topics[0]);
+        let lines = crate::simulation::log::recorded();
+        let openings = lines.iter().filter(|line| line.text.trim_end().ends_with(&opened));
+        assert_eq!(openings.count(), 1, "counting has loaded the topic");
     });
 }
 

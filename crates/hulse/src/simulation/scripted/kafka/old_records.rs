@@ -36,6 +36,7 @@ async fn mirror(kafka: &mut Connection) {
 async fn restart(server: &Server) -> Connection {
     server.stop().await;
     server.start().await;
+    server.get(&topic("t-partition-0/internalStats")).await;
     let mut kafka = server.kafka().await;
     assert_eq!(kafka.log_start("t").await, 0);
     kafka
