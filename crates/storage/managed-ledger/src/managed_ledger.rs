@@ -284,6 +284,7 @@ impl ManagedLedger {
                 self.carrier.as_mut().expect("only a carrier starts a copy").copied(&self.log, now, result);
             }
             (Purpose::Source, Outcome::Listed(result)) => self.source_was_read(now, *result, out),
+            (Purpose::DeleteCursorLedger, _) => self.cursors.ledger_deleted(),
             (Purpose::Cleanup, _) => {}
             (purpose, outcome) => unreachable!("task for {purpose:?} returned unexpected {outcome:?}"),
         }

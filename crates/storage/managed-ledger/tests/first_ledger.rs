@@ -254,6 +254,22 @@ fn a_trim_does_not_wait_for_an_add_that_gets_no_answer() {
 }
 
 #[test]
+fn a_log_without_an_open_ledger_is_closed_only_when_its_cursor_ledger_is_deleted() {
+    let (mut fixture, owner) = with_backlog(ManagedLedgerConfig::default());
+    owner.close(&mut fixture);
+    let mut owner = Owner::open(&fixture);
+    owner.consume_and_trim(&mut fixture);
+    assert_eq!(ledgers(&fixture), 1);
+    let mut out = Effects::new();
+    owner.ml.close(fixture.now, 0, &mut out);
+    owner.driver.take(&mut out);
+    while owner.driver.seen.is_empty() {
+        owner.driver.run_task(&fixture, &mut owner.ml, 0);
+    }
+    assert_eq!(ledgers(&fixture), 0);
+}
+
+#[test]
 fn a_log_without_a_ledger_can_be_terminated() {
     let mut fixture = Fixture::new(1, ManagedLedgerConfig::default());
     let mut owner = Owner::open(&fixture);

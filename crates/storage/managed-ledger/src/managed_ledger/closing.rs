@@ -108,7 +108,7 @@ impl ManagedLedger {
         writer.seal(now, &mut cx, out);
         if self.node.is_busy() {
             self.life.state = State::Sealing { token };
-        } else {
+        } else if !self.cursors.is_deleting_ledgers() {
             self.finish_closing(Ok(()), out);
         }
     }

@@ -29,6 +29,8 @@ pub(super) struct Cursors {
     /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
     by_ledger: OnDemand<BTreeMap<LedgerId, CursorId>>,
     opened_unix_ms: u64,
+    /// The deletions of cursor ledgers that a close has started and that have not ended.
+    closing_deletions: u32,
 }
 
 /// What the cursors use of the other parts.
@@ -286,7 +288,13 @@ impl ManagedLedger {
 
 impl Cursors {
     pub(super) fn new(now: Now) -> Cursors {
-        Cursors { slots: SmallMap::default(), last_id: 0, by_ledger: OnDemand::default(), opened_unix_ms: now.unix_ms }
+        Cursors {
+            slots: SmallMap::default(),
+            last_id: 0,
+            by_ledger: OnDemand::default(),
+            opened_unix_ms: now.unix_ms,
+            closing_deletions: 0,
+        }
     }
 
     /// Adds a cursor that was loaded from its node.
@@ -649,6 +657,10 @@ impl Cursors {
                     };
                     run(out, Purpose::CursorInfo(id), work);
                 }
+                CursorWork::DeleteLedger(ledger) if cx.life.is_closing() => {
+                    self.closing_deletions += 1;
+                    run(out, Purpose::DeleteCursorLedger, Work::DeleteLedger { ledger });
+                }
                 CursorWork::DeleteLedger(ledger) => out.push(delete_ledger(ledger)),
             }
         }
@@ -672,6 +684,15 @@ impl Cursors {
             are_stored &= closed.unwrap_or(true);
         }
         are_stored
+    }
+
+    /// Whether a close has to wait, because the process may stop right after it and would leave an orphaned ledger.
+    pub(super) fn is_deleting_ledgers(&self) -> bool {
+        self.closing_deletions > 0
+    }
+
+    pub(super) fn ledger_deleted(&mut self) {
+        self.closing_deletions -= 1;
     }
 
     pub(super) fn fail_receipts(&mut self, error: &CursorError, out: &mut Effects) {
