@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::{Position, Stats};
+use policies::Effective;
 
-use super::backlog_quota::bytes_after;
+use super::backlog_quota::{bytes_after, closed_ms_after};
 use super::followers::Followers;
 use super::stats::TopicCounters;
 use super::subscriptions::Consuming;
 use super::{Topic, TopicLog};
+use crate::closed::{ClosedBacklog, SubscriptionBacklog};
 use crate::stats::{Backlog, BacklogStart};
 use crate::subscription::Subscription;
 
@@ -68,6 +70,19 @@ impl<'a> Backlogs<'a> {
         let (unacked, all) = (log.backlog_entries(subscription.cursor), log.entries_after(mark_delete).max(1));
         let in_log = u128::from(bytes_after(&storage.ledgers, mark_delete)) * u128::from(unacked) / u128::from(all);
         in_log as u64 + subscription.trimmed.as_ref().map_or(0, |trimmed| trimmed.size().1)
+    }
+
+    /// The backlogs as they are now, for the record of a closed topic. Until a survey has read its first message, each is
+    /// as old as the end of its ledger.
+    pub(super) fn when_closed(self, storage: &Stats, policies: &Effective, unix_ms: u64) -> Option<ClosedBacklog> {
+        let slowest = self.slowest()?.1;
+        let of_subscription = |one: &Subscription| {
+            let closed_ms = closed_ms_after(&storage.ledgers, self.log.mark_delete(one.cursor)?);
+            let (entries, since_ms) = (self.entries(one), closed_ms.unwrap_or(unix_ms));
+            (one.durable && entries > 0).then(|| SubscriptionBacklog { name: one.name.clone(), entries, since_ms })
+        };
+        let subscriptions = self.consuming.subscriptions.values().filter_map(|one| of_subscription(one)).collect();
+        ClosedBacklog::new(subscriptions, bytes_after(&storage.ledgers, slowest), policies)
     }
 
     /// The durable subscription that is furthest behind, and its mark-delete position.

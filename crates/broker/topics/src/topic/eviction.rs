@@ -7,15 +7,14 @@ use broker_types::{COMPACTION_CURSOR, is_system};
 use managed_ledger::discarding::ReasonKind;
 use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
-use super::backlog_quota::{bytes_after, closed_ms_after};
+use super::backlog_quota::closed_ms_after;
 use super::followers::compaction::exceeds_threshold;
 use super::{ShardContext, Topic};
-use crate::closed::{ClosedBacklog, SubscriptionBacklog};
 use crate::evicted::{EvictedTopic, Figures, digest};
 use crate::mailbox::CompactionStatus;
 use crate::memory::Charge;
 use crate::options::TopicFlag;
-use crate::subscription::{Expiring, Subscription};
+use crate::subscription::Expiring;
 
 /// Estimates from resident memory: 5.9 KB for a topic with a producer, and 11.5 KB with a consumer too.
 const TOPIC_BYTES: usize = 4608;
@@ -79,20 +78,8 @@ impl Topic {
             is_opened_for_upkeep: false,
             is_surveyed: self.is_for_survey,
         };
-        let backlog = self.closed_backlog(&storage, now).map(Arc::new);
+        let backlog = self.backlogs().when_closed(&storage, &self.policies, now.unix_ms).map(Arc::new);
         Some((record, Figures { tenure: self.tenure, backlog, offsets: None }))
-    }
-
-    /// The backlogs as they are now. Until a survey has read its first message, each is as old as the end of its ledger.
-    fn closed_backlog(&self, storage: &Stats, now: Now) -> Option<ClosedBacklog> {
-        let (backlogs, slowest) = (self.backlogs(), self.backlogs().slowest()?.1);
-        let of_subscription = |one: &Subscription| {
-            let closed_ms = closed_ms_after(&storage.ledgers, self.ledger.mark_delete(one.cursor)?);
-            let (entries, since_ms) = (backlogs.entries(one), closed_ms.unwrap_or(now.unix_ms));
-            (one.durable && entries > 0).then(|| SubscriptionBacklog { name: one.name.clone(), entries, since_ms })
-        };
-        let subscriptions = self.consuming.subscriptions.values().filter_map(|one| of_subscription(one)).collect();
-        ClosedBacklog::new(subscriptions, bytes_after(&storage.ledgers, slowest), &self.policies)
     }
 
     /// Whether the metrics need a backlog of this topic, which has just been closed.
