@@ -150,20 +150,21 @@ fn a_namespace_that_asks_for_too_many_bookies_delays_no_other_tenant() {
 }
 
 #[test]
-fn a_topic_opens_as_soon_as_its_namespace_no_longer_asks_for_too_many_bookies() {
+fn a_topic_takes_writes_as_soon_as_its_namespace_no_longer_asks_for_too_many_bookies() {
     script(async || {
         let server = &nodes_that_lack_a_bookie().await[0];
-        // The delay between the attempts to open the topic grows to half a minute.
-        let began = Instant::now();
-        while began.elapsed() < 40 * SECOND {
-            assert_ne!(server.call("PUT", "persistent/public/wide/t/subscription/s", ()).await.0, 204);
-            wait(SECOND).await;
-        }
-        server.delete("namespaces/public/wide/persistence").await;
+        // Only a write needs a ledger.
         let began = Instant::now();
         let consumer = server.subscribe("public/wide/t", "s").await;
         assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        drop(server.producer("public/wide/t").await);
+        // The delay between the attempts to create one must not grow.
+        wait(40 * SECOND).await;
+        assert_eq!(server.get("persistent/public/wide/t/internalStats").await["ledgers"], json!([]));
+        server.delete("namespaces/public/wide/persistence").await;
+        let began = Instant::now();
         server.publish("public/wide/t", ["stored"]).await;
+        assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
         assert_eq!(consumer.take(1).await, ["stored"]);
         announce_the_final_stop();
     });
@@ -241,6 +242,8 @@ fn a_tenant_that_publishes_at_full_speed_gets_the_whole_disk_and_takes_turns_wit
         let (busy, quiet) =
             (Tenant::create(&server, "busy", Pulsar).await, Tenant::create(&server, "quiet", Pulsar).await);
         let mut publishers = busy.publishers(&server, 100).await;
+        // The first write creates a ledger, and writes of metadata take no turns.
+        quiet.longest_wait(&server, SECOND).await;
         server.set_disk_speed(Speed { bytes_per_second: 1_000_000, ..Speed::CLOUD_VOLUME });
         let flooding = publishers.iter_mut().map(async |publisher| while busy.send(publisher, 40_000).await {});
         let watching = async {
