@@ -162,9 +162,10 @@ fn a_topic_takes_writes_as_soon_as_its_namespace_no_longer_asks_for_too_many_boo
         wait(40 * SECOND).await;
         assert_eq!(server.get("persistent/public/wide/t/internalStats").await["ledgers"], json!([]));
         server.delete("namespaces/public/wide/persistence").await;
+        wait(3 * SECOND).await;
         let began = Instant::now();
         server.publish("public/wide/t", ["stored"]).await;
-        assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
+        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
         assert_eq!(consumer.take(1).await, ["stored"]);
         announce_the_final_stop();
     });
