@@ -108,7 +108,7 @@ fn check(restart: Restart, way_out: WayOut) {
 
 /// Starts nodes that have the topic `t` with the subscription `s`.
 async fn start() -> [Server; 3] {
-    ["disk is full", "read-only", "write failed", "cannot create"].into_iter().for_each(announce);
+    ["disk is full", "read-only", "write admission", "write failed", "cannot create"].into_iter().for_each(announce);
     runtime::simulation::speed_up_network();
     let all: [Server; 3] = nodes("").await;
     all[0].subscribe("t", "s").await.close().await;
