@@ -66,6 +66,7 @@ fn a_topic_whose_own_writes_have_not_failed_is_freed_too() {
         let consumer = all[1].subscribe("quiet", "s").await;
         consumer.take(32).await;
         until_writable(&all[2]).await;
+        announce_the_final_stop();
     });
 }
 
@@ -103,6 +104,7 @@ fn check(restart: Restart, way_out: WayOut) {
             WayOut::Delete => all[1].delete(&topic("t?force=true")).await,
         }
         until_writable(&all[2]).await;
+        announce_the_final_stop();
     });
 }
 
