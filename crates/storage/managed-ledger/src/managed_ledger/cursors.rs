@@ -692,7 +692,8 @@ impl Cursors {
     }
 
     pub(super) fn ledger_deleted(&mut self) {
-        self.closing_deletions -= 1;
+        // The result may belong to an earlier opening, whose close did not have to wait for it.
+        self.closing_deletions = self.closing_deletions.saturating_sub(1);
     }
 
     pub(super) fn fail_receipts(&mut self, error: &CursorError, out: &mut Effects) {
