@@ -249,11 +249,11 @@ async fn openings_until_deleted(foreign_writes: usize) -> usize {
     for _ in 0..foreign_writes {
         env.store.put(NODE, env.store.get(NODE).await.unwrap().unwrap().value, Expected::Any).await.unwrap();
     }
-    // Each opening creates a ledger.
-    let mut ledgers = env.store.watch("/ledgers/00");
+    // Each opening writes the node once, and one further write trims the producer's empty ledger.
+    let mut changes = env.store.watch(NODE);
     eventually("the topic is deleted", async || env.store.get(NODE).await.unwrap().is_none().then_some(())).await;
-    let events = std::iter::from_fn(|| ledgers.try_next());
-    let count = events.filter(|event| matches!(event, metadata::Event::Created { .. })).count();
+    let events = std::iter::from_fn(|| changes.try_next());
+    let count = events.filter(|event| matches!(event, metadata::Event::Modified { path } if **path == *NODE)).count();
     broker.shutdown().await;
-    count
+    count - 1
 }

@@ -104,6 +104,6 @@ async fn a_batch_is_refused_if_the_log_is_unreadable_and_stored_if_the_state_is_
     assert_eq!(send(&broker, &[(0, 2)]).await, [Err(BrokerErrorKind::Persistence)]);
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     env.store.delete(cursor, Expected::Any).await.unwrap();
-    // The offsets skip ahead, because the number of messages in the corrupt last entry is unknown.
-    assert_eq!(send(&broker, &[(0, 2)]).await, [Ok(2 + (1 << 21))]);
+    // The close has recorded the next offset, so the corrupt last entry leaves no gap.
+    assert_eq!(send(&broker, &[(0, 2)]).await, [Ok(4)]);
 }

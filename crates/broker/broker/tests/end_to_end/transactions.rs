@@ -363,7 +363,7 @@ async fn a_coordinator_goes_on_after_a_restart() {
     let mut writer = Client::new(&broker);
     let producer = writer.produce_to(TOPIC).await.unwrap();
     // Without a subscription, the ledger from before the restart is trimmed.
-    broker.create_subscription(&topic(TOPIC), "s", Position::EARLIEST).await.unwrap();
+    writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let done = begin(&broker).await.unwrap();
     finish(&broker, done, Outcome::Committed).await.unwrap();
     let open = begin(&broker).await.unwrap();
