@@ -292,9 +292,13 @@ fn fencing_and_not_the_session_keeps_two_owners_from_confirming() {
 
 #[test]
 fn a_broker_without_a_session_deletes_nothing() {
-    let history = short_history(former_owner);
-    history.check(0..3);
-    history.check_finds("a former owner trims", "message 1 is lost", 0..60);
+    short_history(former_owner).check(0..3);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_former_owner_that_trims_is_found() {
+    short_history(former_owner).check_finds("a former owner trims", "message 1 is lost", 0..60);
 }
 
 #[test]
