@@ -143,9 +143,11 @@ def test_waiting_publishes_leave_memory_to_other_tenants(proxied, path):
         connection = http.client.HTTPConnection("127.0.0.1", proxy.web_port, timeout=30)
         connection.request("POST", path.format(tenant), bytes(1_000_000))
         sockets.append(connection)
-        if broker in select.select([broker, connection.sock], [], [], 30)[0]:
+        while broker in select.select([broker, connection.sock], [], [], 30)[0]:
             sockets.append(broker.accept()[0])
-            return True
+            # The proxy also connects for questions of its own.
+            if sockets[-1].recv(1) == b"P":
+                return True
         assert connection.getresponse().status == 503
         return False
 
