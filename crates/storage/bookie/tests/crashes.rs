@@ -432,9 +432,18 @@ fn what_was_acknowledged_survives() {
 }
 
 #[test]
+fn no_sync_of_the_log_can_be_left_out() {
+    check_syncs_are_needed(|name| name.starts_with("log-"));
+}
+
+#[test]
 #[ignore = "long"]
-fn no_sync_can_be_left_out() {
-    for point in SYNC_POINTS {
+fn no_other_sync_can_be_left_out() {
+    check_syncs_are_needed(|name| !name.starts_with("log-"));
+}
+
+fn check_syncs_are_needed(is_chosen: fn(&str) -> bool) {
+    for point in SYNC_POINTS.into_iter().filter(|point| is_chosen(point.0)) {
         // The search for a rare history begins where it last succeeded.
         let first = match point.0 {
             "log-folder" | "sorted-name" => 1,
