@@ -385,7 +385,8 @@ fn the_reserve_takes_flagged_entries_and_keeps_the_space_for_merges() {
             taken += u64::from(add_to_reserve(&mut log, FLAGGED, 15_000)) * 15_000;
             log.pass(SECOND);
         }
-        assert!((2 * RESERVE..4 * RESERVE).contains(&taken), "{restarts}: {taken}");
+        let for_recovery = 16 * RESERVE / 32;
+        assert!((2 * RESERVE..4 * RESERVE).contains(&(taken + for_recovery)), "{restarts}: {taken}");
         assert!(!log.add([(KEPT, 10)]));
         let mut written_back = AddOp { recovery: true, ..plain_op(FLAGGED, 0, 15_000) };
         written_back.bytes.set_uses_reserve(true);
