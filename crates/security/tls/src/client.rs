@@ -11,6 +11,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
+use crate::expiry::Sources;
 use crate::pinned::Pinned;
 use crate::reload::Reloader;
 use crate::server::now;
@@ -63,10 +64,9 @@ impl ClientTls {
     /// Reads the files. They are reloaded when they change; if the new files are unusable, that is logged and the
     /// previous ones stay in use.
     pub fn new(settings: ClientSettings) -> Result<ClientTls, TlsError> {
-        let identity = settings.identity.iter().flat_map(|identity| [&identity.certificates, &identity.key]);
-        let files = identity.chain(&settings.trusted).cloned().collect();
-        let current = Reloader::start(files, settings.refresh, now(), move || connector(&settings))?;
-        Ok(ClientTls { current: Arc::new(current) })
+        let sources = Sources { identity: settings.identity.clone(), trusted: settings.trusted.clone() };
+        let current = Reloader::start(sources, settings.refresh, now(), move || connector(&settings))?;
+        Ok(ClientTls { current })
     }
 
     /// Returns the connector for the next handshake. The caller must apply a timeout.

@@ -65,7 +65,10 @@ pub(crate) fn authorities(path: &Path) -> Result<(RootCertStore, Vec<Certificate
     Ok((roots, certificates))
 }
 
-fn certificates(path: &Path, of_store: fn(KeyStore) -> Vec<Vec<u8>>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn certificates(
+    path: &Path,
+    of_store: fn(KeyStore) -> Vec<Vec<u8>>,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(path)?;
     let found: Result<Vec<_>, _> = match KeyStore::of_file(path, &text)?.map(of_store) {
         Some(none) if none.is_empty() => return Err(no_key_in_store(path)),

@@ -13,12 +13,13 @@
 //! - Loading PEM files: `files`; JKS and PKCS12: `key_store`; reloading them: `reload`.
 //! - Certificate verification: `server` and `client`; its relaxed forms: `trust`; X.509 version 1 certificates:
 //!   `x509_v1`; self-signed certificates: `pinned`.
-//! - Reading the fields of certificates: `x509`.
+//! - Reading the fields of certificates: `x509`; when those in use end: `expiry`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod client;
 mod error;
+mod expiry;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
@@ -34,6 +35,7 @@ mod x509_v1;
 
 pub use self::client::{ClientSettings, ClientTls};
 pub use self::error::TlsError;
+pub use self::expiry::{Validity, certificates_in_use, keep_certificates};
 pub use self::files::{Identity, pem_text};
 pub use self::key_store::{KeyStoreError, read_store_password, set_store_password};
 pub use self::large_reads::LargeReads;

@@ -1,15 +1,17 @@
 //! Rebuilds a value from its files when they change, so that certificates can be rotated without a restart.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
 use crate::TlsError;
+use crate::expiry::{self, Sources, User, Validity};
 
 /// A value built from the current files or, if those are unusable, from their last usable version.
 pub(crate) struct Reloader<T> {
-    files: Vec<PathBuf>,
+    sources: Sources,
     /// The minimum interval between checks of the files. `None` disables reloading.
     refresh: Option<Duration>,
     /// Builds the value from the files.
@@ -20,6 +22,7 @@ pub(crate) struct Reloader<T> {
 /// The value in use, and the state of its files at the last check.
 struct Current<T> {
     value: T,
+    validities: Vec<Validity>,
     /// One stamp for each file; `None` if the file could not be inspected.
     stamps: Vec<Option<Stamp>>,
     checked_at: Instant,
@@ -28,31 +31,34 @@ struct Current<T> {
 /// The modification time and length by which a change of a file is detected.
 type Stamp = (SystemTime, u64);
 
-impl<T: Clone> Reloader<T> {
+impl<T: Clone + Send + 'static> Reloader<T> {
     pub(crate) fn start(
-        files: Vec<PathBuf>,
+        sources: Sources,
         refresh: Option<Duration>,
         now: Instant,
         make: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
-    ) -> Result<Self, TlsError> {
+    ) -> Result<Arc<Self>, TlsError> {
         // Take the stamps before reading, so that a file that changes in between is read again at the next check.
-        let stamps = stamps(&files);
-        let current = Mutex::new(Current { value: make()?, stamps, checked_at: now });
-        Ok(Self { files, refresh, make: Box::new(make), current })
+        let stamps = stamps(&sources);
+        let current = Mutex::new(Current { value: make()?, validities: sources.validities(), stamps, checked_at: now });
+        let reloader = Arc::new(Self { sources, refresh, make: Box::new(make), current });
+        expiry::register(reloader.clone());
+        Ok(reloader)
     }
 
     pub(crate) fn get(&self, now: Instant) -> T {
         let mut current = self.current.lock();
         if self.refresh.is_some_and(|refresh| now.duration_since(current.checked_at) >= refresh) {
             current.checked_at = now;
-            let stamps = stamps(&self.files);
+            let stamps = stamps(&self.sources);
             if stamps != current.stamps {
                 current.stamps = stamps;
-                let files: Vec<_> = self.files.iter().map(|file| file.display().to_string()).collect();
+                let files: Vec<_> = self.sources.files().map(|file| file.display().to_string()).collect();
                 let files = files.join(", ");
                 match (self.make)() {
                     Ok(made) => {
                         current.value = made;
+                        current.validities = self.sources.validities();
                         tracing::info!(files, "reloaded changed TLS files");
                     }
                     Err(error) => {
@@ -66,10 +72,17 @@ impl<T: Clone> Reloader<T> {
     }
 }
 
-fn stamps(files: &[PathBuf]) -> Vec<Option<Stamp>> {
+impl<T: Clone + Send + 'static> User for Reloader<T> {
+    fn validities(&self) -> Vec<Validity> {
+        self.get(crate::server::now());
+        self.current.lock().validities.clone()
+    }
+}
+
+fn stamps(sources: &Sources) -> Vec<Option<Stamp>> {
     let stamp = |path: &PathBuf| {
         let found = std::fs::metadata(path).ok()?;
         Some((found.modified().ok()?, found.len()))
     };
-    files.iter().map(stamp).collect()
+    sources.files().map(stamp).collect()
 }

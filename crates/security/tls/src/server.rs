@@ -13,6 +13,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ServerConfig, ServerConnection};
 use tokio_rustls::TlsAcceptor;
 
+use crate::expiry::Sources;
 use crate::pinned::Pinned;
 use crate::reload::Reloader;
 use crate::trust::AnyCertificate;
@@ -69,11 +70,9 @@ impl ServerTls {
     /// Reads the files. They are reloaded when they change; if the new files are unusable, that is logged and the
     /// previous ones stay in use.
     pub fn new(settings: ServerSettings) -> Result<ServerTls, TlsError> {
-        let identity = &settings.identity;
-        let files = [Some(&identity.certificates), Some(&identity.key), settings.trusted.as_ref()];
-        let files = files.into_iter().flatten().cloned().collect();
-        let current = Reloader::start(files, settings.refresh, now(), move || LoadedServer::load(&settings))?;
-        Ok(ServerTls { current: Arc::new(current) })
+        let sources = Sources { identity: Some(settings.identity.clone()), trusted: settings.trusted.clone() };
+        let current = Reloader::start(sources, settings.refresh, now(), move || LoadedServer::load(&settings))?;
+        Ok(ServerTls { current })
     }
 
     /// Returns the acceptor for the next handshake. The caller must apply a timeout.
