@@ -135,6 +135,7 @@ async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
             history_kept: match history {
                 History::Compacted => None,
                 History::Kept(why) => Some(why),
+                History::Refused => Some("etcd lets only the role `root` compact".to_owned()),
             },
         };
         let before = forecast.upgrade().and_then(|forecast| forecast.0.lock().replace(outlook.clone()));

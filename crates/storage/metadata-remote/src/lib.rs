@@ -30,4 +30,4 @@ mod security;
 mod zookeeper;
 
 pub use connect::{connect, connect_server};
-pub use etcd::upkeep::{EtcdUpkeep, EtcdUsage, History};
+pub use etcd::upkeep::{EtcdMembers, EtcdUpkeep, EtcdUsage, History};

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use metadata::{Address, ConnectError, ConnectOptions};
 use runtime::Backoff;
 use tls::ClientTls;
@@ -43,6 +44,7 @@ const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const LARGEST_QUOTA_BYTES: u64 = 8 << 30;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the calls that rewrite the whole database.
 const RELIEF_TIMEOUT: Duration = Duration::from_secs(300);
 /// A member serves nothing while it is defragmented, so an etcd that stays full is tried less and less often.
@@ -56,6 +58,8 @@ pub struct EtcdUpkeep {
     current: usize,
     tls: Option<ClientTls>,
     is_wanted: Option<bool>,
+    /// Whether etcd may know this process as a user, by a password or by a certificate.
+    has_credentials: bool,
     /// The ranges of keys outside the cluster's roots.
     foreign: Vec<(Bytes, Bytes)>,
     survey: Option<Survey>,
@@ -63,6 +67,10 @@ pub struct EtcdUpkeep {
     /// The number of recent attempts to free the store, and the time of the last.
     reliefs: Option<(u32, Instant)>,
 }
+
+/// The members in the URL of an etcd cluster.
+#[derive(Clone)]
+pub struct EtcdMembers(Vec<(String, Etcd)>);
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +89,8 @@ pub enum History {
     Compacted,
     /// It is left alone, for this reason.
     Kept(String),
+    /// It should be compacted, but etcd does not let this user do that. From 3.6 on, only `root` may.
+    Refused,
 }
 
 /// What rarely changes, and is found out once in a [`PERIOD`].
@@ -117,7 +127,22 @@ impl EtcdUpkeep {
         }
         let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
         let (tls, foreign) = (has_tls.then(|| ClientTls::new(config.tls)).transpose()?, ranges_outside(roots));
-        Ok(Some(EtcdUpkeep { members, current: 0, tls, is_wanted, foreign, survey: None, period: None, reliefs: None }))
+        let has_credentials = has_tls || config.login.is_some();
+        Ok(Some(EtcdUpkeep {
+            members,
+            current: 0,
+            tls,
+            is_wanted,
+            has_credentials,
+            foreign,
+            survey: None,
+            period: None,
+            reliefs: None,
+        }))
+    }
+
+    pub fn members(&self) -> EtcdMembers {
+        EtcdMembers(self.members.clone())
     }
 
     /// Measures the store, and compacts or frees it if that is due. Returns `None` if the member has not answered; the
@@ -135,7 +160,7 @@ impl EtcdUpkeep {
         let etcd = self.members[self.current].1.clone();
         let status = status(&etcd).await?;
         let survey = match &self.survey {
-            Some(survey) if survey.at.elapsed() < PERIOD => survey.clone(),
+            Some(survey) if survey.at.elapsed() < survey.lifetime() => survey.clone(),
             _ => self.survey(&etcd).await?,
         };
         let mut usage = EtcdUsage::new(&status, survey);
@@ -156,7 +181,10 @@ impl EtcdUpkeep {
     }
 
     async fn survey(&mut self, etcd: &Etcd) -> Result<Survey, Status> {
-        let (history, quota_bytes) = (self.history(etcd).await?, self.quota().await);
+        let (mut history, quota_bytes) = (self.history(etcd).await?, self.quota().await);
+        if history == History::Compacted && self.has_credentials && refuses_compaction(etcd).await {
+            history = History::Refused;
+        }
         let quota_bytes = quota_bytes.or(self.survey.as_ref().and_then(|earlier| earlier.quota_bytes));
         Ok(self.survey.insert(Survey { at: Instant::now(), quota_bytes, history }).clone())
     }
@@ -255,6 +283,29 @@ impl EtcdUpkeep {
     }
 }
 
+impl EtcdMembers {
+    /// Returns the endpoints that do not answer or have no leader, each with the reason. It returns none if that holds
+    /// for all of them, because the fault may then be on this side.
+    pub async fn missing(&self) -> Vec<(String, String)> {
+        let probes = self.0.iter().map(|(endpoint, etcd)| async move {
+            let reason = match within(PROBE_TIMEOUT, status(etcd)).await {
+                Ok(status) => status.errors.into_iter().find(|error| error.contains("no leader"))?,
+                Err(status) => describe(&status),
+            };
+            Some((endpoint.clone(), reason))
+        });
+        let missing = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+        if missing.len() < self.0.len() { missing } else { Vec::new() }
+    }
+}
+
+impl Survey {
+    /// An operator who has granted the right to compact soon sees the effect.
+    fn lifetime(&self) -> Duration {
+        if self.history == History::Refused { LONGEST_PAUSE } else { PERIOD }
+    }
+}
+
 impl EtcdUsage {
     fn new(status: &StatusResponse, survey: Survey) -> EtcdUsage {
         let assumed =
@@ -299,6 +350,12 @@ async fn status(etcd: &Etcd) -> Result<StatusResponse, Status> {
 
 fn is_full(status: &StatusResponse) -> bool {
     status.errors.iter().any(|error| error.contains("NOSPACE"))
+}
+
+/// Asks for a compaction that can have no effect. etcd checks the user before it looks at the revision.
+async fn refuses_compaction(etcd: &Etcd) -> bool {
+    let answer = in_time(compact_to(etcd, CompactionRequest { revision: i64::MAX, physical: false })).await;
+    answer.is_err_and(|status| status.code() == Code::PermissionDenied)
 }
 
 /// Returns false if somebody else has compacted at least as far.
