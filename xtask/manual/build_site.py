@@ -17,6 +17,8 @@ from urllib.parse import unquote, urlsplit
 
 HERE = Path(__file__).resolve().parent
 INDEX = "docs/README.md"
+# It mentions nearly every subject, and would come before the pages that explain them.
+CHANGELOG = "CHANGELOG.md"
 IMAGES = (".png", ".svg")
 # Code is matched first, so that text in it which looks like a link stays as it is.
 LINK = re.compile(r'^```.*?^```|`[^`\n]*`|(?P<before>\]\(|<img src=")(?P<path>[^)"#\s]+)', re.DOTALL | re.MULTILINE)
@@ -31,8 +33,7 @@ def build(root: Path, out: Path) -> Path:
     sources, site = out / "src", out / "site"
     if sources.exists():
         shutil.rmtree(sources)
-    source_files = stage(root, sources)
-    unsearched = "".join(f"{json.dumps(page)} = {{ enable = false }}\n" for page in source_files)
+    unsearched = "".join(f"{json.dumps(page)} = {{ enable = false }}\n" for page in stage(root, sources))
     settings = (HERE / "book.toml").read_text("utf-8")
     (out / "book.toml").write_text(f"{settings}\n[output.html.search.chapter]\n{unsearched}", "utf-8")
     shutil.copy(HERE / "site.css", out)
@@ -45,7 +46,7 @@ def build(root: Path, out: Path) -> Path:
 def stage(root: Path, sources: Path) -> list[str]:
     """Writes mdBook's sources: the navigation, its pages, and all that they link to.
 
-    Returns the pages that were made from source files.
+    Returns the pages that the search leaves out: the changelog, and those that were made from source files.
     """
     parts = navigation((root / INDEX).read_text("utf-8"))
     listed = [page for pages in parts.values() for page in pages]
@@ -73,7 +74,7 @@ def stage(root: Path, sources: Path) -> list[str]:
         raise ManualError("\n".join(defects))
     parts["Examples and source files"] = sorted(file for file in titles if file not in listed)
     (sources / "SUMMARY.md").write_text(summary(parts, titles), "utf-8")
-    return [name_on_site(file) for file in titles if not file.endswith(".md")]
+    return [name_on_site(file) for file in titles if file == CHANGELOG or not file.endswith(".md")]
 
 
 def navigation(index: str) -> dict[str, list[str]]:

@@ -41,6 +41,11 @@ def test_source_files_directories_and_images_come_along(tmp_path):
     assert sources["SUMMARY.md"].endswith("- [Demo](demo/README.md)\n- [a.py](demo/a.py.md)\n")
 
 
+def test_the_search_leaves_out_the_changelog_and_source_files(tmp_path):
+    files = {"docs/first.md": "[changes](../CHANGELOG.md) [code](../a.py)", "CHANGELOG.md": "# Changes\n", "a.py": ""}
+    assert site.stage(write(tmp_path / "repository", MANUAL | files), tmp_path / "src") == ["CHANGELOG.md", "a.py.md"]
+
+
 @pytest.mark.parametrize(
     "files, error",
     [
