@@ -37,7 +37,7 @@ def in_container(steps, folder):
 def test_a_container_serves_kafka_and_programs_but_no_foreign_page(tmp_path):
     url, browser = f"{OUTSIDE}:8080/admin/v2/tenants", "Accept-Language: en"
     steps = sh("hulse standalone --set httpAllowedOrigins=https://app.test") + sh(f": < /dev/tcp/{OUTSIDE}/9092")
-    steps += blocks("docs/protocols/kafka.md", "This program", "## With TLS")
+    steps += blocks("docs/protocols/kafka.md", "This program", "## Differences")
     for case in [
         (403, "Host: localhost:8080", "Origin: http://other.test"),
         (403, "Origin: null", browser),

@@ -9,11 +9,16 @@ from https_issuer import START_ISSUER
 from pages import blocks, follow, secured, sh
 
 SECURE = "## With TLS and credentials"
+KAFKA_TOOLS = {
+    "kafka-acls.sh": "org.apache.kafka.tools.AclCommand",
+    "kafka-configs.sh": "kafka.admin.ConfigCommand",
+    "kafka-topics.sh": "org.apache.kafka.tools.TopicCommand",
+}
 
 
-def steps(name, end=None):
+def steps(name):
     page = f"docs/protocols/{name}.md"
-    return blocks(page, end=SECURE) + secured() + blocks(page, SECURE, end)
+    return blocks(page, end=SECURE) + secured() + blocks(page, SECURE)
 
 
 def test_no_page_with_code_is_left_out():
@@ -29,8 +34,7 @@ def test_a_page_in_python(name, tmp_path):
 @pytest.mark.long
 def test_kafka(tmp_path):
     languages.need("mvn")
-    tools = {"kafka-topics.sh": "TopicCommand", "kafka-acls.sh": "AclCommand"}
-    programs = {name: [*kafka_clients.java(), f"org.apache.kafka.tools.{main}"] for name, main in tools.items()}
+    programs = {name: [*kafka_clients.java(), main] for name, main in KAFKA_TOOLS.items()}
     follow(steps("kafka") + sh("hulse standalone") + blocks("docs/protocols/kafka-log.md"), tmp_path, programs)
 
 
@@ -45,10 +49,8 @@ def test_rocketmq(tmp_path):
 @pytest.mark.long
 def test_the_schema_registry(tmp_path):
     languages.need("jq")
-    rest = "## Records between the protocols"
-    page = steps("schema-registry", rest) + sh("hulse standalone") + blocks("docs/protocols/schema-registry.md", rest)
-    imported = [*sh("curl $NEW/subjects"), ("text", '["orders-value"]')]
-    follow(page + imported, tmp_path, OLD="localhost:8080/schema-registry/public/default")
+    imported = [*sh("hulse standalone"), *sh("curl $NEW/subjects"), ("text", '["orders-value"]')]
+    follow(steps("schema-registry") + imported, tmp_path, OLD="localhost:8080/schema-registry/public/default")
 
 
 def test_open_id_connect(tmp_path):

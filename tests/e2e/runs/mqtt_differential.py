@@ -4,7 +4,7 @@ Hulse runs as a standalone, and then as two brokers whose bundles move during th
 Half of the seeds also add, change and remove rules, which mosquitto does not have and no client may notice.
 A history with rules is also played without any, so routed sessions are compared with those that have subscriptions of
 their own. Bursts of messages make the absences of the other clients long.
-The comparison allows only what docs/protocols/mqtt.md lists under "Differences from mosquitto".
+The comparison allows only what docs/reference/mqtt.md lists under "Differences from mosquitto".
 """
 
 import dataclasses

@@ -4,6 +4,7 @@
 |------------------|--------------------------------------------------------------------------|
 | `sh`, `python`   | It runs. One that begins with `hulse standalone` replaces the server.    |
 | `java`, `conf`   | It is saved, under the name of its class or the name in its first line.  |
+| `go`, `xml`      | It is saved as `main.go` or `pom.xml`.                                   |
 | `text`           | Each of its lines must be in the output of the block before it.          |
 """
 
@@ -29,6 +30,7 @@ until grep --quiet 'messaging service is ready' server.out; do kill -0 $server; 
 """
 STOP = 'if [ -n "${server-}" ]; then kill $server; wait $server; fi\n'
 NEXT_BLOCK = "=== next block ==="
+FILE_NAMES = {"go": "main.go", "xml": "pom.xml"}
 
 
 def blocks(page, start="", end=None):
@@ -55,9 +57,16 @@ def script_of(language, text):
         return SERVER.format(command=text.strip()) if text.startswith("hulse standalone") else text
     if language == "python":
         return f"python3 - <<'END'\n{text}END\n"
-    assert language in ("java", "conf"), f"cannot run a block of {language}"
-    name = re.search(r"class (\w+)", text)[1] + ".java" if language == "java" else text.split()[1]
-    return f"cat > {name} <<'END'\n{text}END\n"
+    return f"cat > {file_name(language, text)} <<'END'\n{text}END\n"
+
+
+def file_name(language, text):
+    if language == "java":
+        return re.search(r"class (\w+)", text)[1] + ".java"
+    if language == "conf":
+        return text.split()[1]
+    assert language in FILE_NAMES, f"cannot run a block of {language}"
+    return FILE_NAMES[language]
 
 
 def follow(steps, folder, programs=None, seconds=240, **variables):
