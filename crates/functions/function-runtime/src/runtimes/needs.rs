@@ -24,6 +24,8 @@ pub struct Needs {
     pub produce_patterns: Vec<String>,
     /// The topics that it writes and reads back, and that should be compacted.
     pub offset_topics: Vec<String>,
+    /// Sentences that name what stays when it is deleted, and how to remove that.
+    pub leftovers: Vec<String>,
     /// The files that it reads.
     readable: Vec<PathBuf>,
     /// The directories that it reads and changes.

@@ -3,6 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use authorization::{NamespaceOperation, Permission};
+use axum::http::HeaderValue;
 use broker::api::Resource;
 use bytes::Bytes;
 use function_model::proto::{FunctionDetails, FunctionMetaData, PackageLocationMetaData, Runtime};
@@ -163,8 +164,14 @@ pub(crate) async fn update(call: Call) -> Answer {
 
 pub(crate) async fn delete(call: Call) -> Answer {
     let (member, function) = call.function().await?;
-    member.delete(&function).await?;
-    no_content()
+    let leftovers = member.delete(&function).await?;
+    let mut answer = no_content()?;
+    for notice in leftovers {
+        if let Ok(notice) = HeaderValue::from_str(&notice) {
+            answer.headers_mut().append("hulse-notice", notice);
+        }
+    }
+    Ok(answer)
 }
 
 /// Reads and checks what a request wants to create, or to make of `old`.

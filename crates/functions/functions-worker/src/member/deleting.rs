@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use broker::api::Deletion;
 use function_model::FunctionName;
+use function_runtime::Needs;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
@@ -18,8 +19,9 @@ use crate::refusal::Refusal;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 impl Member {
-    /// Deletes a function with its uploaded code, its state and its subscriptions.
-    pub(crate) async fn delete(&self, function: &Function) -> Result<(), Refusal> {
+    /// Deletes a function with its uploaded code, its state and its subscriptions. Returns the sentences in which a
+    /// native connector names what it leaves behind.
+    pub(crate) async fn delete(&self, function: &Function) -> Result<Vec<String>, Refusal> {
         self.commit(&Change { is_deletion: true, ..function.next_version(|_| {}) }).await?;
         let (name, mut peers) = (&function.name, self.peers.subscribe());
         let ended =
@@ -32,7 +34,12 @@ impl Member {
         if let Err(refusal) = topics::unsubscribe(self, &function.details).await.and(cleared) {
             warn!(function = %name, reason = refusal.reason, "a deleted function has left a subscription or its state behind");
         }
-        Ok(())
+        // A connector can also be deleted when `hulse-io` is gone.
+        let leftovers = Needs::of(&function.details).await.unwrap_or_default().leftovers;
+        for notice in &leftovers {
+            info!(function = %name, notice, "a deleted connector has left something behind");
+        }
+        Ok(leftovers)
     }
 
     /// Returns when the tables have no function of a deleted namespace whose name is that of this function's.
