@@ -154,6 +154,7 @@ const BENCHMARKS: Kinds = Kinds { placeholder: "CASE", has_default: true, rows: 
     ("search", Script("search_run"), "Find one message among a million, and measure publishes to another topic meanwhile"),
     ("crowd", Script("crowd"), "Measure connect time and memory of 10 000 producers and 10 000 consumers"),
     ("many-topics", Script("many_topics"), "Measure lists and statistics with 100 000 open topics"),
+    ("closed-topics", Script("closed_topics"), "Measure a lag monitor and the first publish on closed topics, and the disk use beside a slow backup"),
     ("churn", Script("churn"), "Create and delete many topics, and check that the memory is released"),
     ("tiered-storage", Script("tiered_storage"), "Measure offloading to SeaweedFS and reading back, with kills and a bad store"),
     ("sql", Script("sql_run"), "Measure the rate and memory of SQL queries, and their effect on other topics"),

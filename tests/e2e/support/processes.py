@@ -33,6 +33,11 @@ def peak_mb(pid: int) -> float:
     return status_mb(pid, "VmHWM")
 
 
+def written_mb(pid: int) -> float:
+    """What a process has sent to the disks since its start."""
+    return int(pathlib.Path(f"/proc/{pid}/io").read_text().split("write_bytes:")[1].split()[0]) / 2**20
+
+
 def disk_mb(folder: str | pathlib.Path) -> float:
     """The space that the files below a directory take."""
     blocks = 0
