@@ -37,7 +37,11 @@ pub(crate) fn response(
         output => output,
     };
     if let Output::Fixed(text) = output {
-        sentence(out, &fill_placeholders(text, invocation), format);
+        let mut text = fill_placeholders(text, invocation);
+        for notice in reply.headers.get_all("hulse-notice") {
+            text += &format!("\n{}", escape_value(&String::from_utf8_lossy(notice.as_bytes())));
+        }
+        sentence(out, &text, format);
         return Ok(());
     }
     if output == Output::Nothing {
