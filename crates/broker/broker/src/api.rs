@@ -46,7 +46,7 @@ pub use cluster_version::{ClusterVersion, FinalizeError, NotInForce};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
-pub use managed_ledger::{OffloadStatus, Position, Scanned, discarding, leader_epoch, node_created_ms, node_property};
+pub use managed_ledger::{OffloadStatus, Position, Scanned, leader_epoch, node_created_ms, node_property};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;
 pub use policies::log as log_configs;
@@ -88,3 +88,8 @@ pub use transactions::coordinator::{
 };
 pub use transactions::pending_acks::{Acks, EntryPart};
 pub use transactions::{Outcome, Position as AckedEntry, TxnId};
+
+/// Why something is discarded, and the counts of that. Only a topic has a gate and makes permits.
+pub mod discarding {
+    pub use managed_ledger::discarding::{DiscardCounts, Reason, ReasonKind, Unit};
+}

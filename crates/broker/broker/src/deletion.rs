@@ -8,6 +8,7 @@
 //! | nodes of the metadata store | [`DeleteNodes`], which the deleting broker calls |
 //! | a log that one broker owns, which may be down | [`Deletions`], which it reads before it uses that state |
 
+mod configured;
 mod disposable;
 mod ledgers;
 mod notices;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind, is_system};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
+use managed_ledger::discarding::Reason;
 use metadata::{MetadataError, MetadataStore};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
@@ -79,15 +81,21 @@ impl Broker {
     /// Fails with `TopicNotFound`, or with `PreconditionFailed` if the topic has producers or consumers and `force` is
     /// not set.
     pub async fn delete_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
-        self.at_owner(topic, || self.delete_here(topic, force), || ForwardedRequest::Delete { force }).await
+        self.discard_topic(topic, force, Reason::Requested).await
     }
 
-    async fn delete_here(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+    /// Like [`Self::delete_topic`], for a reason that the topic may refuse.
+    pub async fn discard_topic(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
+        let request = || ForwardedRequest::Delete { force, reason: reason.kind() };
+        self.at_owner(topic, || self.delete_here(topic, force, reason), request).await
+    }
+
+    async fn delete_here(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
         let (broker, name, (reply, answer)) = (self.clone(), topic.clone(), oneshot::channel());
         // The task goes on if the caller is dropped, and ends with its shard at the latest.
         self.inner().shards.spawn_beside(topic, TaskKind::Critical("topic deletion"), move || async move {
             let deleted = async {
-                let ask = |reply| TopicRequest::Delete { force, reply };
+                let ask = |reply| TopicRequest::Delete { force, reason, reply };
                 let closed = broker.ask_topic(&name, Creation::Never, ask).await?;
                 broker.delete_closed(&name, closed, Deleted::Topic(&name)).await
             };
@@ -99,8 +107,14 @@ impl Broker {
     /// Deletes the topics that the shards close for inactivity.
     pub(crate) async fn delete_inactive_topics(self, mut queue: mpsc::Receiver<InactiveTopicDeletion>) {
         let broker = &self;
-        let delete = |InactiveTopicDeletion { topic, closed }| async move {
+        let delete = |InactiveTopicDeletion { topic, closed, permit, contents, has_properties }| async move {
             let Ok(Ok(closed)) = closed.await else { return };
+            match Box::pin(configured::protection(broker, &topic, has_properties)).await {
+                Ok(None) => tracing::info!(%topic, "deleting the inactive topic"),
+                Ok(Some(because)) => return tracing::info!(%topic, because, "the inactive topic is closed, and stays"),
+                Err(error) => return tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays"),
+            }
+            broker.discards().add(permit, &contents);
             if let Err(error) = broker.delete_closed(&topic, closed, Deleted::InactiveTopic(&topic)).await {
                 tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays");
             } else if let Err(error) = broker.delete_if_without_partitions(&topic).await {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use broker_types::{BrokerError, BrokerErrorKind, SplitAlgorithm};
 use client::ClientOptions;
+use managed_ledger::discarding::ReasonKind;
 use pulsar_proto::{NamespaceName, TopicName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -23,7 +24,7 @@ use crate::serving::{Broker, Lookup};
 pub enum ForwardedRequest {
     Stats(StatsDetail),
     InternalStats,
-    Delete { force: bool },
+    Delete { force: bool, reason: ReasonKind },
     Unload,
     Terminate,
     Trim,
@@ -35,7 +36,7 @@ pub enum ForwardedRequest {
     Compact,
     Subscriptions,
     CreateSubscription { name: String, start: SubscriptionStart },
-    DeleteSubscription { name: String, force: bool },
+    DeleteSubscription { name: String, force: bool, reason: ReasonKind },
     SubscriptionProperties { name: String },
     SetSubscriptionProperties { name: String, properties: BTreeMap<String, String> },
     SkipAll { name: String },

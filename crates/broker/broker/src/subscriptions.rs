@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
-use managed_ledger::discarding::Permit;
+use managed_ledger::discarding::Reason;
 use managed_ledger::{Entry, Position, Scanned, TrimKeeps};
 use pulsar_proto::TopicName;
 use serde::Deserialize;
@@ -161,22 +161,23 @@ impl Broker {
         subscription: &str,
         force: bool,
     ) -> Result<(), BrokerError> {
-        self.discard_subscription(topic, subscription, force, Permit::REQUESTED).await
+        self.discard_subscription(topic, subscription, force, Reason::Requested).await
     }
 
-    /// Like [`Self::delete_subscription`], for the reason of a listener. Another broker counts it as a request.
+    /// Like [`Self::delete_subscription`], for a reason that the topic may refuse.
     pub async fn discard_subscription(
         &self,
         topic: &TopicName,
         subscription: &str,
         force: bool,
-        permit: Permit,
+        reason: Reason,
     ) -> Result<(), BrokerError> {
         let (mut has_deleted, mut missing) = (false, None);
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let ask = |reply| SubscriptionRequest::Delete { force, permit, reply };
+            let ask = |reply| SubscriptionRequest::Delete { force, reason, reply };
             let here = || self.ask_subscription(&part, subscription, ask);
-            let request = || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force };
+            let request =
+                || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force, reason: reason.kind() };
             match self.at_owner(&part, here, request).await {
                 Ok(()) => has_deleted = true,
                 // An earlier attempt may have got this far. Another broker's answer does not tell the two kinds apart.
@@ -276,7 +277,7 @@ impl Broker {
         }
         let mut error = None;
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
+            let ask = |reply| SubscriptionRequest::Expire { expiry, reason: Reason::Requested, reply };
             let here = || self.ask_subscription(&part, subscription, ask);
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
             // forwarded.
@@ -290,6 +291,17 @@ impl Broker {
             }
         }
         error.map_or(Ok(()), Err)
+    }
+
+    /// Like [`Self::expire_messages`] for an unpartitioned topic of this broker, for a reason that the topic may refuse.
+    pub async fn discard_messages(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        expiry: Expiry,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
+        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Expire { expiry, reason, reply }).await
     }
 
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.

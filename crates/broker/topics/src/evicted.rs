@@ -151,7 +151,7 @@ impl EvictedTopic {
         let is_held = subscriptions().any(|cursor| cursor.name == HOLDING_CURSOR);
         let ttl = policies
             .message_ttl
-            .filter(|_| Gate { is_in_doubt: policies.is_in_doubt, is_held }.allows(ReasonKind::Ttl));
+            .filter(|_| Gate::default().in_doubt_if(policies.is_in_doubt).held_if(is_held).allows(ReasonKind::Ttl));
         let since_ms = subscriptions().filter_map(|cursor| log.backlog_since_ms(cursor.mark_delete)).min();
         let expiry_ms = since_ms.zip(ttl).map(|(since_ms, ttl)| managed_ledger::after(since_ms, ttl));
         // The default keeps nothing, but nobody has asked for that. A TTL concerns only subscriptions.

@@ -13,7 +13,7 @@ use bookkeeper_proto::{AddDone, AddSink, LedgerId};
 use broker_types::{
     BackgroundFuture, BrokerConfig, BrokerError, Bundle, BundleHost, EffectivePolicies, Namespace, SharedLimits,
 };
-use managed_ledger::discarding::Permit;
+use managed_ledger::discarding::Reason;
 use managed_ledger::{Entry, OffloadStatus, Position, Scanned, TrimKeeps};
 use parking_lot::Mutex;
 use policies::ClusterUrl;
@@ -315,6 +315,7 @@ pub enum TopicRequest {
     },
     Delete {
         force: bool,
+        reason: Reason,
         reply: Reply<ClosedTopic>,
     },
 }
@@ -342,7 +343,7 @@ pub enum EntryChoice {
 pub enum SubscriptionRequest {
     Delete {
         force: bool,
-        permit: Permit,
+        reason: Reason,
         reply: Reply<()>,
     },
     Seek {
@@ -367,6 +368,7 @@ pub enum SubscriptionRequest {
     },
     Expire {
         expiry: Expiry,
+        reason: Reason,
         reply: Reply<()>,
     },
     /// Returns the `n`th unacknowledged entry, counted from 1.

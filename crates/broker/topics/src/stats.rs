@@ -51,6 +51,9 @@ pub struct TopicStats {
     /// Only for a topic that has the write cache policy, or may have lost messages by it. This is a Hulse extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_cache: Option<WriteCacheStats>,
+    /// Only present while the topic's policies are in doubt, so that none discards anything. This is a Hulse extension.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub policies_in_doubt: bool,
     pub msg_rate_in: f64,
     pub msg_throughput_in: f64,
     pub msg_rate_out: f64,
@@ -620,6 +623,7 @@ impl TopicStats {
         self.waiting_publishers += other.waiting_publishers;
         self.topic_creation_time_stamp = earlier(self.topic_creation_time_stamp, other.topic_creation_time_stamp);
         self.last_publish_time_stamp = self.last_publish_time_stamp.max(other.last_publish_time_stamp);
+        self.policies_in_doubt |= other.policies_in_doubt;
         if let Some(more) = &other.write_cache {
             self.write_cache.get_or_insert_default().add(more);
         }

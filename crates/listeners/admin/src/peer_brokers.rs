@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http_client::{HttpResponse, RequestError, escaped};
 use serde_json::{Value, json};
 
+use crate::request::ForceQuery;
 use crate::scalable::classic::FORWARDED;
 use crate::scalable::{segments, stats};
 
@@ -154,7 +155,7 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             (Method::GET, format!("/stats?{query}"))
         }
         ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
-        ForwardedRequest::Delete { force } => (Method::DELETE, format!("?force={force}")),
+        ForwardedRequest::Delete { force, reason } => (Method::DELETE, ForceQuery::encode(*force, *reason)),
         ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
         ForwardedRequest::ControllerStatus => (Method::GET, "/stats?controllerOnly=true".to_owned()),
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
@@ -173,8 +174,8 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             });
             return (Method::PUT, subscription(name), id);
         }
-        ForwardedRequest::DeleteSubscription { name, force } => {
-            (Method::DELETE, format!("{}?force={force}", subscription(name)))
+        ForwardedRequest::DeleteSubscription { name, force, reason } => {
+            (Method::DELETE, subscription(name) + &ForceQuery::encode(*force, *reason))
         }
         ForwardedRequest::SubscriptionProperties { name } => {
             (Method::GET, format!("{}/properties", subscription(name)))
@@ -309,6 +310,8 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use broker::api::discarding::ReasonKind;
+
     use super::*;
 
     #[test]
@@ -322,7 +325,11 @@ mod tests {
     fn forwarded_requests_map_to_http_requests() {
         let name = || "a b/c".to_owned();
         for (forwarded, expected) in [
-            (ForwardedRequest::Delete { force: true }, "DELETE ?force=true"),
+            (ForwardedRequest::Delete { force: true, reason: ReasonKind::Requested }, "DELETE ?force=true"),
+            (
+                ForwardedRequest::Delete { force: true, reason: ReasonKind::Retention },
+                "DELETE ?force=true&reason=retention",
+            ),
             (ForwardedRequest::SkipAll { name: name() }, "POST /subscription/a%2520b%252Fc/skip_all"),
             (
                 ForwardedRequest::Expire { name: name(), older_than_seconds: 7 },

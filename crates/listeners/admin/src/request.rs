@@ -5,6 +5,7 @@ use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use broker::api::discarding::{Reason, ReasonKind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
@@ -104,12 +105,26 @@ pub(crate) fn whole_number(value: &Value) -> Option<i64> {
 pub(crate) struct ForceQuery {
     #[serde(default, deserialize_with = "flag")]
     force: Option<bool>,
+    /// The label of the reason, from a broker that forwards the deletion of a topic or subscription.
+    reason: Option<String>,
 }
 
 impl ForceQuery {
     /// Whether to delete the resource even if it is in use.
     pub(crate) fn force(&self) -> bool {
         self.force.unwrap_or(false)
+    }
+
+    pub(crate) fn reason(&self) -> Reason {
+        self.reason.as_deref().and_then(ReasonKind::from_label).map_or(Reason::Requested, Reason::Decided)
+    }
+
+    /// Returns the query of a forwarded deletion.
+    pub(crate) fn encode(force: bool, reason: ReasonKind) -> String {
+        match reason {
+            ReasonKind::Requested => format!("?force={force}"),
+            _ => format!("?force={force}&reason={}", reason.label()),
+        }
     }
 }
 

@@ -211,7 +211,7 @@ async fn remove(
     if is_scalable {
         return classic::unsubscribe(&admin, &topic, &name, query.force()).await;
     }
-    admin.broker.delete_subscription(&topic, &name, query.force()).await?;
+    admin.broker.discard_subscription(&topic, &name, query.force(), query.reason()).await?;
     reply::no_content()
 }
 

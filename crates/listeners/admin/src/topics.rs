@@ -239,7 +239,7 @@ async fn remove(
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.delete_topic(&topic, query.force()).await?;
+    admin.broker.discard_topic(&topic, query.force(), query.reason()).await?;
     reply::no_content()
 }
 

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use broker::api::discarding::{Gate, Permit, Reason};
 use broker::api::work_queue::{HIGH_PRIORITY, PRIORITY, Worker};
 use broker::api::{
     Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, Outbox, SubscribeOptions,
@@ -80,8 +79,8 @@ pub(crate) struct Queue {
     /// Held while a use is noted, and from the decision that the queue has expired until it is deleted.
     pub(crate) expiry: tokio::sync::Mutex<()>,
     is_deleted: AtomicBool,
-    /// See [`Queue::is_held`].
-    is_held: AtomicBool,
+    /// See [`Queue::may_discard`].
+    is_suspended: AtomicBool,
     /// Whether the subscription has [`SubscriptionFlag::TwoPriorities`], or is being given it.
     has_two_priorities: AtomicBool,
     /// The same for [`SubscriptionFlag::Chunks`].
@@ -146,7 +145,7 @@ impl Queue {
             record_version: Mutex::new(Expected::Absent),
             expiry: tokio::sync::Mutex::default(),
             is_deleted: AtomicBool::new(false),
-            is_held: AtomicBool::new(false),
+            is_suspended: AtomicBool::new(false),
             has_two_priorities: AtomicBool::new(false),
             has_chunks: AtomicBool::new(false),
             was_consumed: AtomicBool::new(false),
@@ -184,15 +183,10 @@ impl Queue {
         self.is_deleted.load(Relaxed)
     }
 
-    /// Whether the last [`Self::stats`] found a restore that the operator has not accepted. The queue's arguments may
-    /// then be outdated, so they remove nothing. Sweeps and consumers read the statistics before their first message.
-    pub(crate) fn is_held(&self) -> bool {
-        self.is_held.load(Relaxed)
-    }
-
-    /// Returns the permit to remove what exceeds the queue's arguments. They are no policies, so they are never in doubt.
-    pub(crate) fn permit(&self) -> Option<Permit> {
-        Gate { is_in_doubt: false, is_held: self.is_held() }.pass(Reason::QueueLimit)
+    /// Whether the queue's limits are in force. They are not if the last [`Self::stats`] found that the topic is restored
+    /// or has its policies in doubt. Sweeps and consumers read the statistics before their first message.
+    pub(crate) fn may_discard(&self) -> bool {
+        !self.is_suspended.load(Relaxed)
     }
 
     pub(crate) fn mark_deleted(&self) {
@@ -208,7 +202,8 @@ impl Queue {
         let detail =
             StatsDetail { backlog_size: self.current().arguments.reject_above_bytes.is_some(), ..WITH_CONSUMERS };
         let mut stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
-        self.is_held.store(stats.subscriptions.contains_key(broker::api::HOLDING_CURSOR), Relaxed);
+        let is_restored = stats.subscriptions.contains_key(broker::api::HOLDING_CURSOR);
+        self.is_suspended.store(is_restored || stats.policies_in_doubt, Relaxed);
         let Some(mut subscription) = stats.subscriptions.remove(SUBSCRIPTION) else {
             let message = format!("{} has no subscription {SUBSCRIPTION}: declare the queue again", self.topic);
             return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
@@ -390,13 +385,13 @@ impl Queue {
 
     pub(crate) fn has_expired(&self, message: &Message, at_ms: u64) -> bool {
         let expiry = self.expiry_ms(message.publish_time_ms, message.deliver_at_ms, message.expires_at_ms());
-        expiry.is_some_and(|expiry| expiry < at_ms) && self.permit().is_some()
+        expiry.is_some_and(|expiry| expiry < at_ms) && self.may_discard()
     }
 
     /// Whether a message that clients have returned so many times is delivered no more.
     pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
         self.current().arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
-            && self.permit().is_some()
+            && self.may_discard()
     }
 
     pub(crate) fn note_cancelled(&self, consumer: &str) {

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use broker::api::discarding::{Permit, Unit};
+use broker::api::discarding::{self, Unit};
 use broker::api::{Ack, AckId, AckIds, Charge, NewConsumer, Peer, Position, Purpose, StoredMessage};
 use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
 use pulsar_proto::EntryFacts;
@@ -246,7 +246,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     }
     let swept = sweep(vhost, queue, &mut *queue.sweeper.sizes.lock().await).await;
     let Some(expires_ms) = queue.current().arguments.expires_ms else { return swept };
-    let is_used = !queue.depth(vhost.broker()).await?.is_unused() || queue.permit().is_none();
+    let is_used = !queue.depth(vhost.broker()).await?.is_unused() || !queue.may_discard();
     let _expiry = queue.expiry.lock().await;
     // These two are read before the time of the last use, which is set before they change.
     let version = *queue.record_version.lock();
@@ -271,7 +271,9 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
     queue.sweeper.began_ms.store(now_ms(), Relaxed);
     for _ in 0..MAX_ROUNDS {
         let depth = queue.depth(vhost.broker()).await?;
-        let Some(permit) = queue.permit() else { return Ok(None) };
+        if !queue.may_discard() {
+            return Ok(None);
+        }
         // What consumers are about to get has not waited in the queue.
         if depth.ready() <= depth.permits {
             return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
@@ -300,7 +302,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
             due = due.min(reserve(vhost, queue, depth, memory).await);
         }
         let round = Round { count: due.min(WINDOW.into()) as u32, memory };
-        if !remove(vhost, queue, &spec, permit, round, depth, allowed).await? {
+        if !remove(vhost, queue, &spec, round, depth, allowed).await? {
             return Ok(None);
         }
     }
@@ -411,7 +413,6 @@ async fn remove(
     vhost: &Arc<VirtualHost>,
     queue: &Queue,
     spec: &QueueSpec,
-    permit: Permit,
     Round { count, mut memory }: Round,
     before: Depth,
     allowed: Allowed,
@@ -490,7 +491,7 @@ async fn remove(
         stored.append(&mut routed);
         return Err(error.into());
     }
-    broker.discards().add(permit, Unit::Entries, removed);
+    broker.discards().note(discarding::Reason::QueueLimit, Unit::Entries, removed);
     let acks = feed.take_effects().acks;
     acknowledge(vhost, queue, &mut links, consumer, acks).await;
     refusal.map_or(Ok(removed > 0), |error| Err(error.into()))

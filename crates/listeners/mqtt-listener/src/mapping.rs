@@ -10,7 +10,7 @@
 //! | 3 | the payload is UTF-8 |
 //! | 4 to 7 | the first property with this name of [`SHARED`] is MQTT's own, not a user property |
 
-use broker::api::discarding::{Gate, Permit, Reason};
+use broker::api::discarding::Reason;
 use bytes::Bytes;
 use gateway::{Message, Native, Property, Protocol, names};
 use mqtt_proto::{Id, Properties, Publish, QoS, Value, Version, is_valid_text, topic};
@@ -145,9 +145,9 @@ pub(crate) fn expiry_of(message: &Message) -> Option<u64> {
     message.expires_at_ms().filter(|_| native_of(message).0 & SHARED[0].1 != 0)
 }
 
-/// Returns the permit to drop a message that expires at this time, if that has come.
-pub(crate) fn expiry_permit(expires_ms: Option<u64>, now_ms: u64) -> Option<Permit> {
-    Gate::UNKNOWN.pass(Reason::Expired { at_ms: expires_ms?, now_ms })
+/// Returns the reason to drop a message that expires at this time, if that has come.
+pub(crate) fn expiry_reason(expires_ms: Option<u64>, now_ms: u64) -> Option<Reason> {
+    Reason::Expired { at_ms: expires_ms?, now_ms }.if_due()
 }
 
 /// Whether the payload is what its Payload Format Indicator says.
@@ -213,7 +213,7 @@ mod tests {
         let subscriptions = [subscription(0x0a, None)];
         let at = |now_ms| mapping.to_publish(message.clone(), "t", subscriptions.iter(), RECIPIENT, now_ms);
         assert_eq!(at(5500), Some(Publish { properties: properties(56), ..sent }));
-        assert_eq!([60_999, 61_000].map(|now_ms| expiry_permit(expiry_of(&message), now_ms).is_some()), [false, true]);
+        assert_eq!([60_999, 61_000].map(|now_ms| expiry_reason(expiry_of(&message), now_ms).is_some()), [false, true]);
     }
 
     #[test]

@@ -448,9 +448,9 @@ impl Partition {
             let is_deleted = matches!(shared.broker.namespace(&scope.namespace).await, Ok(None))
                 && !runtime::has_injected_bug("retained message outlives its tenant");
             let mut retained = self.retained.lock();
-            let (expired, permits) =
+            let (expired, reasons) =
                 if is_deleted { (retained.paths(&scope), Vec::new()) } else { retained.expired(&scope, now_ms()) };
-            permits.into_iter().for_each(|permit| shared.broker.discards().add(permit, Unit::Entries, 1));
+            reasons.into_iter().for_each(|reason| shared.broker.discards().note(reason, Unit::Entries, 1));
             // Nothing depends on the outcome: the next owner sweeps too.
             self.remove_retained(&mut retained, &scope, &expired);
         }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use broker::api::discarding::Permit;
+use broker::api::discarding::Reason;
 use broker::api::{Charge, Purpose, TenantBudget};
 use bytes::Bytes;
 use gateway::{Message, Unpacked};
 use mqtt_proto::topic;
 use runtime::HashMap;
 
-use crate::mapping::{expiry_of, expiry_permit};
+use crate::mapping::{expiry_of, expiry_reason};
 use crate::names::{self, Scope};
 
 /// What a message counts for against the limit besides its path and its entry.
@@ -102,11 +102,11 @@ impl Retained {
         self.scopes.get(scope).into_iter().flat_map(|messages| messages.by_path.keys().cloned()).collect()
     }
 
-    /// Returns the paths whose messages have expired, and the permits to remove them.
-    pub(crate) fn expired(&self, scope: &Scope, now_ms: u64) -> (Vec<String>, Vec<Permit>) {
+    /// Returns the paths whose messages have expired, and the reasons to remove them.
+    pub(crate) fn expired(&self, scope: &Scope, now_ms: u64) -> (Vec<String>, Vec<Reason>) {
         let messages = self.scopes.get(scope).into_iter().flat_map(|messages| &messages.by_path);
         messages
-            .filter_map(|(path, (_, at_ms))| expiry_permit(*at_ms, now_ms).map(|permit| (path.clone(), permit)))
+            .filter_map(|(path, (_, at_ms))| expiry_reason(*at_ms, now_ms).map(|reason| (path.clone(), reason)))
             .unzip()
     }
 

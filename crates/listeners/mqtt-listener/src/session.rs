@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::discarding::{Permit, Unit};
+use broker::api::discarding::{self, Unit};
 use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName};
 use futures_util::{StreamExt as _, stream};
 use gateway::now_ms;
@@ -376,7 +376,7 @@ impl Session {
     pub(crate) fn delete_subscriptions(
         &self,
         topics: Vec<TopicName>,
-        permit: Permit,
+        reason: discarding::Reason,
     ) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
         let (session, name) = (self.shared.session_of(self.roles()), self.subscription_name());
         let (shared, partition) = (Arc::clone(&self.shared), self.partition.clone());
@@ -391,7 +391,7 @@ impl Session {
                     let (key, connection) = connection.ok_or_else(moved)?;
                     Box::pin(calls::write(&shared, &key, connection, 0, &[])).await?;
                 }
-                session.broker().discard_subscription(&topic, &name, true, permit).await
+                session.broker().discard_subscription(&topic, &name, true, reason).await
             }
         };
         let mut deletions = stream::iter(topics).map(delete).buffer_unordered(CONCURRENT_TOPICS).boxed();
@@ -457,12 +457,12 @@ impl Session {
     /// Publishes a will that is due, and ends a session that the new connection does not continue.
     async fn end_absence(&mut self, connect: &Connect) -> Result<(), BrokerError> {
         let now_ms = now_ms();
-        let end = self.expiry_permit(now_ms).or(connect.is_clean.then_some(Permit::REQUESTED));
+        let end = self.expiry_reason(now_ms).or(connect.is_clean.then_some(discarding::Reason::Requested));
         if self.will_due_ms().is_some_and(|due_ms| end.is_some() || due_ms <= now_ms) {
             self.publish_will().await?;
             self.forget_will();
         }
-        if let Some(permit) = end { self.discard(permit).await } else { Ok(()) }
+        if let Some(reason) = end { self.discard(reason).await } else { Ok(()) }
     }
 
     /// Makes the session that of a new connection, after [`Self::end_absence`]. Returns whether it existed.
@@ -519,7 +519,7 @@ impl Session {
     }
 
     /// Ends the session: its Pulsar subscriptions and its records are removed.
-    async fn discard(&mut self, permit: Permit) -> Result<(), BrokerError> {
+    async fn discard(&mut self, reason: discarding::Reason) -> Result<(), BrokerError> {
         if let Some(header) = self.header.as_mut().filter(|header| header.is_persistent) {
             // If this is interrupted, the next owner finds an expired session and starts over.
             header.expiry_s = 0;
@@ -528,7 +528,7 @@ impl Session {
             Box::pin(self.leave_subscriptions()).await?;
             let found = self.find_topics(true).await?.into_iter();
             let own = found.filter(|found| found.subscription.filter.group.is_none()).map(|found| found.topic);
-            self.delete_subscriptions(own.collect(), permit).await?;
+            self.delete_subscriptions(own.collect(), reason).await?;
             for change in self.flights.removals() {
                 self.journal.push(self.key.change(change));
             }
@@ -542,8 +542,8 @@ impl Session {
         // The topics count what the subscriptions of any other session had.
         if let Some(partition) = self.open_partition().filter(|_| self.is_routed() && self.is_persistent()) {
             let (backlogs, discards) = (partition.keeper.count_backlogs(&[&self.key]), self.shared.broker.discards());
-            discards.add(permit, Unit::Subscriptions, 1);
-            backlogs.iter().flatten().for_each(|(_, entries)| discards.add(permit, Unit::Entries, *entries));
+            discards.note(reason, Unit::Subscriptions, 1);
+            backlogs.iter().flatten().for_each(|(_, entries)| discards.note(reason, Unit::Entries, *entries));
         }
         for filter in filters {
             self.unsubscribe(&filter);

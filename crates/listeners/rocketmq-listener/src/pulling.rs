@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broker::api::discarding::{Gate, Permit, Reason, Unit};
+use broker::api::discarding::{Reason, Unit};
 use broker::api::{Access, FetchError, LogOffsets};
 use gateway::{names::TAGS, now_ms};
 use serde::Deserialize;
@@ -222,8 +222,8 @@ impl Pull<'_> {
             return Err(FetchError::OutOfRange(offsets));
         }
         let (mut body, mut found, mut fetches, now_ms) = (Vec::new(), 0, 0, now_ms());
-        let count = |permit: &Permit| client.shared.broker.discards().add(*permit, Unit::Entries, 1);
-        let is_dropped = |message: &gateway::Message| expiry_permit(message, now_ms).inspect(count).is_some();
+        let count = |reason: &Reason| client.shared.broker.discards().note(*reason, Unit::Entries, 1);
+        let is_dropped = |message: &gateway::Message| expiry_reason(message, now_ms).inspect(count).is_some();
         for _ in 0..MAX_SCANNED {
             match reader.next().await? {
                 Some(stored) if self.filter.matches(&stored.message) && !is_dropped(&stored.message) => {
@@ -317,11 +317,11 @@ impl Filter {
     }
 }
 
-/// Returns the permit to skip a message that has expired.
-fn expiry_permit(message: &gateway::Message, now_ms: u64) -> Option<Permit> {
+/// Returns the reason to skip a message that has expired.
+fn expiry_reason(message: &gateway::Message, now_ms: u64) -> Option<Reason> {
     // A time long before the message is the application's own property of that name, such as one in seconds.
     let at_ms = message.expires_at_ms().filter(|expiry_ms| *expiry_ms >= message.publish_time_ms / 2)?;
-    Gate::UNKNOWN.pass(Reason::Expired { at_ms, now_ms })
+    Reason::Expired { at_ms, now_ms }.if_due()
 }
 
 #[cfg(test)]
@@ -350,7 +350,7 @@ mod tests {
         {
             let mut message = gateway::Message { publish_time_ms: published_ms, ..Default::default() };
             message.push(gateway::names::EXPIRES_AT, expires_at.to_string());
-            assert_eq!(expiry_permit(&message, published_ms + 10).is_none(), is_delivered);
+            assert_eq!(expiry_reason(&message, published_ms + 10).is_none(), is_delivered);
         }
     }
 }

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::discarding::{Permit, Unit};
+use broker::api::discarding::{Reason, Unit};
 use broker::api::{
     BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TopicName, unpinned,
 };
@@ -200,7 +200,7 @@ impl Schedule for Partitions {
             match held.gone_since(broker, partition, content.at_ms).await {
                 Ok(None) => publisher.publish(partition, entry.clone(), at),
                 Ok(Some(Gone::Namespace)) => {
-                    broker.discards().add(Permit::REQUESTED, Unit::Entries, 1);
+                    broker.discards().note(Reason::Requested, Unit::Entries, 1);
                     done[at] = true;
                 }
                 Ok(Some(Gone::Topic)) => {

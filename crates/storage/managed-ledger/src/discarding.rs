@@ -1,8 +1,8 @@
 //! The gate for discarding: whatever trims ledgers, skips entries or deletes a subscription or a topic takes a [`Permit`].
 //!
-//! Only [`Gate::pass`] makes a permit for a policy, from a [`Reason`] that carries the fact on which the policy acts. It
-//! is the one place that decides what doubt and hold suspend. A permit is used in the step that obtained it: work that
-//! waits keeps the reason, and passes the gate again. [`DiscardCounts`] counts what was discarded, by reason.
+//! A request carries a [`Reason`] with the fact on which it rests. The topic or its log asks its [`Gate`] in the step that
+//! discards, and uses the permit once. Work that waits keeps the reason, and passes the gate again. The gate is the one
+//! place that decides what doubt and hold suspend. Listeners get neither gates nor permits.
 //!
 //! `docs/decisions/discarding.md` lists the proofs that these types cannot express.
 
@@ -51,6 +51,8 @@ pub enum Reason {
     SessionLimit { most: u64 },
     /// A message has waited for a client, which is back and no longer has the right to its name.
     Forbidden,
+    /// The controller of a scalable topic or another broker has the fact. The gate checks only that its kind is in force.
+    Decided(ReasonKind),
 }
 
 /// A [`Reason`] without its fact.
@@ -79,14 +81,17 @@ pub enum ReasonKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gate {
     /// The stored policies may be newer than those in effect, and cannot be read.
-    pub is_in_doubt: bool,
+    is_in_doubt: bool,
     /// The topic's metadata was restored, and the operator has not accepted that yet.
-    pub is_held: bool,
+    is_held: bool,
 }
 
-/// A reason that has passed the [`Gate`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Permit(Reason);
+/// A reason that has passed the [`Gate`] of a topic. [`DiscardCounts::add`] uses it up.
+#[derive(Debug)]
+pub struct Permit {
+    topic: Box<str>,
+    reason: Reason,
+}
 
 /// What is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +129,15 @@ impl Reason {
             Reason::ExpiredSession { .. } => ReasonKind::ExpiredSession,
             Reason::SessionLimit { .. } => ReasonKind::SessionLimit,
             Reason::Forbidden => ReasonKind::Forbidden,
+            Reason::Decided(kind) => kind,
         }
+    }
+
+    /// Returns the reason if its fact bears it out, and no state of a topic can suspend it. This is for a listener, which
+    /// drops a message by acknowledging it.
+    #[must_use]
+    pub fn if_due(self) -> Option<Reason> {
+        Gate { is_in_doubt: true, is_held: true }.admits(self).then_some(self)
     }
 }
 
@@ -149,11 +162,28 @@ impl ReasonKind {
         (ReasonKind::SessionLimit, "session_limit"),
         (ReasonKind::Forbidden, "forbidden"),
     ];
+
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
+
+    #[must_use]
+    pub fn from_label(text: &str) -> Option<ReasonKind> {
+        Self::ALL.into_iter().find_map(|(kind, label)| (label == text).then_some(kind))
+    }
 }
 
 impl Gate {
-    /// The gate for a caller that does not know the state of the topic. It passes only what no state suspends.
-    pub const UNKNOWN: Gate = Gate { is_in_doubt: true, is_held: true };
+    #[must_use]
+    pub fn in_doubt_if(self, is_in_doubt: bool) -> Gate {
+        Gate { is_in_doubt: self.is_in_doubt || is_in_doubt, ..self }
+    }
+
+    #[must_use]
+    pub fn held_if(self, is_held: bool) -> Gate {
+        Gate { is_held: self.is_held || is_held, ..self }
+    }
 
     /// Whether a policy of this kind is in force. It tells whether to look for a fact, and permits nothing.
     #[must_use]
@@ -177,10 +207,10 @@ impl Gate {
         }
     }
 
-    /// Returns a permit, unless the reason is suspended or its fact does not bear it out.
+    /// Whether the reason is in force, and its fact bears it out. It permits nothing.
     #[must_use]
-    pub fn pass(self, reason: Reason) -> Option<Permit> {
-        let passes = match reason {
+    pub fn admits(self, reason: Reason) -> bool {
+        match reason {
             // The policies choose between Pulsar's rules and Kafka's.
             Reason::Compaction { is_requested: true } => !self.is_in_doubt,
             Reason::UnusedSubscription { unused: time, limit } | Reason::InactiveTopic { inactive: time, limit } => {
@@ -190,22 +220,28 @@ impl Gate {
                 at_ms <= now_ms && self.allows(reason.kind())
             }
             _ => self.allows(reason.kind()),
-        };
-        passes.then_some(Permit(reason))
+        }
+    }
+
+    /// Returns a permit if the gate [admits](Self::admits) the reason. `topic` is the name of the gate's topic or log.
+    #[must_use]
+    pub fn pass(self, topic: &str, reason: Reason) -> Option<Permit> {
+        self.admits(reason).then(|| Permit { topic: topic.into(), reason })
     }
 }
 
-impl Permit {
-    /// The permit for what an operator or a client has asked for, which passes every gate.
-    pub const REQUESTED: Permit = Permit(Reason::Requested);
-}
-
 impl DiscardCounts {
-    pub fn add(&self, Permit(reason): Permit, unit: Unit, count: u64) {
-        if count > 0 {
-            tracing::debug!(?reason, ?unit, count, "discarded");
-            self.0[reason.kind() as usize][unit as usize].fetch_add(count, Ordering::Relaxed);
+    /// Counts what a topic has discarded with a permit.
+    pub fn add(&self, Permit { topic, reason }: Permit, discarded: &[(Unit, u64)]) {
+        for &(unit, count) in discarded.iter().filter(|(_, count)| *count > 0) {
+            tracing::debug!(%topic, ?reason, ?unit, count, "discarded");
+            self.note(reason, unit, count);
         }
+    }
+
+    /// Counts what a listener has dropped by itself.
+    pub fn note(&self, reason: Reason, unit: Unit, count: u64) {
+        self.0[reason.kind() as usize][unit as usize].fetch_add(count, Ordering::Relaxed);
     }
 
     #[must_use]
@@ -235,6 +271,8 @@ mod tests {
             (Reason::BacklogQuota { limit_bytes: 1, limit_seconds: -1 }, "o"),
             (Reason::RemovedCluster, "o"),
             (Reason::QueueLimit, "o"),
+            (Reason::Decided(ReasonKind::Retention), "oh"),
+            (Reason::Decided(ReasonKind::UnusedSubscription), "o"),
             (Reason::Expired { at_ms: 2, now_ms: 2 }, "odh"),
             (Reason::Expired { at_ms: 2, now_ms: 1 }, ""),
             (Reason::ExpiredSession { at_ms: 1, now_ms: 2 }, "odh"),
@@ -246,8 +284,11 @@ mod tests {
             (Reason::InactiveTopic { inactive: long, limit: short }, "o"),
             (Reason::InactiveTopic { inactive: short, limit: long }, ""),
         ] {
-            let passes = |at: &char| Gate { is_in_doubt: *at == 'd', is_held: *at == 'h' }.pass(reason).is_some();
+            let passes =
+                |at: &char| Gate::default().in_doubt_if(*at == 'd').held_if(*at == 'h').pass("t", reason).is_some();
             assert_eq!("odh".chars().filter(passes).collect::<String>(), expected, "{reason:?}");
+            assert_eq!(reason.if_due().is_some(), expected == "odh", "{reason:?}");
+            assert_eq!(ReasonKind::from_label(reason.kind().label()), Some(reason.kind()));
         }
     }
 }

@@ -297,7 +297,7 @@ fn what_keeps_a_ledger_whole() {
         ("nothing", |_| {}, with_last(&FEW)),
         ("retention", |log| log.configure(|config| config.retention = Retention::from_policy(60, -1)), vec![]),
         ("the policy", |log| log.configure(|config| config.carrying = Carrying::Never), vec![]),
-        ("doubt", |log| log.ml.set_gate(Gate { is_in_doubt: true, is_held: false }, &Arc::default()), vec![]),
+        ("doubt", |log| log.ml.set_gate(Gate::default().in_doubt_if(true), &Arc::default()), vec![]),
         ("an older broker", |log| log.fixture.context.ledgers.compatibility().note_oldest_broker(V0_5), vec![]),
         ("a reader", |log| log.create_cursor("reader", false), vec![]),
         ("a resuming reader", |log| log.ml.keep_after(Position::EARLIEST, Retention::from_policy(-1, -1)), vec![]),

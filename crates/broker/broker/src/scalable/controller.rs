@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use futures_util::future::{LocalBoxFuture, try_join_all};
+use managed_ledger::discarding::{Reason, ReasonKind};
 use metadata::{Expected, Watch};
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
@@ -230,7 +231,9 @@ impl ScalableTopics {
                 let sealing = Vec::from_iter(segments.iter().map(|segment| self.seal_segment(segment.topic(topic))));
                 try_join_all(sealing).await?;
             }
-            Step::Delete(segment) => self.remove_expired(topic, &segment).await?,
+            Step::Delete(segment) => {
+                self.remove_segment(topic, &segment, Reason::Decided(ReasonKind::Retention)).await?
+            }
         }
         Ok(Event::Done)
     }

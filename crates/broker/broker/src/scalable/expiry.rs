@@ -57,7 +57,7 @@ impl ScalableTopics {
     pub(super) async fn expire_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<(), BrokerError> {
         let (policies, path) = (self.followed.effective_policies(topic).await?, groups_path(topic));
         // The hold is among the subscriptions, and leaves none of them unused.
-        let gate = Gate { is_in_doubt: policies.is_in_doubt, ..Gate::default() };
+        let gate = Gate::default().in_doubt_if(policies.is_in_doubt);
         if !gate.allows(ReasonKind::UnusedSubscription) {
             return Ok(());
         }
@@ -71,8 +71,9 @@ impl ScalableTopics {
         }
         for name in unused {
             let unused = self.add_unused_time(topic, &name).await?;
-            if gate.pass(Reason::UnusedSubscription { unused, limit }).is_some() {
-                self.delete_unused(topic, layout, &name).await?;
+            let reason = Reason::UnusedSubscription { unused, limit };
+            if gate.admits(reason) {
+                self.delete_unused(topic, layout, &name, reason).await?;
             }
         }
         Ok(())
@@ -114,12 +115,18 @@ impl ScalableTopics {
     }
 
     /// Fails if a consumer has come. The time is deleted last, so that the next survey goes on after a crash.
-    async fn delete_unused(&self, topic: &TopicName, layout: &Layout, name: &str) -> Result<(), BrokerError> {
+    async fn delete_unused(
+        &self,
+        topic: &TopicName,
+        layout: &Layout,
+        name: &str,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
         tracing::info!(%topic, subscription = name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
         for segment in layout.segments.values() {
             let segment = segment.topic(topic);
             if self.stored_subscriptions(&segment).await?.contains(name) {
-                self.host.delete_subscription(&segment, name, false).await?;
+                self.host.delete_subscription(&segment, name, false, reason).await?;
             }
         }
         let path = subscription_path(topic, name);

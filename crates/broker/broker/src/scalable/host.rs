@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use broker_types::BrokerError;
 use managed_ledger::Position;
+use managed_ledger::discarding::Reason;
 use pulsar_proto::TopicName;
 use topics::stats::{StatsDetail, TopicStats};
 
@@ -21,9 +22,15 @@ pub(crate) trait SegmentHost: Send + Sync {
     async fn partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError>;
     async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError>;
     async fn terminate(&self, topic: &TopicName) -> Result<Position, BrokerError>;
-    async fn delete(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError>;
+    async fn delete(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError>;
     async fn create_subscription(&self, topic: &TopicName, name: &str, at: Position) -> Result<(), BrokerError>;
-    async fn delete_subscription(&self, topic: &TopicName, name: &str, force: bool) -> Result<(), BrokerError>;
+    async fn delete_subscription(
+        &self,
+        topic: &TopicName,
+        name: &str,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError>;
     async fn seek(&self, topic: &TopicName, name: &str, time_ms: u64) -> Result<(), BrokerError>;
     async fn skip_all(&self, topic: &TopicName, name: &str) -> Result<(), BrokerError>;
 
@@ -56,16 +63,22 @@ impl SegmentHost for WeakBroker {
         self.upgrade()?.terminate_topic(topic).await
     }
 
-    async fn delete(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
-        self.upgrade()?.delete_topic(topic, force).await
+    async fn delete(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
+        self.upgrade()?.discard_topic(topic, force, reason).await
     }
 
     async fn create_subscription(&self, topic: &TopicName, name: &str, at: Position) -> Result<(), BrokerError> {
         self.upgrade()?.create_subscription(topic, name, at).await
     }
 
-    async fn delete_subscription(&self, topic: &TopicName, name: &str, force: bool) -> Result<(), BrokerError> {
-        self.upgrade()?.delete_subscription(topic, name, force).await
+    async fn delete_subscription(
+        &self,
+        topic: &TopicName,
+        name: &str,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
+        self.upgrade()?.discard_subscription(topic, name, force, reason).await
     }
 
     async fn seek(&self, topic: &TopicName, name: &str, time_ms: u64) -> Result<(), BrokerError> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system, topic_not_found};
+use managed_ledger::discarding::Reason;
 use metadata::Expected;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::clock::unix_ms;
@@ -121,7 +122,7 @@ impl ScalableTopics {
         self.delete_segments(topic).await?;
         for segment in layout.segments.values() {
             if segment.legacy_topic_name.is_some() {
-                self.remove_expired(topic, segment).await?;
+                self.remove_segment(topic, segment, Reason::Requested).await?;
             }
         }
         // Pulsar lets a persistent topic have the same name, and then these are shared.
@@ -139,7 +140,7 @@ impl ScalableTopics {
             crate::namespace_deletion::ignore_not_found(self.delete(&topic, true).await)?;
         }
         for segment in self.segments_in(namespace).await? {
-            self.delete_segment(&segment, true).await?;
+            self.delete_segment(&segment, true, Reason::Requested).await?;
         }
         Ok(())
     }
@@ -151,7 +152,7 @@ impl ScalableTopics {
     /// Includes the children of an unfinished change, which are not in the layout.
     async fn delete_segments(&self, topic: &TopicName) -> Result<(), BrokerError> {
         for segment in self.tenancy.segments_of(topic).await? {
-            self.delete_segment(&segment, true).await?;
+            self.delete_segment(&segment, true, Reason::Requested).await?;
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ impl ScalableTopics {
     ) -> Result<BTreeSet<SegmentId>, BrokerError> {
         let policies = self.followed.effective_policies(topic).await?;
         // A hold is a subscription of each segment, whose backlog keeps it.
-        let gate = Gate { is_in_doubt: policies.is_in_doubt, ..Gate::default() };
+        let gate = Gate::default().in_doubt_if(policies.is_in_doubt);
         // Kafka's rules for a migrated topic keep messages without a subscription.
         if !gate.allows(ReasonKind::Retention) || policies.log.is_some() {
             return Ok(BTreeSet::new());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind};
 use futures_util::future::try_join_all;
 use managed_ledger::Position;
+use managed_ledger::discarding::Reason;
 use pulsar_proto::TopicName;
 use scalable::Segment;
 use serde_json::Value;
@@ -98,8 +99,8 @@ impl ScalableTopics {
     }
 
     /// Deletes a segment's messages and subscriptions. It does not change the layout.
-    pub async fn delete_segment(&self, segment: &TopicName, force: bool) -> Result<(), BrokerError> {
-        let deleted = self.host.delete(segment, force).await;
+    pub async fn delete_segment(&self, segment: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
+        let deleted = self.host.delete(segment, force, reason).await;
         self.unless_removed(segment, deleted).await.map(drop)
     }
 

@@ -2,6 +2,7 @@
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
+use managed_ledger::discarding::Reason;
 use metadata::Expected;
 use pulsar_proto::TopicName;
 use serde_json::json;
@@ -80,7 +81,9 @@ impl ScalableTopics {
                 let done = match (operation, exists) {
                     (Operation::Create(at), false) => self.subscribe_if_missing(segment, name, at).await,
                     (Operation::Create(_), true) | (_, false) => Ok(()),
-                    (Operation::Delete, true) => self.host.delete_subscription(segment, name, true).await,
+                    (Operation::Delete, true) => {
+                        self.host.delete_subscription(segment, name, true, Reason::Requested).await
+                    }
                     (Operation::Seek { time_ms }, true) => self.host.seek(segment, name, time_ms).await,
                     (Operation::SkipAll, true) => self.host.skip_all(segment, name).await,
                 };

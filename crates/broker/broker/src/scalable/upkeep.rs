@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{AutoScalePolicy, BrokerError};
+use managed_ledger::discarding::Reason;
 use metadata::Expected;
 use policies::Policies;
 use pulsar_proto::{NamespaceName, TopicName};
@@ -142,9 +143,14 @@ impl ScalableTopics {
     }
 
     /// Deletes a sealed segment with its load, and a migrated topic's count of partitions with the last of them.
-    pub(super) async fn remove_expired(&self, topic: &TopicName, segment: &Segment) -> Result<(), BrokerError> {
+    pub(super) async fn remove_segment(
+        &self,
+        topic: &TopicName,
+        segment: &Segment,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
         let (name, classic, path) = (segment.topic(topic), topic.partitioned_topic(), segment_path(topic, segment.id));
-        self.delete_segment(&name, true).await?;
+        self.delete_segment(&name, true, reason).await?;
         if name.is_partition() && !self.host.is_any_stored(&self.catalog.partitions_or_self(&classic).await?).await? {
             self.tenancy.delete_partitioned(&classic).await?;
         }

@@ -203,7 +203,10 @@ impl LogRetention {
             Err(error) => checks.failed(topic.name, &error, ctx),
             // A compaction may have moved the records that were not found.
             Ok(found) if found.has_skipped && basis != topic.basis() => {}
-            Ok(found) if let Some(permit) = topic.gate.pass(Reason::LogRetention { through: found.through }) => {
+            Ok(found)
+                if let Some(permit) =
+                    topic.gate.pass(topic.name.as_str(), Reason::LogRetention { through: found.through }) =>
+            {
                 checks.unexpired = Some((basis, found.unexpired));
                 match &found.error {
                     Some(error) => checks.failed(topic.name, error, ctx),
@@ -218,7 +221,7 @@ impl LogRetention {
                     checks.table_expired = checks.table_expired.max(Some(new.through));
                 } else if new != old {
                     let entries = topic.log.entries_after(old.through) - topic.log.entries_after(new.through);
-                    ctx.env.discards.add(permit, Unit::Entries, entries);
+                    ctx.env.discards.add(permit, &[(Unit::Entries, entries)]);
                     let (reply, stored) = oneshot::channel();
                     checks.step = Step::Storing(stored);
                     topic.effects.push(RetentionEffect::Store(LogFact::Expired(new), reply));

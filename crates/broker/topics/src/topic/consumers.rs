@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use managed_ledger::discarding::Permit;
+use managed_ledger::discarding::Reason;
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
@@ -426,7 +426,7 @@ impl Topic {
                 }
                 // No `CloseConsumer` is needed: the consumer's own connection requested this.
                 self.remove_consumer(key, ctx);
-                self.delete_cursor(&name, Permit::REQUESTED, reply, ctx);
+                self.delete_cursor(&name, Reason::Requested, reply, ctx);
             }
             ConsumerCommand::Seek { to, reply } => self.seek(&name, to, reply, ctx),
             ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, ctx),

@@ -103,9 +103,7 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
-        // A request always passes, and nobody waits for the reply to a policy.
-        let Some(permit) = self.consuming.gate(&self.policies).pass(reason) else { return };
-        let expired = self.acknowledge_through(name, position, permit, reply, ctx);
+        let Some(expired) = self.acknowledge_through(name, position, reason, reply, ctx) else { return };
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
             subscription.counters.expired += expired;
             subscription.counters.last_expire_ms = ctx.now.unix_ms;

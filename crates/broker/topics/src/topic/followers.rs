@@ -21,7 +21,7 @@ pub(super) mod transactions;
 use std::sync::Arc;
 
 use bookkeeper_proto::LedgerId;
-use managed_ledger::discarding::{Gate, Permit};
+use managed_ledger::discarding::{Gate, Permit, Reason};
 use managed_ledger::{Effect, Entry, Position, ReadLimit};
 use policies::Effective;
 use pulsar_proto::TopicName;
@@ -285,6 +285,10 @@ impl FollowedTopic<'_> {
         self.consuming.gate(self.policies)
     }
 
+    pub(super) fn permit(&self, reason: Reason) -> Option<Permit> {
+        self.gate().pass(self.name.as_str(), reason)
+    }
+
     /// The messages and bytes per second that were published in the last statistics window.
     pub(super) fn publish_rates(&self) -> (f64, f64) {
         let [messages, bytes, ..] = self.meters.rates.per_second();
@@ -385,7 +389,7 @@ impl Topic {
                 Request::LastMessageId(query) => self.last_message_id(query.subscription, query.reply, ctx),
                 Request::Stats(query) => self.answer_stats(query, ctx),
                 Request::AcknowledgeThrough { subscription, position, reply } => {
-                    self.acknowledge_through(&subscription, position, Permit::REQUESTED, reply, ctx);
+                    self.acknowledge_through(&subscription, position, Reason::Requested, reply, ctx);
                 }
                 Request::Timer(due_ms) => self.request_timer(Some(due_ms)),
                 Request::CreateSubscription(name) => {

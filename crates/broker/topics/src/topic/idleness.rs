@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, InactiveMode, InactiveTopics, is_system};
 use managed_ledger::RetentionTime;
-use managed_ledger::discarding::{Reason, ReasonKind};
+use managed_ledger::discarding::{Permit, Reason, ReasonKind, Unit};
 use policies::InactiveTopicDeleteMode;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
@@ -72,10 +72,15 @@ impl Activity {
     }
 }
 
-/// A topic that is being closed for inactivity. The receiver deletes it.
+/// A topic that is being closed for inactivity. The receiver deletes it, unless it finds that somebody has configured it.
 pub struct InactiveTopicDeletion {
     pub topic: TopicName,
     pub closed: oneshot::Receiver<Result<crate::ClosedTopic, BrokerError>>,
+    pub permit: Permit,
+    /// What its deletion discards.
+    pub contents: [(Unit, u64); 3],
+    /// Whether users have given it properties.
+    pub has_properties: bool,
 }
 
 impl Consuming {
@@ -233,16 +238,20 @@ impl Topic {
             return;
         }
         let Some(limit) = self.deletion_delay(ctx) else { return };
-        let Some(permit) = self.consuming.gate(&self.policies).pass(Reason::InactiveTopic { inactive, limit }) else {
-            return;
-        };
+        let Ok(permit) = self.permit(Reason::InactiveTopic { inactive, limit }) else { return };
         // If too many deletions are in progress, this topic waits for the next check. Disposable topics may be
         // created faster than that would delete them, so they wait only for their next tick.
         self.maintenance.idleness.is_due = self.ledger.has(TopicFlag::Disposable);
         let Ok(slot) = ctx.env.inactive_deletions.try_reserve() else { return };
-        tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, closed) = oneshot::channel();
-        slot.send(InactiveTopicDeletion { topic: self.name.clone(), closed });
-        self.close_for_deletion(permit, reply, ctx);
+        let has_properties = !self.properties().is_empty();
+        slot.send(InactiveTopicDeletion {
+            topic: self.name.clone(),
+            closed,
+            permit,
+            contents: self.contents(),
+            has_properties,
+        });
+        self.close_for_deletion(reply, ctx);
     }
 }

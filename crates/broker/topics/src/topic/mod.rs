@@ -54,7 +54,7 @@ use std::sync::Arc;
 use bookkeeper_proto::{AddDone, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
 use ledger::ErrorChain;
-use managed_ledger::discarding::{DiscardCounts, Permit, Unit};
+use managed_ledger::discarding::{DiscardCounts, Unit};
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, WriteFailure};
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
@@ -524,7 +524,7 @@ impl Topic {
             TopicRequest::OffloadStatus { reply } => drop(reply.send(Ok(self.ledger.offload_status(ctx)))),
             TopicRequest::Properties { reply } => drop(reply.send(Ok(self.properties()))),
             TopicRequest::ChangeProperties { changes, reply } => self.change_properties(changes, reply, ctx),
-            TopicRequest::Delete { force, reply } => {
+            TopicRequest::Delete { force, reason, reply } => {
                 let is_read = !self.consuming.consumers.is_empty() || self.offset_readers() > 0;
                 if !force && (!self.publishing.producers.is_empty() || is_read) {
                     let message = format!("Topic {} has active producers/subscriptions", self.name);
@@ -533,17 +533,23 @@ impl Topic {
                 if let (false, Err(error)) = (force, self.followers.replication.check_no_backlog()) {
                     return drop(reply.send(Err(error)));
                 }
-                self.close_for_deletion(Permit::REQUESTED, reply, ctx);
+                match self.permit(reason) {
+                    Ok(permit) => ctx.env.discards.add(permit, &self.contents()),
+                    Err(error) => return drop(reply.send(Err(error))),
+                }
+                self.close_for_deletion(reply, ctx);
             }
         }
     }
 
-    /// Closes the topic, and replies with what deletes it.
-    fn close_for_deletion(&mut self, permit: Permit, reply: Reply<ClosedTopic>, ctx: &mut ShardContext<'_>) {
+    /// Returns what a deletion of the topic discards.
+    fn contents(&self) -> [(Unit, u64); 3] {
         let stored = self.ledger.stats();
-        for (unit, count) in [(Unit::Topics, 1), (Unit::Entries, stored.entries), (Unit::Bytes, stored.bytes)] {
-            ctx.env.discards.add(permit, unit, count);
-        }
+        [(Unit::Topics, 1), (Unit::Entries, stored.entries), (Unit::Bytes, stored.bytes)]
+    }
+
+    /// Closes the topic, and replies with what deletes it. The caller has a permit.
+    fn close_for_deletion(&mut self, reply: Reply<ClosedTopic>, ctx: &mut ShardContext<'_>) {
         self.delete = Some(reply);
         // The caller waits for the deletion, not for the close.
         self.close(oneshot::channel().0, ctx);
@@ -708,7 +714,7 @@ impl Topic {
         if self.is_serving() {
             self.close_stalling_consumers(ctx);
             for (name, reply) in self.consuming.tick_queues(&mut self.ledger, &mut self.dirty, ctx) {
-                self.skip_all(&name, Permit::REQUESTED, reply, ctx);
+                self.skip_all(&name, reply, ctx);
             }
             self.resuming_readers.tick(
                 &self.name,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
 use delayed_delivery::{Failure, JobResult};
-use managed_ledger::discarding::{Permit, Unit};
+use managed_ledger::discarding::{Reason, Unit};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 use tokio::sync::oneshot;
 
@@ -249,14 +249,7 @@ impl Topic {
     }
 
     /// Acknowledges the first `entries` entries of the backlog, or the whole backlog if it is smaller.
-    pub(super) fn skip(
-        &mut self,
-        name: &Arc<str>,
-        entries: u64,
-        permit: Permit,
-        reply: Reply<()>,
-        ctx: &mut ShardContext<'_>,
-    ) {
+    pub(super) fn skip(&mut self, name: &Arc<str>, entries: u64, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         if entries > 0 && subscription.has_trimmed_backlog() {
             let query = CountedQuery::Skip { subscription: name.clone(), entries, reply };
@@ -266,13 +259,17 @@ impl Topic {
         let nth = self.ledger.nth_unacked(subscription.cursor, entries);
         let position = if entries == 0 { None } else { Some(nth.unwrap_or(end)) };
         match position.filter(|position| position.entry.0 >= 0) {
-            Some(position) => _ = self.acknowledge_through(name, position, permit, reply, ctx),
+            Some(position) => _ = self.acknowledge_through(name, position, Reason::Requested, reply, ctx),
             None => drop(reply.send(Ok(()))),
         }
     }
 
     /// Acknowledges the whole backlog, other than what the consumers of a work queue hold.
-    pub(super) fn skip_all(&mut self, name: &Arc<str>, permit: Permit, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+    pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+        let permit = match self.permit(Reason::Requested) {
+            Ok(permit) => permit,
+            Err(error) => return drop(reply.send(Err(error))),
+        };
         if let Some(queue) = self.consuming.subscriptions.get_mut(name).filter(|one| one.may_have_held_entries()) {
             if let Some(waiting) = queue.waiting_purges() {
                 return waiting.push(reply);
@@ -286,7 +283,7 @@ impl Topic {
             self.consuming.subscriptions.get(name).is_some_and(|one| trimmed::is_tracked(one, &self.ledger));
         match self.ledger.last_confirmed() {
             end if end.entry.0 < 0 && !may_have_trimmed => drop(reply.send(Ok(()))),
-            end => _ = self.acknowledge_through(name, end, permit, reply, ctx),
+            end => _ = self.acknowledge_through(name, end, Reason::Requested, reply, ctx),
         }
     }
 
@@ -303,13 +300,16 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         position: Position,
-        permit: Permit,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
+        let permit = match self.permit(Reason::Requested) {
+            Ok(permit) => permit,
+            Err(error) => return drop(reply.send(Err(error))),
+        };
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let is_waiting = self.ledger.contains(position) && !self.ledger.is_acked(subscription.cursor, position);
-        ctx.env.discards.add(permit, Unit::Entries, is_waiting.into());
+        ctx.env.discards.add(permit, &[(Unit::Entries, is_waiting.into())]);
         let (cursor, ack) = (subscription.cursor, CursorAck::Individual { position, remaining: Vec::new() });
         // No consumer has the key 0.
         subscription.acked(0, position, 0, ctx.now.unix_ms);
@@ -320,16 +320,23 @@ impl Topic {
     }
 
     /// Acknowledges cumulatively on behalf of an operator or a policy, and returns how many entries that gives up.
-    /// Consumers keep the messages they have received and continue after `position`.
+    /// Consumers keep the messages they have received and continue after `position`. Returns `None` if nothing is done.
     pub(super) fn acknowledge_through(
         &mut self,
         name: &Arc<str>,
         position: Position,
-        permit: Permit,
+        reason: Reason,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
-    ) -> u64 {
-        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return 0 };
+    ) -> Option<u64> {
+        let permit = match self.permit(reason) {
+            Ok(permit) => permit,
+            Err(error) => {
+                drop(reply.send(Err(error)));
+                return None;
+            }
+        };
+        let subscription = self.consuming.subscriptions.get_mut(name)?;
         let before = self.ledger.backlog_entries(subscription.cursor);
         subscription.acked_up_to(position, ctx.now.unix_ms);
         subscription.resume_after_transaction();
@@ -350,7 +357,7 @@ impl Topic {
         }
         self.dirty = true;
         let skipped = before.saturating_sub(self.ledger.backlog_entries(cursor));
-        ctx.env.discards.add(permit, Unit::Entries, skipped);
-        skipped
+        ctx.env.discards.add(permit, &[(Unit::Entries, skipped)]);
+        Some(skipped)
     }
 }

@@ -175,20 +175,20 @@ impl Topic {
         let Quotas { size, age, .. } = &checking.quotas;
         let reason = Reason::BacklogQuota { limit_bytes: size.limit_bytes, limit_seconds: age.limit_seconds };
         // The results of evictions are ignored, because having nothing to expire is normal.
-        match (remedy, self.consuming.gate(&self.policies).pass(reason)) {
+        match (remedy, self.consuming.gate(&self.policies).admits(reason)) {
             (QuotaAction::DisconnectProducers, _) if self.publishing.producers.is_empty() => return,
             (QuotaAction::DisconnectProducers, _) => {
                 tracing::info!(topic = %self.name, ?quota, "backlog over its quota: disconnecting producers");
                 self.state = State::DisconnectingProducers;
                 return self.after_publish(ctx);
             }
-            (QuotaAction::EvictThrough(_) | QuotaAction::EvictOlderThan(_), None) => return,
-            (QuotaAction::EvictThrough(position), Some(permit)) => {
+            (QuotaAction::EvictThrough(_) | QuotaAction::EvictOlderThan(_), false) => return,
+            (QuotaAction::EvictThrough(position), true) => {
                 for name in self.backlogs().behind(position) {
-                    self.acknowledge_through(&name, position, permit, oneshot::channel().0, ctx);
+                    self.acknowledge_through(&name, position, reason, oneshot::channel().0, ctx);
                 }
             }
-            (QuotaAction::EvictOlderThan(age), Some(_)) => {
+            (QuotaAction::EvictOlderThan(age), true) => {
                 for name in self.backlogs().behind(Position::LATEST) {
                     self.expire(&name, Expiry::OlderThan(age), reason, oneshot::channel().0, ctx);
                 }

@@ -3,8 +3,8 @@
 //! A topic with the [`HOLDING_CURSOR`] is *held*. That cursor stops trimming, and the topic's [`Gate`] suspends every
 //! policy that would remove messages, cursors or the topic. An operator's explicit requests still work.
 
-use broker_types::HOLDING_CURSOR;
-use managed_ledger::discarding::Gate;
+use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
+use managed_ledger::discarding::{Gate, Permit, Reason};
 use policies::Effective;
 
 use super::subscriptions::Consuming;
@@ -18,11 +18,22 @@ impl Consuming {
 
     /// The gate of the topic that has these subscriptions and policies.
     pub(super) fn gate(&self, policies: &Effective) -> Gate {
-        Gate { is_in_doubt: policies.is_in_doubt, is_held: self.is_held() }
+        Gate::default().in_doubt_if(policies.is_in_doubt).held_if(self.is_held())
     }
 }
 
 impl Topic {
+    /// Asks the topic's gate, in the step that discards.
+    pub(super) fn permit(&self, reason: Reason) -> Result<Permit, BrokerError> {
+        self.consuming.gate(&self.policies).pass(self.name.as_str(), reason).ok_or_else(|| {
+            let (topic, label) = (&self.name, reason.kind().label());
+            let message = format!(
+                "topic {topic} discards nothing for `{label}` while it is restored or its policies are in doubt"
+            );
+            BrokerError::new(BrokerErrorKind::PreconditionFailed, message)
+        })
+    }
+
     /// Lets the labels of ledgers record the number of partitions, from which a restore recovers it.
     pub(crate) fn note_partitions(&mut self, partitions: u32, ctx: &mut ShardContext<'_>) {
         if let Some(log) = self.ledger.managed_mut() {

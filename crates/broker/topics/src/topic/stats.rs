@@ -208,6 +208,7 @@ impl Topic {
         let mut stats = TopicStats {
             msg_drop_rate: self.ledger.managed().is_none().then_some(all_drops),
             offset_readers: Some(self.offset_readers()).filter(|readers| *readers > 0),
+            policies_in_doubt: self.policies.is_in_doubt,
             write_cache: self.ledger.managed().and_then(ManagedLedger::write_cache_stats).map(Into::into),
             msg_rate_in: rates[0],
             msg_throughput_in: rates[1],

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
-use managed_ledger::discarding::{Permit, Reason, Unit};
+use managed_ledger::discarding::{Reason, Unit};
 use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
 use rustc_hash::FxHashMap;
 use small_collections::{OnDemand, SmallMap};
@@ -362,17 +362,15 @@ impl Topic {
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         match request {
-            SubscriptionRequest::Delete { force, permit, reply } => {
-                self.delete_subscription(name, force, permit, reply, ctx)
+            SubscriptionRequest::Delete { force, reason, reply } => {
+                self.delete_subscription(name, force, reason, reply, ctx)
             }
             SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, ctx),
-            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, Permit::REQUESTED, reply, ctx),
-            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, Permit::REQUESTED, reply, ctx),
+            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
+            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
             SubscriptionRequest::Flush { reply } => self.flush_acks(name, PendingOperation::Moved { reply }, ctx),
-            SubscriptionRequest::SkipEntry { position, reply } => {
-                self.skip_entry(name, position, Permit::REQUESTED, reply, ctx)
-            }
-            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, Reason::Requested, reply, ctx),
+            SubscriptionRequest::SkipEntry { position, reply } => self.skip_entry(name, position, reply, ctx),
+            SubscriptionRequest::Expire { expiry, reason, reply } => self.expire(name, expiry, reason, reply, ctx),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),
             SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, ctx),
             SubscriptionRequest::Properties { reply } => drop(reply.send(Ok(subscription.properties.clone()))),
@@ -436,7 +434,7 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         force: bool,
-        permit: Permit,
+        reason: Reason,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
@@ -445,22 +443,26 @@ impl Topic {
             let message = "Subscription has active connected consumers";
             return drop(reply.send(refused(BrokerErrorKind::PreconditionFailed, message)));
         }
-        self.delete_cursor(name, permit, reply, ctx);
+        self.delete_cursor(name, reason, reply, ctx);
     }
 
     pub(super) fn delete_cursor(
         &mut self,
         name: &Arc<str>,
-        permit: Permit,
+        reason: Reason,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
+        let permit = match self.permit(reason) {
+            Ok(permit) => permit,
+            Err(error) => return drop(reply.send(Err(error))),
+        };
         self.disconnect_consumers(name, ctx);
         // A non-durable subscription was removed with its last consumer.
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
         if subscription.durable && !subscription.deleting {
-            ctx.env.discards.add(permit, Unit::Subscriptions, 1);
-            ctx.env.discards.add(permit, Unit::Entries, self.ledger.backlog_entries(subscription.cursor));
+            let backlog = self.ledger.backlog_entries(subscription.cursor);
+            ctx.env.discards.add(permit, &[(Unit::Subscriptions, 1), (Unit::Entries, backlog)]);
         }
         subscription.deleting = true;
         let token = self.token(PendingOperation::Delete { name: name.clone(), reply });

@@ -175,11 +175,13 @@ impl Topic {
             }
         }
         for (name, reason) in expired {
-            let Some(permit) = self.consuming.gate(&self.policies).pass(reason) else { continue };
+            if !self.consuming.gate(&self.policies).admits(reason) {
+                continue;
+            }
             tracing::info!(topic = %self.name, subscription = %name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
             // The result is ignored.
             let (reply, _) = tokio::sync::oneshot::channel();
-            self.delete_cursor(&name, permit, reply, ctx);
+            self.delete_cursor(&name, reason, reply, ctx);
         }
     }
 }

@@ -164,7 +164,7 @@ impl Subscription {
             log.ack_between(ctx.now, self.cursor, after, before, ctx.effects);
             after = before;
         }
-        ctx.env.discards.add(permit, Unit::Entries, backlog.saturating_sub(log.backlog_entries(self.cursor)));
+        ctx.env.discards.add(permit, &[(Unit::Entries, backlog.saturating_sub(log.backlog_entries(self.cursor)))]);
         self.discard_delays();
         self.retries.reset();
         // This changes nothing, and is answered when the acknowledgements before it are durable.

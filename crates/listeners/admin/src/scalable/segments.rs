@@ -45,7 +45,7 @@ pub(crate) fn path_of(segment: &TopicName, request: &ForwardedRequest) -> Option
     let subscription = |name: &str| format!("{root}/subscription/{}", escaped(name));
     let (path, loses_detail) = match request {
         ForwardedRequest::CreateSegment => (root.clone(), false),
-        ForwardedRequest::Delete { force } => (format!("{root}?force={force}"), false),
+        ForwardedRequest::Delete { force, reason } => (format!("{root}{}", ForceQuery::encode(*force, *reason)), false),
         ForwardedRequest::Terminate => (format!("{root}/terminate"), false),
         ForwardedRequest::Backlog { name } => (format!("{}/backlog", subscription(name)), false),
         ForwardedRequest::SkipAll { name } => (format!("{}/skip-all", subscription(name)), false),
@@ -88,7 +88,7 @@ async fn create(State(admin): State<Admin>, Owned(segment, _): Owned, body: Body
 }
 
 async fn remove(State(admin): State<Admin>, Owned(segment, _): Owned, Query(query): Query<ForceQuery>) -> Answer {
-    admin.broker.scalable().delete_segment(&segment, query.force()).await?;
+    admin.broker.scalable().delete_segment(&segment, query.force(), query.reason()).await?;
     reply::no_content()
 }
 

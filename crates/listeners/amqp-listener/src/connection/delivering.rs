@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, ShortString};
-use broker::api::discarding::Unit;
+use broker::api::discarding::{self, Unit};
 use broker::api::work_queue::Notice;
 use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
 use bytes::Bytes;
@@ -245,7 +245,11 @@ impl Connection {
 
     /// Counts a message that leaves its queue for a TTL or a delivery limit.
     fn count_removal(&self, queue: &Queue) {
-        queue.permit().into_iter().for_each(|permit| self.vhost().broker().discards().add(permit, Unit::Entries, 1));
+        self.vhost().broker().discards().note(
+            discarding::Reason::QueueLimit,
+            Unit::Entries,
+            queue.may_discard().into(),
+        );
     }
 
     /// `method` makes the method from the delivery tag, the redelivered flag, the exchange and the routing key.

@@ -250,5 +250,5 @@ async fn knows_all_bindings(vhost: &Arc<VirtualHost>) -> bool {
     vhost.reaches_store().await
         && vhost.catch_up().await.is_ok()
         && waiting.stats(vhost.broker()).await.is_ok()
-        && waiting.permit().is_some()
+        && waiting.may_discard()
 }

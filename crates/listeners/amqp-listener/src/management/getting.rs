@@ -8,7 +8,7 @@ use std::sync::Arc;
 use amq_protocol::types::AMQPValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use broker::api::discarding::Unit;
+use broker::api::discarding::{self, Unit};
 use broker::api::work_queue::Notice;
 use broker::api::{NewConsumer, Peer, Redeliver};
 use bytes::Bytes;
@@ -125,7 +125,7 @@ impl Call {
         if let Some(((), error)) = forwarder.flush().await.pop() {
             return Err(error.into());
         }
-        queue.permit().into_iter().for_each(|permit| broker.discards().add(permit, Unit::Entries, overdue));
+        broker.discards().note(discarding::Reason::QueueLimit, Unit::Entries, overdue);
         requeued.into_iter().for_each(|(id, message)| feed.requeue(id, message));
         let Effects { acks, returns, .. } = feed.take_effects();
         // A permit that is left must not bring back what is returned.

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use broker::api::discarding::Reason;
 use broker::api::{Broker, BrokerError, BrokerErrorKind, Expiry, Position, search_from};
 
 use super::unavailable;
@@ -45,12 +46,12 @@ pub(crate) async fn enforce(
     {
         broker.roll_over(&queue.topic).await?;
     }
-    if topic.backlog_size <= segment_bytes || queue.permit().is_none() {
+    if topic.backlog_size <= segment_bytes || !queue.may_discard() {
         return Ok(());
     }
+    let discard = |expiry| broker.discard_messages(&queue.topic, SUBSCRIPTION, expiry, Reason::QueueLimit);
     if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {
-        match broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::OlderThan(Duration::from_millis(age_ms))).await
-        {
+        match discard(Expiry::OlderThan(Duration::from_millis(age_ms))).await {
             // Nothing is that old.
             Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {}
             expired => expired?,
@@ -69,7 +70,7 @@ pub(crate) async fn enforce(
     if removed.ledger != ledger {
         if let Some(older) = stats.ledgers[..cut].iter().rfind(|older| older.entries > 0) {
             let last = Position::new(older.ledger_id, older.entries as i64 - 1);
-            broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::Through(last)).await?;
+            discard(Expiry::Through(last)).await?;
         }
         *removed = Removed { ledger, ..Removed::default() };
     }
@@ -78,7 +79,7 @@ pub(crate) async fn enforce(
         let more = measure(broker, queue, *removed, excess_bytes).await?;
         if more.entries > removed.entries {
             let last = Position::new(ledger, more.entries - 1);
-            broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::Through(last)).await?;
+            discard(Expiry::Through(last)).await?;
             *removed = more;
         }
     }

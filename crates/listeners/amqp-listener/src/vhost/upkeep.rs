@@ -142,9 +142,9 @@ impl VirtualHost {
             self.delete_queue(queue).await?;
         }
         suspects.without_broker = orphans.iter().map(|queue| queue.spec.id).collect();
-        // Only the statistics tell a broker with long-lived consumers that a restore has been accepted.
+        // Only the statistics tell a broker with long-lived consumers that the limits are in force again.
         for queue in self.queues() {
-            if queue.is_held() {
+            if !queue.may_discard() {
                 drop(queue.stats(self.broker()).await);
             }
         }
@@ -177,7 +177,7 @@ impl VirtualHost {
     async fn is_here_without_consumers(&self, queue: &Queue) -> bool {
         sweeping::is_local(self, queue).await
             && queue.depth(self.broker()).await.is_ok_and(|depth| depth.is_unused())
-            && queue.permit().is_some()
+            && queue.may_discard()
             && self.reaches_store().await
     }
 }

@@ -6,7 +6,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use broker::api::discarding::{Gate, Reason, Unit};
+use broker::api::discarding::{Reason, Unit};
 use broker::api::{Access, BrokerError, OutgoingMessage, Position, unpinned};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,7 +20,7 @@ use crate::appending::Incoming;
 use crate::calls::{self, Answer, RetainedMessage};
 use crate::flights::{Event, Feed, MessageId};
 use crate::listener::Shared;
-use crate::mapping::{Recipient, expiry_of, expiry_permit};
+use crate::mapping::{Recipient, expiry_of, expiry_reason};
 use crate::names::{self, Subscription};
 use crate::refusal::is_transient;
 use crate::retained::message_of;
@@ -326,12 +326,12 @@ impl Connection {
             let allowed = matching.clone().filter(|of| self.client.rights.may_read(&of.filter.scope, path));
             let (mut publish, mut dropped) = (None, None);
             if allowed.clone().any(is_due) {
-                dropped = expiry_permit(expiry_of(&message), self.now_ms);
+                dropped = expiry_reason(expiry_of(&message), self.now_ms);
                 if dropped.is_none() {
                     publish = settings.mapping.to_publish(message, path, allowed, recipient, self.now_ms);
                 }
             } else if matching.clone().any(|of| is_due(of) && of.readable.includes(path)) {
-                dropped = Gate::UNKNOWN.pass(Reason::Forbidden);
+                dropped = Reason::Forbidden.if_due();
                 if !std::mem::replace(&mut self.delivering.has_logged_forbidden, true) {
                     info!(
                         client_id = &*self.client.id,
@@ -340,7 +340,7 @@ impl Connection {
                     );
                 }
             }
-            dropped.into_iter().for_each(|permit| self.shared.broker.discards().add(permit, Unit::Entries, 1));
+            dropped.into_iter().for_each(|reason| self.shared.broker.discards().note(reason, Unit::Entries, 1));
             self.offer(session, Some(source), publish);
         }
         // The entry ends at once: if it waited for room, the client's last acknowledgement could go unused.
@@ -356,7 +356,7 @@ impl Connection {
         let (mapping, rules, scope) = (&self.shared.settings.mapping, &self.rules, &subscription.filter.scope);
         let message = message_of(&retained.entry).filter(|_| self.client.rights.may_read(scope, &retained.path));
         // The owner of a retained message removes and counts it when it has expired.
-        let message = message.filter(|message| expiry_permit(expiry_of(message), self.now_ms).is_none());
+        let message = message.filter(|message| expiry_reason(expiry_of(message), self.now_ms).is_none());
         let publish = message.and_then(|mut message| {
             message.key.take_if(|_| rules.of_path(scope, &retained.path).is_some());
             mapping.to_publish(message, &retained.path, std::iter::once(subscription), recipient, self.now_ms)

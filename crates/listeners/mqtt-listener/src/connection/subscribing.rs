@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use authorization::{Caller, NamespaceOperation, Permission};
-use broker::api::discarding::Permit;
+use broker::api::discarding;
 use broker::api::{Access, InitialPosition, NO_TENANT, Position, Resource, TopicName};
 use mqtt_proto::{Id, Packet, Properties, QoS, Reason, RetainHandling, SubscribeOptions, Violation};
 
@@ -199,7 +199,7 @@ impl Connection {
         let removed: Vec<_> = filters.iter().flat_map(|filter| self.remove_filter(session, filter)).collect();
         let own =
             removed.into_iter().filter(|feed| feed.group.is_none() && session.is_persistent() && !session.is_routed());
-        let delete = session.delete_subscriptions(own.map(|feed| feed.topic).collect(), Permit::REQUESTED);
+        let delete = session.delete_subscriptions(own.map(|feed| feed.topic).collect(), discarding::Reason::Requested);
         let leave = session.leave_groups(&filters);
         self.run(async move {
             let deleted = delete.await;

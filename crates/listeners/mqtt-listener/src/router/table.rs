@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broker::api::discarding::{DiscardCounts, Gate, Reason, Unit};
+use broker::api::discarding::{DiscardCounts, Reason, Unit};
 use broker::api::{BrokerError, Position, TenantBudget, TopicName};
 use bytes::Bytes;
 use gateway::ConsumerId;
@@ -202,8 +202,12 @@ impl Table {
     }
 
     pub(super) fn count_dropped(&mut self, discards: &DiscardCounts) {
-        if let Some(permit) = self.max_backlog.and_then(|most| Gate::UNKNOWN.pass(Reason::SessionLimit { most })) {
-            discards.add(permit, Unit::Entries, self.dropped - std::mem::replace(&mut self.counted, self.dropped));
+        if let Some(most) = self.max_backlog {
+            discards.note(
+                Reason::SessionLimit { most },
+                Unit::Entries,
+                self.dropped - std::mem::replace(&mut self.counted, self.dropped),
+            );
         }
     }
 

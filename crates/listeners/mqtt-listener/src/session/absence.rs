@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::discarding::{Gate, Permit, Reason};
+use broker::api::discarding::Reason;
 use broker::api::{BrokerError, InitialPosition, NO_TENANT, Peer, SubscriptionType};
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
@@ -86,8 +86,8 @@ impl Session {
                     Ok(())
                 } else {
                     (queued, reserving, must_search) = Default::default();
-                    let permit = self.expiry_permit(now_ms).expect("without a will, only the expiry can be due");
-                    self.discard(permit).await
+                    let reason = self.expiry_reason(now_ms).expect("without a will, only the expiry can be due");
+                    self.discard(reason).await
                 };
                 if let Err(error) = outcome {
                     debug!(client_id = &*self.key.client_id, %error, "cannot maintain an MQTT session, will try again");
@@ -186,10 +186,10 @@ impl Session {
         self.header.as_ref()?.expires_ms()
     }
 
-    /// Returns the permit to end a session whose time is over. With an expiry of 0, somebody has asked for that.
-    pub(super) fn expiry_permit(&self, now_ms: u64) -> Option<Permit> {
-        let permit = Gate::UNKNOWN.pass(Reason::ExpiredSession { at_ms: self.expires_ms()?, now_ms })?;
-        Some(if self.header.as_ref()?.expiry_s == 0 { Permit::REQUESTED } else { permit })
+    /// Returns the reason to end a session whose time is over. With an expiry of 0, somebody has asked for that.
+    pub(super) fn expiry_reason(&self, now_ms: u64) -> Option<Reason> {
+        let reason = Reason::ExpiredSession { at_ms: self.expires_ms()?, now_ms }.if_due()?;
+        Some(if self.header.as_ref()?.expiry_s == 0 { Reason::Requested } else { reason })
     }
 
     /// When the will is published: after its delay, or when the session ends.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::discarding::Permit;
+use broker::api::discarding::Reason;
 use broker::api::{BrokerError, BrokerErrorKind, Position, TopicName};
 use futures_util::future::try_join_all;
 use gateway::now_ms;
@@ -108,7 +108,7 @@ impl Session {
             self.flush().await?;
             let filters: Vec<&Filter> = self.routable().map(|one| &one.filter).collect();
             let topics = Lease::of(&self.shared, &filters).await?.topics;
-            self.delete_subscriptions(topics.into_iter().collect(), Permit::REQUESTED).await?;
+            self.delete_subscriptions(topics.into_iter().collect(), Reason::Requested).await?;
             self.set_reading(Reading::Routed);
         }
         Ok(())

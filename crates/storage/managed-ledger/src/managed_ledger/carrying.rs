@@ -167,10 +167,11 @@ impl Carrier {
 }
 
 impl CarryContext<'_> {
-    /// Returns the permit for thinning, and the ledgers that neither a policy nor a reader keeps whole.
-    fn thinnable(&self, now: Now) -> Option<(Permit, Vec<(LedgerId, &LedgerSummary)>)> {
+    /// Returns the reason for thinning, and the ledgers that neither a policy nor a reader keeps whole.
+    fn thinnable(&self, now: Now) -> Option<(Reason, Vec<(LedgerId, &LedgerSummary)>)> {
         let (retention, slowest) = (self.keepers.log.config.retention, self.keepers.cursors.slowest_durable()?);
-        let permit = self.trimmer.pass(Reason::Carried(retention)).filter(|_| self.keepers.may_thin())?;
+        let reason =
+            Some(Reason::Carried(retention)).filter(|it| self.trimmer.admits(*it) && self.keepers.may_thin())?;
         // A consumer that has not gone beyond a ledger is about to finish it.
         let end = self.keepers.end_of_gaps();
         let ledgers = self
@@ -178,7 +179,7 @@ impl CarryContext<'_> {
             .released_from(self.keepers.log, slowest, retention, now.unix_ms)
             .take_while(|(ledger, _)| *ledger < end);
         let is_plain = |part: &LedgerSummary| part.offload_context.is_none() && part.entries < u64::from(u32::MAX);
-        Some((permit, ledgers.filter(|(_, part)| is_plain(part) && part.knows_its_entries()).collect()))
+        Some((reason, ledgers.filter(|(_, part)| is_plain(part) && part.knows_its_entries()).collect()))
     }
 
     /// Returns the ids of the entries that any cursor has not acknowledged, or `None` if they are too many.
@@ -201,9 +202,10 @@ impl CarryContext<'_> {
         let remainder = copied.remainder.clone();
         let header = remainder.header.as_ref().expect("a new remainder has its header");
         let ledger = header.thinned;
-        let checked = self.thinnable(now).and_then(|(permit, thinnable)| {
+        let checked = self.thinnable(now).and_then(|(reason, thinnable)| {
             let part = find(&thinnable, ledger)?;
             let has_all = self.wanted(ledger, part)?.iter().all(|id| header.ids.binary_search(id).is_ok());
+            let permit = self.trimmer.pass(self.keepers.log, reason)?;
             has_all.then_some((permit, part.closed_ms))
         });
         let Some((permit, closed_ms)) = checked else {
@@ -226,8 +228,8 @@ impl Thinning {
         copied.cleanup.named();
         let before = log.ledger_list.get(ledger).expect("no trim runs during another write of the node");
         let (replaced, freed_bytes) = (before.stored_in(ledger), before.bytes.saturating_sub(summary.bytes));
-        trimmer.count_discarded(permit, Unit::Entries, before.count() - summary.count());
-        trimmer.count_discarded(permit, Unit::Bytes, freed_bytes);
+        trimmer
+            .count_discarded(permit, &[(Unit::Entries, before.count() - summary.count()), (Unit::Bytes, freed_bytes)]);
         tracing::info!(managed_ledger = %log.name, %ledger, remainder = %copied.remainder.ledger, entries = summary.count(), freed_bytes, "ledger thinned");
         log.ledger_list.insert(ledger, summary);
 

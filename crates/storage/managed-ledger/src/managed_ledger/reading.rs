@@ -156,7 +156,7 @@ impl ManagedLedger {
         out: &mut Effects,
     ) -> Option<Position> {
         let lost = error.lost().filter(|_| self.log.config.skips_lost_entries || error.is_given_up())?;
-        let permit = self.trimmer.pass(Reason::Lost { at: from })?;
+        let permit = self.trimmer.pass(&self.log, Reason::Lost { at: from })?;
         let last = match lost {
             Lost::Entry => from,
             Lost::Ledger => {
@@ -167,7 +167,7 @@ impl ManagedLedger {
         let before = self.backlog_entries(cursor);
         let (cursors, mut cx) = self.cursors_mut();
         cursors.ack_run(now, cursor, from, last.entry, &mut cx, out);
-        self.trimmer.count_discarded(permit, Unit::Entries, before.saturating_sub(self.backlog_entries(cursor)));
+        self.trimmer.count_discarded(permit, &[(Unit::Entries, before.saturating_sub(self.backlog_entries(cursor)))]);
         Some(last.next_entry())
     }
 }

@@ -39,12 +39,12 @@ pub(super) struct Trimmer {
     expiry_limit: Position,
 }
 
-/// The ledgers that can be trimmed now, and the permits for that.
+/// The ledgers that can be trimmed now, and the reasons for that.
 struct Selection {
     ledgers: Vec<LedgerId>,
-    by_policy: Option<Permit>,
-    /// The value of [`RELEASED_BEFORE`], and the permit for the ledgers before it.
-    replaced: Option<(LedgerId, Permit)>,
+    by_policy: Reason,
+    /// The value of [`RELEASED_BEFORE`], and the reason for the ledgers before it.
+    replaced: Option<(LedgerId, Reason)>,
 }
 
 impl ManagedLedger {
@@ -120,12 +120,18 @@ impl Trimmer {
     }
 
     /// Asks the gate for a permit to discard.
-    pub(super) fn pass(&self, reason: Reason) -> Option<Permit> {
-        self.gate.pass(reason)
+    pub(super) fn pass(&self, log: &Log, reason: Reason) -> Option<Permit> {
+        self.gate.pass(&log.name, reason)
     }
 
-    pub(super) fn count_discarded(&self, permit: Permit, unit: Unit, count: u64) {
-        self.discards.iter().for_each(|counts| counts.add(permit, unit, count));
+    pub(super) fn admits(&self, reason: Reason) -> bool {
+        self.gate.admits(reason)
+    }
+
+    pub(super) fn count_discarded(&self, permit: Permit, discarded: &[(Unit, u64)]) {
+        if let Some(counts) = &self.discards {
+            counts.add(permit, discarded);
+        }
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -145,12 +151,11 @@ impl Trimmer {
         after: impl FnOnce(Position, Retention) -> Vec<LedgerId>,
     ) -> Selection {
         let is_truncated = self.requests.iter().any(|(kept, _)| *kept == TrimKeeps::Unconsumed);
-        let by_policy =
-            self.gate.pass(if is_truncated { Reason::Requested } else { Reason::Retention(log.config.retention) });
-        let retention = match by_policy {
-            Some(_) if is_truncated => Retention::default(),
-            Some(_) => log.config.retention,
-            None => Retention::from_policy(-1, -1),
+        let by_policy = if is_truncated { Reason::Requested } else { Reason::Retention(log.config.retention) };
+        let retention = match self.admits(by_policy) {
+            true if is_truncated => Retention::default(),
+            true => log.config.retention,
+            false => Retention::from_policy(-1, -1),
         };
         let slowest = cursors.slowest_durable();
         let mut ledgers = trimmable(&log.ledger_list, slowest, retention, now.unix_ms);
@@ -173,11 +178,11 @@ impl Trimmer {
         let mut replaced = None;
         if let Some(kept) = log.properties.get(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && log.ledger_list.start().ledger < kept
-            && let Some(permit) = self.gate.pass(Reason::Replaced { before: kept })
+            && self.admits(Reason::Replaced { before: kept })
         {
             let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.unix_ms);
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
-            replaced = Some((kept, permit));
+            replaced = Some((kept, Reason::Replaced { before: kept }));
         }
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
@@ -208,10 +213,10 @@ impl Trimmer {
             let is_closed = log.ledger_list.get(*ledger).is_some_and(|part| part.closed_ms.is_some());
             assert!(is_closed, "ledger {ledger} is trimmed although it is not closed");
         }
-        let permit_of =
-            |ledger: &LedgerId| replaced.filter(|(kept, _)| ledger < kept).map(|(_, permit)| permit).or(by_policy);
-        let permits =
-            ledgers.iter().map(|ledger| permit_of(ledger).expect("unlimited retention selects no ledger")).collect();
+        let reason_of =
+            |ledger: &LedgerId| replaced.filter(|(kept, _)| ledger < kept).map_or(by_policy, |(_, reason)| reason);
+        let permit_of = |ledger| self.pass(log, reason_of(ledger)).expect("unlimited retention selects no ledger");
+        let permits = ledgers.iter().map(permit_of).collect();
         let changes = ledgers.iter().map(|&ledger| (ledger, None)).collect();
         let deletions = deletions_of(log, &ledgers);
         Some(NodeWrite {
@@ -226,8 +231,7 @@ impl Trimmer {
         for (ledger, permit) in trimmed {
             let stored_in = log.ledger_list.get(ledger).map_or(ledger, |part| part.stored_in(ledger));
             if let Some(part) = log.ledger_list.get(ledger) {
-                self.count_discarded(permit, Unit::Entries, part.count());
-                self.count_discarded(permit, Unit::Bytes, part.bytes);
+                self.count_discarded(permit, &[(Unit::Entries, part.count()), (Unit::Bytes, part.bytes)]);
             }
             tracing::info!(managed_ledger = %log.name, %ledger, "ledger trimmed");
             log.ledger_list.remove(ledger);

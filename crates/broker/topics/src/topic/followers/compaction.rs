@@ -61,7 +61,7 @@ pub(crate) struct Compaction {
     cursor: SystemCursor,
     step: Step,
     /// The permit of the compaction that has begun and has not finished.
-    running: Option<Permit>,
+    running: Option<Box<Permit>>,
     latest: CompactedLedgerState,
     cleaning: Cleaning,
     /// The log start of a Kafka topic when Pulsar's rules began to compact it. Trimming no longer tells it.
@@ -433,7 +433,7 @@ impl Compaction {
     }
 
     fn begin(&mut self, permit: Permit, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
-        self.running = Some(permit);
+        self.running = Some(Box::new(permit));
         self.started_ms = ctx.now.unix_ms;
         self.next_step(topic, ctx);
     }
@@ -586,8 +586,8 @@ impl Compaction {
     fn compacted(&mut self, compacted: CompactedLedger, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
         self.latest = CompactedLedgerState::Open(Arc::new(compacted));
-        if let Some(permit) = self.running {
-            ctx.env.discards.add(permit, Unit::Entries, self.stats.last_compaction_removed_event_count);
+        if let Some(permit) = self.running.take() {
+            ctx.env.discards.add(*permit, &[(Unit::Entries, self.stats.last_compaction_removed_event_count)]);
         }
         self.succeeded(ctx.now);
         self.delete_obsolete(ctx.background_tasks);
@@ -722,7 +722,7 @@ impl Compaction {
         if self.is_replacement_due(ctx.now.unix_ms)
             && topic.is_serving
             && !broker_types::is_system_log(topic.name)
-            && topic.gate().pass(AUTOMATIC).is_some()
+            && topic.gate().admits(AUTOMATIC)
         {
             // After a refusal, the next tick asks again.
             drop(self.request(topic, ctx));
@@ -774,7 +774,7 @@ impl Compaction {
         if self.running.is_none()
             && may_start
             && exceeds_threshold(&ledgers, mark_delete, threshold)
-            && let Some(permit) = topic.gate().pass(AUTOMATIC)
+            && let Some(permit) = topic.permit(AUTOMATIC)
         {
             self.begin(permit, topic, ctx);
         }

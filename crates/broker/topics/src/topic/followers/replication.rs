@@ -158,10 +158,10 @@ impl Replication {
         let (through, reply) = match request {
             SubscriptionRequest::Skip { entries, reply } => (nth(entries).filter(|_| entries > 0), reply),
             SubscriptionRequest::SkipAll { reply } => (nth(u64::MAX), reply),
-            SubscriptionRequest::Expire { expiry: Expiry::Through(position), reply } => (Some(position), reply),
+            SubscriptionRequest::Expire { expiry: Expiry::Through(position), reply, .. } => (Some(position), reply),
             // As for a subscription, an age of zero expires nothing.
-            SubscriptionRequest::Expire { expiry: Expiry::OlderThan(Duration::ZERO), reply } => (None, reply),
-            SubscriptionRequest::Expire { expiry: Expiry::OlderThan(age), reply } => {
+            SubscriptionRequest::Expire { expiry: Expiry::OlderThan(Duration::ZERO), reply, .. } => (None, reply),
+            SubscriptionRequest::Expire { expiry: Expiry::OlderThan(age), reply, .. } => {
                 let before_ms = ctx.now.unix_ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
                 let after = topic.log.mark_delete(cursor).unwrap_or(Position::EARLIEST);
                 let token = topic.tokens.next(TokenOwner::Replication);
@@ -398,18 +398,16 @@ impl State {
         topic: &mut FollowedTopic<'_>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let Some(position) = through else { return drop(reply.send(Ok(()))) };
+        let Some((position, permit)) = through.zip(topic.permit(Reason::Requested)) else {
+            return drop(reply.send(Ok(())));
+        };
         let cluster = self.running().find(|(_, forwarder)| forwarder.cursor() == Some(cursor)).map(|(name, _)| name);
         tracing::info!(topic = %topic.name, cluster, through = %position, "entries are skipped on request and will not be replicated");
         let token = topic.tokens.next(TokenOwner::Replication);
         self.skips.push(Skip { token, cursor, reply });
         let before = topic.log.backlog_entries(cursor);
         topic.log.ack(ctx.now, cursor, &Ack::Cumulative { position, remaining: Vec::new() }, Some(token), ctx.effects);
-        ctx.env.discards.add(
-            Permit::REQUESTED,
-            Unit::Entries,
-            before.saturating_sub(topic.log.backlog_entries(cursor)),
-        );
+        ctx.env.discards.add(permit, &[(Unit::Entries, before.saturating_sub(topic.log.backlog_entries(cursor)))]);
     }
 
     fn take_skip(&mut self, token: u64) -> Option<Skip> {
@@ -432,7 +430,7 @@ impl State {
         let epoch = self.epoch;
         self.replicators.retain(|cluster, stage| {
             // Topic-level policies that are unread or unreadable may name the cluster, and so may those that a restore lost.
-            let removal = topic.gate().pass(Reason::RemovedCluster).filter(|_| !wanted.contains(cluster));
+            let removal = if wanted.contains(cluster) { None } else { topic.permit(Reason::RemovedCluster) };
             if let Stage::Running(forwarder) = stage {
                 forwarder.is_suspended = !wanted.contains(cluster) && topic.consuming.is_held();
             }
@@ -541,12 +539,12 @@ impl Stage {
                 match forwarder.backlog(topic.log) {
                     0 => tracing::info!(topic = %topic.name, cluster, "replicator removed"),
                     entries => {
-                        ctx.env.discards.add(permit, Unit::Entries, entries);
+                        ctx.env.discards.add(permit, &[(Unit::Entries, entries)]);
                         tracing::warn!(topic = %topic.name, cluster, entries, "replicator removed with a backlog: the cluster will not get these entries");
                     }
                 }
                 *self = Stage::Deleting { cursor, token: None, backoff: Backoff::default() };
-                return self.reconcile(cluster, removal, epoch, topic, ctx);
+                return self.reconcile(cluster, None, epoch, topic, ctx);
             }
             Stage::Deleting { cursor, token: token @ None, backoff } if backoff.is_due(now_ms) => {
                 let token = *token.insert(topic.tokens.next(TokenOwner::Replication));

@@ -72,7 +72,7 @@ impl Compaction {
 
     /// Fails if a compaction would remove records that Kafka consumers must still get.
     pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<Permit, BrokerError> {
-        let Some(permit) = topic.gate().pass(ON_REQUEST) else {
+        let Some(permit) = topic.permit(ON_REQUEST) else {
             let message = format!("the policies of topic {} cannot be read at the moment", topic.name);
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
         };
@@ -134,7 +134,7 @@ impl Compaction {
         now_ms: u64,
     ) -> Option<Plan> {
         // A request may have waited since it passed the gate.
-        let log = topic.log.managed().filter(|_| topic.gate().pass(ON_REQUEST).is_some())?;
+        let log = topic.log.managed().filter(|_| topic.gate().admits(ON_REQUEST))?;
         let consumed_by = |subscription: &Subscription| {
             let has_trimmed_backlog = subscription.trimmed.as_ref().is_some_and(|trimmed| trimmed.is_pending());
             topic.log.mark_delete(subscription.cursor).filter(|_| !has_trimmed_backlog).unwrap_or(Position::EARLIEST)
@@ -157,7 +157,7 @@ impl Compaction {
         }
         if self.running.is_none()
             && ctx.now.monotonic_ms >= self.cleaning.paused_until_ms
-            && let Some(permit) = topic.gate().pass(AUTOMATIC)
+            && let Some(permit) = topic.permit(AUTOMATIC)
         {
             self.cleaning.plan = self.due_cleaning(|state| state.plan(), topic, ctx.now.unix_ms);
             if self.cleaning.plan.is_some() {
