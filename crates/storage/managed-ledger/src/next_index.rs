@@ -37,27 +37,34 @@ pub(crate) struct LedgerTail {
     pub next_index: Option<u64>,
     /// The number of entries after that one, which are lost or corrupt.
     pub lost_entries: u64,
+    /// When a broker stored the last readable entry, in Unix milliseconds. It is 0 if the entry does not tell.
+    pub stored_ms: u64,
 }
 
 impl LedgerTail {
     /// Reads the end of a closed ledger. Lost entries do not make this fail, so that the topic stays available.
     pub(crate) async fn read(context: &Context, ledger: LedgerId, last: EntryId) -> Result<LedgerTail, LedgerError> {
-        match index_after(context, ledger, last).await {
+        match tail_at(context, ledger, last).await {
             Err(error) if effect::lost(&error).is_some() => {
                 tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read; the topic stays available");
             }
-            result => return Ok(LedgerTail { next_index: result?, lost_entries: 0 }),
+            result => return result,
         }
-        let (mut first, mut lost, mut next_index) = (0, last.0, None);
+        let (mut first, mut lost, mut tail) = (0, last.0, LedgerTail::default());
         while first < lost {
             let middle = first + (lost - first) / 2;
-            match index_after(context, ledger, EntryId(middle)).await {
-                Ok(found) => (first, next_index) = (middle + 1, found),
+            match tail_at(context, ledger, EntryId(middle)).await {
+                Ok(found) => (first, tail) = (middle + 1, found),
                 Err(error) if effect::lost(&error).is_some() => lost = middle,
                 Err(error) => return Err(error),
             }
         }
-        Ok(LedgerTail { next_index, lost_entries: (last.0 + 1 - lost) as u64 })
+        Ok(LedgerTail { lost_entries: (last.0 + 1 - lost) as u64, ..tail })
+    }
+
+    /// Returns the tail of a log that has lost nothing, and whose last entry is not read.
+    pub(crate) fn before(next_index: Option<u64>) -> LedgerTail {
+        LedgerTail { next_index, ..LedgerTail::default() }
     }
 
     /// Returns the index of the next message. `known` is a value that the index had in this ledger or after it.
@@ -161,9 +168,11 @@ async fn stored_id(context: &Context, path: String) -> Result<Option<LedgerId>, 
     Ok(node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId))
 }
 
-async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {
+async fn tail_at(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<LedgerTail, LedgerError> {
     let entries = task::read(context, ledger, entry, entry, 0).await?;
-    Ok(entries.first().and_then(|entry| entry.indexes()).map(|indexes| indexes.end))
+    let next_index = entries.first().and_then(|entry| entry.indexes()).map(|indexes| indexes.end);
+    let stored_ms = entries.first().and_then(|entry| entry.broker_metadata()?.broker_timestamp).unwrap_or(0);
+    Ok(LedgerTail { next_index, lost_entries: 0, stored_ms })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 mod carrying;
 mod catch_up;
+mod clocks;
 mod corruption;
 mod first_ledger;
 mod fixture;

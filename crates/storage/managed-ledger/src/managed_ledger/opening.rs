@@ -333,10 +333,12 @@ async fn open_once(
             if !found.last.is_none() {
                 recovered = Some((ledger, found.tail));
             }
+            // A clock that is behind must not make the ledger older than its last entry.
+            let listed_ms = u64::try_from(ledger_info.timestamp.unwrap_or(0)).unwrap_or(0);
             LedgerSummary {
                 entries: (found.last.0 + 1) as u64,
                 bytes: found.length,
-                closed_ms: Some(options.now.unix_ms),
+                closed_ms: Some(options.now.unix_ms.max(found.tail.stored_ms).max(listed_ms)),
                 offload_context: ledger_info.offload_context.map(Arc::new),
                 remainder: None,
             }
@@ -357,18 +359,14 @@ async fn open_once(
     let recovered = recovered.filter(|(ledger, _)| *ledger == last.ledger).map(|(_, tail)| tail);
     let tail =
         match (recovered, ledger_list.get(last.ledger).filter(|part| part.entries > 0).map(LedgerSummary::offloaded)) {
-            _ if settled.is_some() => LedgerTail { next_index: Some(0), lost_entries: 0 },
+            _ if settled.is_some() => LedgerTail::before(Some(0)),
             (Some(tail), _) => tail,
-            (None, None) => LedgerTail { next_index: Some(last_in_pulsar.map_or(0, |last| last + 1)), lost_entries: 0 },
+            (None, None) => LedgerTail::before(Some(last_in_pulsar.map_or(0, |last| last + 1))),
             // The index was stored when the ledger was thinned.
-            (None, Some(None)) if ledger_list.get_thinned(last.ledger).is_some() => {
-                LedgerTail { next_index: Some(0), lost_entries: 0 }
-            }
+            (None, Some(None)) if ledger_list.get_thinned(last.ledger).is_some() => LedgerTail::before(Some(0)),
             (None, Some(None)) => LedgerTail::read(context, last.ledger, last.entry).await.map_err(ledger_error)?,
             // Hulse stored the index when it offloaded the ledger, so the topic opens while its store is down.
-            (None, Some(Some(offload))) if offload.driver_property(WRITTEN_BY).is_some() => {
-                LedgerTail { next_index: Some(0), lost_entries: 0 }
-            }
+            (None, Some(Some(offload))) if offload.driver_property(WRITTEN_BY).is_some() => LedgerTail::before(Some(0)),
             (None, Some(Some(offload))) => {
                 let offloaded = vec![(last.ledger, offload.clone())];
                 let locations =
@@ -376,12 +374,12 @@ async fn open_once(
                 let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
                 let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
                 let next_index = entries.first().and_then(Entry::indexes).map(|indexes| indexes.end);
-                LedgerTail { next_index, lost_entries: 0 }
+                LedgerTail::before(next_index)
             }
         };
     let is_unique = config.adds_entry_metadata && config.max_messages_per_entry.is_some();
     let mut next_index = match stored_index {
-        Some(stored) if is_unique && tail == LedgerTail::default() => {
+        Some(stored) if is_unique && tail.next_index.is_none() && tail.lost_entries == 0 => {
             let after = after_unindexed(context, &ledger_list, &config, stored, recovered.is_some());
             Box::pin(after).await.map_err(ledger_error)?
         }

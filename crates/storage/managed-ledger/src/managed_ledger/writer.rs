@@ -33,6 +33,8 @@ pub(super) struct Writer {
     partitions: u32,
     /// When the newest ledger was created, in Unix milliseconds.
     ledger_created_ms: u64,
+    /// The latest time of an entry in the newest ledger. The ledger is not closed earlier, even if the clock has gone back.
+    latest_entry_ms: u64,
     /// Adds that were sent to the open ledger and are not confirmed yet, in order.
     adding: VecDeque<PendingAdd>,
     /// Adds that are waiting for the next ledger, in order.
@@ -237,6 +239,7 @@ impl Writer {
             listed_ahead: None,
             partitions: 0,
             ledger_created_ms: now.unix_ms,
+            latest_entry_ms: 0,
             adding: VecDeque::new(),
             queued: OnDemand::default(),
             sent_index: next_index,
@@ -334,6 +337,7 @@ impl Writer {
         appender.use_reserve(from_reserve || log.config.uses_reserve);
         let first_index = self.sent_index;
         self.sent_index += u64::from(entry.messages);
+        self.latest_entry_ms = self.latest_entry_ms.max(now.unix_ms);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
         let prefix = if log.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
         let mut bytes = prefix.len() + entry.payload.len();

@@ -150,7 +150,7 @@ impl Writer {
         let part = LedgerSummary {
             entries: (found.last.0 + 1) as u64,
             bytes: found.length,
-            closed_ms: Some(now.unix_ms),
+            closed_ms: Some(now.unix_ms.max(self.latest_entry_ms)),
             offload_context: cx.log.ledger_list.get(ledger).and_then(|part| part.offload_context.clone()),
             remainder: None,
         };

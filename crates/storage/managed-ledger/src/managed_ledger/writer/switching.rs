@@ -111,7 +111,7 @@ impl Writer {
         };
         let next = if let Roll::Ready(next) = roll { Some(next) } else { None };
         let listed = log.ledger_list.get(appender.ledger()).cloned().unwrap_or_default();
-        (appender, LedgerSummary { closed_ms: Some(now.unix_ms), ..listed }, next)
+        (appender, LedgerSummary { closed_ms: Some(now.unix_ms.max(self.latest_entry_ms)), ..listed }, next)
     }
 
     /// Starts the node write that records a ledger as `sealed`, `next` as open, or both. An empty ledger stays listed
@@ -180,6 +180,7 @@ impl Writer {
     pub(in crate::managed_ledger) fn begin(&mut self, now: Now, mut appender: Box<Appender>) {
         appender.cleanup.named();
         self.ledger_created_ms = now.unix_ms;
+        self.latest_entry_ms = 0;
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
         self.held_until_ms = None;
     }
@@ -211,7 +212,7 @@ impl Writer {
             let ledger = appender.ledger();
             close = Some((ledger, appender.last_confirmed(), appender.length()));
             if let Some(part) = cx.log.ledger_list.get_mut(ledger) {
-                part.closed_ms = Some(now.unix_ms);
+                part.closed_ms = Some(now.unix_ms.max(self.latest_entry_ms));
             }
             changes.push((ledger, cx.log.ledger_list.get(ledger).cloned()));
         }
