@@ -58,6 +58,10 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
         inactive_topics: inactive_topics(keys),
         closes_inactive_topics: keys.close_inactive_topics,
         deletes_inactive_partitioned_topics: keys.delete_inactive_partitioned,
+        deletes_configured_topics: keys.given.contains(&"brokerDeleteInactiveTopicsEnabled")
+            || keys.delete_inactive_partitioned
+            || matches!(keys.delete_inactive_topics_mode, InactiveTopicMode::SubscriptionsCaughtUp),
+        dead_letter_retention: Duration::from_secs(u64::from(keys.dead_letter_retention_days) * 86_400),
         max_unacked_messages_per_broker: limit(keys.max_unacked_messages_per_broker)
             .filter(|_| keys.unacked_share_when_blocked > 0.0),
         unacked_share_when_blocked: keys.unacked_share_when_blocked,

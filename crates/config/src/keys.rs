@@ -233,7 +233,8 @@ keys! {
     "allowAutoTopicCreationType" allow_auto_topic_creation_type: TopicKind = "non-partitioned", "", "Type of automatically created topics: partitioned or non-partitioned.";
     "defaultNumPartitions" default_num_partitions: AtLeastOne = "1", "partitions", "Number of partitions of an automatically created partitioned topic.";
     "allowAutoSubscriptionCreation" allow_auto_subscription_creation: bool = "true", "", "Create subscriptions automatically on first use.";
-    "brokerDeleteInactiveTopicsEnabled" delete_inactive_topics: bool = "true", "", "Delete inactive topics: those that no client uses and that hold no data to be retained.";
+    "brokerDeleteInactiveTopicsEnabled" delete_inactive_topics: bool = "true", "", "Delete inactive topics: those that no client uses and that hold no data to be retained. Unless this key is set, topics that somebody has configured stay: those with policies, grants, properties or an uploaded schema.";
+    "deadLetterRetentionDays" dead_letter_retention_days: u32 = "7", "days", "Least time for which a topic keeps its messages once it has received a dead letter without having a subscription. 0 keeps them no longer than other messages. Not in Pulsar.";
     "brokerDeleteInactiveTopicsFrequencySeconds" delete_inactive_topics_frequency_seconds: AtLeastOne = "60", "s", "Interval between checks for inactive topics to delete.";
     "brokerDeleteInactivePartitionedTopicMetadataEnabled" delete_inactive_partitioned: bool = "false", "", "Delete a persistent partitioned topic, with its schema and policies, when its last partition has been deleted for inactivity.";
     "brokerCloseInactiveTopicsEnabled" close_inactive_topics: bool = "false", "", "Close inactive topics and keep their data. No topic is then deleted for inactivity, whatever the policies say.";
@@ -377,7 +378,7 @@ keys! {
     "managedLedgerMinLedgerRolloverTimeMinutes" managed_ledger_min_ledger_rollover_time_minutes: u32 = "10", "min", "Minimum age of a topic's ledger before it is rolled over because of its size.";
     "managedLedgerMaxLedgerRolloverTimeMinutes" managed_ledger_max_ledger_rollover_time_minutes: AtLeastOne = "240", "min", "Maximum age of a topic's ledger before it is rolled over.";
     "autoSkipNonRecoverableData" auto_skip_non_recoverable_data: bool = "false", "", "Let subscriptions skip lost or corrupt entries, which are treated as acknowledged. If false, a subscription stops at such an entry.";
-    "managedLedgerCarryRemainders" carries_remainders: bool = "true", "", "Free a ledger of which MQTT sessions, queues or the delayed messages of AMQP and RocketMQ want only a little, by copying that remainder. Java brokers and releases up to 0.5.0 cannot load a topic while it has one. A namespace's policy overrides this. Not in Pulsar.";
+    "managedLedgerCarryRemainders" carries_remainders: bool = "true", "", "Free a ledger of which MQTT sessions, queues or the delayed messages of AMQP and RocketMQ want only a little, by copying that remainder. Java brokers and older releases cannot load a topic while it has one. A namespace's policy overrides this. Not in Pulsar.";
     "managedLedgerDefaultMarkDeleteRateLimit" managed_ledger_default_mark_delete_rate_limit: f64 = "1.0", "1/s", "Rate limit for the cursor writes that persist acknowledgements without a receipt. Acknowledgements with a receipt are always written immediately.";
     "managedLedgerInfoCompressionType" ledger_list_codec: CompressionType = "NONE", "", "Compression of a topic's list of ledgers in the metadata store: NONE, LZ4, ZLIB, ZSTD or SNAPPY.";
     "managedLedgerInfoCompressionThresholdInBytes" ledger_list_threshold_bytes: u32 = "16384", "bytes", "Size up to which a topic's list of ledgers is not compressed.";

@@ -158,6 +158,8 @@ macro_rules! keys {
             $(#[doc = $meaning] pub $field: $type,)*
             /// Each key with the text that was parsed at startup. Secrets are hidden.
             pub runtime: Vec<(&'static str, String)>,
+            /// The keys that somebody has set, even if to their defaults.
+            pub given: Vec<&'static str>,
         }
 
         impl $table {
@@ -167,6 +169,7 @@ macro_rules! keys {
                 Ok(Self {
                     $($field: parse_one(values, $name, $default)?,)*
                     runtime: vec![$(($name, shown(values, $name, $default))),*],
+                    given: Self::given_in(values),
                 })
             }
 
@@ -177,7 +180,12 @@ macro_rules! keys {
                 $(if values.text($name).is_some() {
                     self.$field = $crate::table::parse_one(values, $name, $default)?;
                 })*
+                self.given.extend(Self::given_in(values));
                 Ok(())
+            }
+
+            fn given_in(values: &$crate::Values) -> Vec<&'static str> {
+                Self::rows().iter().map(|row| row[0]).filter(|key| values.text(key).is_some()).collect()
             }
 
             /// Returns whether this table contains the key.

@@ -240,6 +240,10 @@ pub struct BrokerConfig {
     pub closes_inactive_topics: bool,
     /// `brokerDeleteInactivePartitionedTopicMetadataEnabled`
     pub deletes_inactive_partitioned_topics: bool,
+    /// Whether an operator has asked for the deletion of inactive topics, so that configured ones are deleted too.
+    pub deletes_configured_topics: bool,
+    /// `deadLetterRetentionDays`
+    pub dead_letter_retention: Duration,
     /// The memory for topics. Beyond it, unused topics are closed and the entry cache shrinks.
     pub max_topic_bytes: usize,
     /// `subscriptionPatternMaxLength`, in characters; `None`: the broker does not evaluate topic patterns
@@ -424,6 +428,8 @@ impl Default for BrokerConfig {
             inactive_topics: Some(InactiveTopics::default()),
             closes_inactive_topics: false,
             deletes_inactive_partitioned_topics: false,
+            deletes_configured_topics: false,
+            dead_letter_retention: Duration::from_secs(7 * 86_400),
             max_topic_bytes: 64 << 20,
             max_topics_pattern_chars: Some(50),
             max_topics_per_namespace: None,

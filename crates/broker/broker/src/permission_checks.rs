@@ -158,19 +158,14 @@ impl Broker {
     /// Removes the permissions granted on a deleted topic and its partitions, because a later topic of that name may
     /// belong to another user.
     pub(crate) async fn drop_grants(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let is_of_topic = |name: &str| {
-            name.contains(topic.local_name())
-                && TopicName::parse(name).is_ok_and(|name| name.partitioned_topic() == *topic)
-        };
         let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
-        let grants = namespace.as_deref().and_then(|namespace| namespace.grants());
-        if !grants.is_some_and(|grants| grants.destination_auth.keys().any(|name| is_of_topic(name))) {
+        if !namespace.is_some_and(|namespace| has_grants(&namespace, topic)) {
             return Ok(());
         }
         self.update_namespace(&topic.namespace(), |policies| {
             let stored = policies.rest.get_mut(policies::AUTH_POLICIES);
             if let Some(by_topic) = stored.and_then(|grants| grants.get_mut("destination_auth")?.as_object_mut()) {
-                by_topic.retain(|name, _| !is_of_topic(name));
+                by_topic.retain(|name, _| !is_name_of(name, topic));
             }
             Ok(())
         })
@@ -187,4 +182,13 @@ impl Broker {
             self.inner().permission_changes.send_replace(());
         }
     }
+}
+
+/// Whether permissions are granted on the topic or on one of its partitions.
+pub(crate) fn has_grants(namespace: &broker_types::Namespace, topic: &TopicName) -> bool {
+    namespace.grants().is_some_and(|grants| grants.destination_auth.keys().any(|name| is_name_of(name, topic)))
+}
+
+fn is_name_of(name: &str, topic: &TopicName) -> bool {
+    name.contains(topic.local_name()) && TopicName::parse(name).is_ok_and(|name| name.partitioned_topic() == *topic)
 }

@@ -215,6 +215,7 @@ impl Producer {
         if !is_chunk && block.bytes().len() > self.max_block_bytes {
             return Err(PublishRefusal::TooLarge);
         }
+        let deliver_at_ms = metadata.deliver_at_time_ms.map_or(0, |at_ms| at_ms.max(0) as u64);
         let (block, payload_crc) = match transaction {
             Some(id) if role_of(block.bytes()) != Some(Role::Message(id)) => {
                 let named = in_transaction(&block, id).and_then(|named| named.verify().ok().map(|crc| (named, crc)));
@@ -237,6 +238,7 @@ impl Producer {
             transaction,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms,
         }))
     }
 

@@ -218,7 +218,12 @@ impl TopicSchemas {
             rules.compatibility = SchemaCompatibility::AlwaysCompatible;
         }
         Box::pin(self.subjects.check_for_topic(topic, schema)).await?;
-        self.schemas.put(&topic.schema_id(), schema, rules).await
+        self.schemas.put_for_client(&topic.schema_id(), schema, rules).await
+    }
+
+    /// See [`SchemaRegistry::is_uploaded`].
+    pub(crate) async fn is_uploaded(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        self.schemas.is_uploaded(&topic.schema_id()).await
     }
 
     /// Checks or registers a producer's schema, and returns the version that its messages will have.

@@ -134,6 +134,7 @@ impl EventPublisher {
             is_chunk: false,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
             transaction: None,
         });
         let mut items = Vec::new();

@@ -19,6 +19,24 @@ pub(super) struct SchemaLocator {
     pub index: Vec<IndexEntry>,
 }
 
+/// Hulse's field of a [`SchemaLocator`], which is kept like any unknown one. The last occurrence counts.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Origin {
+    /// Clients have registered all versions by themselves, and nobody has uploaded one.
+    #[prost(bool, optional, tag = "1000")]
+    pub is_automatic: Option<bool>,
+}
+
+impl Origin {
+    pub(super) fn field(is_automatic: bool) -> Vec<u8> {
+        Origin { is_automatic: Some(is_automatic) }.encode_to_vec()
+    }
+
+    pub(super) fn is_automatic_in(locator: &[u8]) -> bool {
+        Origin::decode(locator).is_ok_and(|origin| origin.is_automatic == Some(true))
+    }
+}
+
 /// One version of a schema, and where it is stored.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct IndexEntry {
@@ -94,5 +112,13 @@ mod tests {
         assert_eq!(read.info.position, PositionInfo { ledger_id: 14, entry_id: 0 });
         assert_eq!((read.info.version, read.index.len()), (0, 1));
         assert_eq!(read.encode_to_vec(), golden);
+    }
+
+    #[test]
+    fn golden_origins() {
+        let (automatic, uploaded) = (b"\xc0\x3e\x01", b"\xc0\x3e\x00");
+        assert_eq!([Origin::field(true), Origin::field(false)], [automatic, uploaded]);
+        let both = [*automatic, *uploaded].concat();
+        assert_eq!([&automatic[..], &both, b""].map(Origin::is_automatic_in), [true, false, false]);
     }
 }

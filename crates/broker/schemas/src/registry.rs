@@ -17,6 +17,7 @@ use metadata::MetadataStore;
 use runtime::clock;
 use sha2::{Digest as _, Sha256};
 
+use super::formats::Origin;
 use super::limits::{MAX_LISTED_BYTES, MAX_VERSIONS, Work};
 use super::rules;
 use super::storage::{Appended, SchemaStorage, Stored, VersionedLocator, memory_bytes};
@@ -159,6 +160,28 @@ impl SchemaRegistry {
     /// # Errors
     /// `InvalidSchema`; `IncompatibleSchema` if the rules do not allow the new version.
     pub async fn put(&self, id: &str, schema: &Schema, schema_rules: SchemaRules) -> Result<i64, BrokerError> {
+        let version = self.register(id, schema, schema_rules, &[]).await?;
+        self.storage.mark_uploaded(id).await.map(|()| version)
+    }
+
+    /// Like [`Self::put`], for a producer or consumer, which would register its schema again if that were deleted.
+    pub async fn put_for_client(&self, id: &str, schema: &Schema, rules: SchemaRules) -> Result<i64, BrokerError> {
+        self.register(id, schema, rules, &Origin::field(true)).await
+    }
+
+    /// Whether there is a schema, and it is not known that only clients have registered its versions.
+    pub async fn is_uploaded(&self, id: &str) -> Result<bool, BrokerError> {
+        let found = self.storage.locate(id).await?;
+        Ok(found.is_some_and(|found| !found.is_automatic() && !found.since_last_deletion().is_empty()))
+    }
+
+    async fn register(
+        &self,
+        id: &str,
+        schema: &Schema,
+        schema_rules: SchemaRules,
+        origin: &[u8],
+    ) -> Result<i64, BrokerError> {
         loop {
             let found = self.storage.locate(id).await?;
             let live = live(found.as_ref());
@@ -181,7 +204,9 @@ impl SchemaRegistry {
                 self.check_against(id, &live, schema, schema_rules.compatibility).await?.map_err(incompatible)?;
             }
             let new = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: false, schema: schema.clone() };
-            if let Appended::Version(version) = self.storage.append(id, found.as_ref(), &new, hash_of(schema)).await? {
+            if let Appended::Version(version) =
+                self.storage.append(id, found.as_ref(), &new, hash_of(schema), origin).await?
+            {
                 tracing::info!(schema = id, version, kind = schema.kind.name(), "schema registered");
                 return Ok(version);
             }
@@ -235,7 +260,7 @@ impl SchemaRegistry {
             }
             let nothing = Schema { kind: SchemaType::None, data: Bytes::new(), properties: Default::default() };
             let tombstone = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: true, schema: nothing };
-            let appended = self.storage.append(id, Some(&found), &tombstone, Bytes::new()).await?;
+            let appended = self.storage.append(id, Some(&found), &tombstone, Bytes::new(), &[]).await?;
             if let Appended::Version(version) = appended {
                 return Ok(Some(version));
             }

@@ -16,7 +16,7 @@ use pulsar_proto::TopicName;
 use runtime::HashMap;
 use tenancy::metadata_error;
 
-use super::formats::{IndexEntry, KeyValuePair, LOCATOR, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
+use super::formats::{IndexEntry, KeyValuePair, LOCATOR, Origin, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
 
 /// Size limit of the schema cache in bytes. A ledger's contents never change, so cached entries never become stale.
 const MAX_CACHED_BYTES: usize = 16 << 20;
@@ -80,6 +80,11 @@ pub(super) struct VersionedLocator {
 }
 
 impl VersionedLocator {
+    /// See [`Origin`].
+    pub(super) fn is_automatic(&self) -> bool {
+        Origin::is_automatic_in(&self.unknown)
+    }
+
     pub(super) fn locations(&self) -> Vec<SchemaLocation> {
         self.locator.index.iter().map(location).collect()
     }
@@ -172,13 +177,15 @@ impl SchemaStorage {
         })
     }
 
-    /// Appends a version after those in `found`. `hash` is the SHA-256 of the data. Durable on return.
+    /// Appends a version after those in `found`. `hash` is the SHA-256 of the data, and `first_fields` go into the
+    /// locator if it is new. Durable on return.
     pub(super) async fn append(
         &self,
         id: &str,
         found: Option<&VersionedLocator>,
         new: &SchemaVersion,
         hash: Bytes,
+        first_fields: &[u8],
     ) -> Result<Appended, BrokerError> {
         let Schema { kind, data, properties } = &new.schema;
         let info = SchemaInfo {
@@ -206,7 +213,7 @@ impl SchemaStorage {
         let added = IndexEntry { version, position: PositionInfo { ledger_id: ledger.0, entry_id: 0 }, hash };
         let mut index = found.map_or_else(Vec::new, |found| found.locator.index.clone());
         index.push(added.clone());
-        let unknown = found.map_or(&[][..], |found| &found.unknown[..]);
+        let unknown = found.map_or(first_fields, |found| &found.unknown[..]);
         let value = LOCATOR.with_unknown(SchemaLocator { info: added, index }.encode_to_vec(), unknown).into();
         let expected = found.map_or(Expected::Absent, |found| Expected::Version(found.node_version));
         let path = path_of(id);
@@ -230,6 +237,20 @@ impl SchemaStorage {
                     self.drop_ledger(ledger).await;
                 }
                 Err(metadata_error(&path, error))
+            }
+        }
+    }
+
+    /// Records that somebody has uploaded a version.
+    pub(super) async fn mark_uploaded(&self, id: &str) -> Result<(), BrokerError> {
+        let path = path_of(id);
+        loop {
+            let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+            let Some(node) = node.filter(|node| Origin::is_automatic_in(&node.value)) else { return Ok(()) };
+            let value = [&node.value[..], &Origin::field(false)].concat();
+            match self.store.put(&path, value.into(), Expected::Version(node.stat.version)).await {
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
             }
         }
     }

@@ -93,4 +93,6 @@ pub enum TopicFlag {
     Sealed,
     /// The topic has had a reader that [resumes](SubscribeOptions::resumes).
     ResumingReaders,
+    /// The topic has received a dead letter while it had no subscription.
+    DeadLetters,
 }

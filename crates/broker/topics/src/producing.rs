@@ -152,6 +152,8 @@ pub struct Publish {
     pub sequencing: Sequencing,
     /// The timestamps that Kafka's readers will see, if the listener knows them. They go into the topic's time index.
     pub times: Option<TimeRange>,
+    /// The delivery time of a delayed message in Unix milliseconds, and otherwise 0.
+    pub deliver_at_ms: u64,
 }
 
 /// A message to a non-persistent topic that the listener dropped for lack of capacity. The producer still gets a

@@ -381,6 +381,10 @@ pub struct MetricsDetail {
 #[derive(Clone, Debug, Default)]
 pub struct TopicMetrics {
     pub topic: String,
+    /// The entries of a dead letter topic without consumers that no subscription has acknowledged.
+    pub unread_dead_letters: u64,
+    /// The longest delay of a recent message, if the TTL is shorter.
+    pub delay_beyond_ttl: Option<std::time::Duration>,
     pub producers: u64,
     pub subscriptions: u64,
     pub consumers: u64,

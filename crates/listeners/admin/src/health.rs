@@ -50,6 +50,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         is_chunk: false,
         sequencing: Default::default(),
         times: None,
+        deliver_at_ms: 0,
         transaction: None,
     });
     let mut answers = Vec::new();

@@ -84,6 +84,7 @@ impl NextEntry {
             transaction: None,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
         }
     }
 }

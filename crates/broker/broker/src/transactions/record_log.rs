@@ -124,6 +124,7 @@ impl RecordLog {
             is_chunk: false,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
             transaction: None,
         });
     }

@@ -16,7 +16,12 @@ use crate::test_env::{Client, TestEnv, ack, send, topic};
 fn config(mode: InactiveMode) -> BrokerConfig {
     let inactive_topics =
         InactiveTopics { mode, check_interval: Duration::from_secs(1), max_inactive_duration: Duration::ZERO };
-    BrokerConfig { shards: Some(1), inactive_topics: Some(inactive_topics), ..BrokerConfig::default() }
+    BrokerConfig {
+        shards: Some(1),
+        inactive_topics: Some(inactive_topics),
+        deletes_configured_topics: true,
+        ..BrokerConfig::default()
+    }
 }
 
 /// Waits until exactly these topics remain, and checks that they then stay.

@@ -33,6 +33,7 @@ fn with_metadata(sequence_id: u64, payload: &str, set: impl FnOnce(&mut MessageM
         is_chunk: false,
         sequencing: Default::default(),
         times: None,
+        deliver_at_ms: 0,
         transaction: None,
     }
 }

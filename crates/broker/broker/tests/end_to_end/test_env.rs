@@ -268,6 +268,7 @@ pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish
         is_chunk: false,
         sequencing: Default::default(),
         times: None,
+        deliver_at_ms: 0,
         transaction: metadata
             .txnid_most_bits
             .zip(metadata.txnid_least_bits)

@@ -72,6 +72,7 @@ impl TopicFlag {
             TopicFlag::LegacySegment => ("hulse.segment-1", "true"),
             TopicFlag::Sealed => ("hulse.sealed-1", "true"),
             TopicFlag::ResumingReaders => ("hulse.resuming-readers", "1"),
+            TopicFlag::DeadLetters => ("hulse.dead-letters", "1"),
         }
     }
 }
@@ -104,6 +105,7 @@ mod tests {
             ("hulse.segment-1", "true", TopicFlag::LegacySegment),
             ("hulse.sealed-1", "true", TopicFlag::Sealed),
             ("hulse.resuming-readers", "1", TopicFlag::ResumingReaders),
+            ("hulse.dead-letters", "1", TopicFlag::DeadLetters),
         ] {
             assert_eq!((flag.key(), flag.to_changes()), (key, vec![(key.to_owned(), Some(value.to_owned()))]));
         }

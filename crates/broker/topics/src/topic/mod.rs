@@ -12,6 +12,7 @@ mod backlog_ages;
 mod backlog_quota;
 mod backlogs;
 mod consumers;
+mod dead_letters;
 mod delayed;
 mod dispatch;
 mod eviction;
@@ -21,6 +22,7 @@ mod followers;
 mod idleness;
 mod latencies;
 mod log;
+mod long_delays;
 mod migration;
 mod offloading;
 mod peeks;
@@ -87,6 +89,7 @@ use crate::links::Remotes;
 use crate::mailbox::{Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::{Charge, TopicMemory};
 use crate::moves::MoveEnd;
+use crate::options::TopicFlag;
 use crate::outbound::{OutboundBudget, Outboxes};
 use crate::placement::{ShardPin, ShardPlacement};
 
@@ -238,6 +241,7 @@ struct Maintenance {
     idleness: Idleness,
     quota: QuotaChecking,
     ages: backlog_ages::BacklogAges,
+    longest_delay: long_delays::LongestDelay,
     unacked: Option<Box<unacked_limit::UnackedShare>>,
     /// Times the checks for expired messages.
     expiry_window: rates::Window,
@@ -321,6 +325,7 @@ impl Topic {
                 idleness: Idleness::default(),
                 quota: QuotaChecking::default(),
                 ages: Default::default(),
+                longest_delay: Default::default(),
                 expiry_window: rates::Window::new(ctx.now.monotonic_ms),
                 unused_window: rates::Window::new(ctx.now.monotonic_ms),
             },
@@ -364,6 +369,9 @@ impl Topic {
         {
             // The result is ignored. If the write fails, the topic is opened again.
             self.change_properties(fact.to_changes(), oneshot::channel().0, ctx);
+        }
+        if self.ledger.has(TopicFlag::DeadLetters) && !ctx.env.config.dead_letter_retention.is_zero() {
+            config = dead_letters::with_least_retention(&config, ctx.env.config.dead_letter_retention);
         }
         self.ledger.set_config(config);
         self.policies = policies;

@@ -74,6 +74,7 @@ pub(super) struct Producer {
     /// A message of this replicator or gapless producer was refused. If a later one were stored, the messages would be
     /// out of order, and deduplication would take the refused one for a duplicate when it is sent again.
     has_refused: bool,
+    has_published: bool,
     pub connected_since_ms: u64,
     pub messages_in: u64,
     pub bytes_in: u64,
@@ -278,6 +279,7 @@ impl Topic {
             supports_partial_producer: request.supports_partial_producer,
             is_replicator,
             has_refused: false,
+            has_published: false,
             connected_since_ms: ctx.now.unix_ms,
             messages_in: 0,
             bytes_in: 0,
@@ -355,10 +357,17 @@ impl Topic {
         }
         let highest = publish.highest_sequence_id.filter(|highest| *highest >= publish.sequence_id);
         producer.pending += 1;
+        let is_first = !std::mem::replace(&mut producer.has_published, true);
         if producer.is_replicator {
             self.follow(Followers::replication, ctx, |one, topic, ctx| {
                 one.on_copy(token, &publish.payload, topic, ctx)
             });
+        }
+        if is_first {
+            self.note_first_message(key, &publish, ctx);
+        }
+        if publish.deliver_at_ms > 0 {
+            self.maintenance.longest_delay.note(publish.deliver_at_ms, self.policies.message_ttl, ctx.now.unix_ms);
         }
         self.publishing.pending.push_back(PendingPublish {
             token,

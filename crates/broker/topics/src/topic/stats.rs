@@ -381,6 +381,8 @@ impl Topic {
         }
         let storage = self.ledger.stats();
         TopicMetrics {
+            unread_dead_letters: self.unread_dead_letters(),
+            delay_beyond_ttl: self.maintenance.longest_delay.beyond(self.policies.message_ttl, now.unix_ms),
             topic: self.name.to_string(),
             producers: self.publishing.local_producers().count() as u64,
             subscriptions: self.consuming.subscriptions.len() as u64,

@@ -92,7 +92,10 @@ impl Topic {
             consumers: self.consuming.consumers.len() as u64,
             replicators: replicators.len() as u64,
             replication_backlog: replicators.values().map(|one| one.replication_backlog).sum(),
-            has_fault: self.followers.compaction.has_failed() || self.ledger.has_recent_loss(now),
+            has_fault: self.followers.compaction.has_failed()
+                || self.ledger.has_recent_loss(now)
+                || self.unread_dead_letters() > 0
+                || self.maintenance.longest_delay.beyond(self.policies.message_ttl, now.unix_ms).is_some(),
             ..TopicSummary::default()
         }
     }

@@ -36,6 +36,7 @@ async fn publish(fixture: &Fixture, topic: &str, ages_minutes: &[u64]) {
             is_chunk: false,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
             transaction: None,
         });
         outbox.ready().await;

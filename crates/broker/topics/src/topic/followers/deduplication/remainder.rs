@@ -68,6 +68,7 @@ pub(super) fn new_messages(stored: &StoredIds, publish: &Publish, max_bytes: usi
         transaction: publish.transaction,
         sequencing: publish.sequencing,
         times: None,
+        deliver_at_ms: 0,
     })
 }
 
@@ -120,6 +121,7 @@ mod tests {
             transaction: None,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
         }
     }
 
