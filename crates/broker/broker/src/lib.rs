@@ -96,6 +96,7 @@ mod schema_checks;
 mod serving;
 mod session;
 mod shards;
+pub mod skipping;
 mod stats_collection;
 mod stored_message;
 pub mod streams;

@@ -537,7 +537,7 @@ struct RestPosition {
 }
 
 /// Returns a bit set in which the bits `first..end` are set.
-fn bit_set(first: u32, end: u32) -> Box<[i64]> {
+pub(crate) fn bit_set(first: u32, end: u32) -> Box<[i64]> {
     let mut words = vec![0u64; end.div_ceil(64) as usize];
     (first..end).for_each(|bit| words[bit as usize / 64] |= 1 << (bit % 64));
     words.into_iter().map(|word| word as i64).collect()

@@ -361,6 +361,12 @@ pub enum SubscriptionRequest {
     Flush {
         reply: Reply<()>,
     },
+    /// Acknowledges entries. Each has the bit set of its messages that stay, which is empty if none does. It is refused
+    /// while the backlog begins in the compacted ledger, which [`Self::Unacked`] does not show.
+    SkipMessages {
+        acks: Vec<(Position, Vec<i64>)>,
+        reply: Reply<()>,
+    },
     /// Acknowledges one entry, which must exist.
     SkipEntry {
         position: Position,
@@ -439,6 +445,7 @@ impl SubscriptionRequest {
             | SubscriptionRequest::EndTransaction { reply, .. }
             | SubscriptionRequest::SkipAll { reply }
             | SubscriptionRequest::Flush { reply }
+            | SubscriptionRequest::SkipMessages { reply, .. }
             | SubscriptionRequest::SkipEntry { reply, .. }
             | SubscriptionRequest::SetProperties { reply, .. }
             | SubscriptionRequest::SetReplicated { reply, .. }

@@ -13,7 +13,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{Expiry, LastMessageId, Position, ResetTo, Resource, SubscriptionStart, TopicName};
 use broker::stats::{LedgerStats, StatsDetail, SubscriptionStats, TopicInternalStats};
-use broker::{BrokerError, BrokerErrorKind};
+use broker::{BrokerError, BrokerErrorKind, skipping};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -41,6 +41,7 @@ pub(crate) fn routes() -> Routes {
             put(Permission::Topic(Do::Subscribe), create).delete(Permission::Topic(Do::Unsubscribe), remove),
         )
         .route(&subscription("/skip/{number}"), post(Permission::Topic(Do::Skip), skip))
+        .route(&subscription("/skipMessages/{number}"), post(Permission::Topic(Do::Skip), skip_messages))
         .route(&subscription("/skip_all"), post(Permission::Topic(Do::Skip), skip_all))
         .route(&subscription("/resetcursor"), post(Permission::Topic(Do::ResetCursor), reset_to_message))
         .route(&subscription("/resetcursor/{number}"), post(Permission::Topic(Do::ResetCursor), reset_to_time))
@@ -220,8 +221,21 @@ async fn skip(
     Subscription { topic, name }: Subscription,
     Path(Number { number: count }): Path<Number<u64>>,
 ) -> Answer {
+    let messages = Box::pin(skipping::count_oldest(&admin.broker, &topic, &name, count)).await;
     admin.broker.skip(&topic, &name, count).await?;
-    reply::no_content()
+    let mut answer = reply::no_content()?;
+    if let Some(messages) = messages {
+        answer.headers_mut().insert("hulse-skipped-messages", messages.into());
+    }
+    Ok(answer)
+}
+
+async fn skip_messages(
+    State(admin): State<Admin>,
+    Subscription { topic, name }: Subscription,
+    Path(Number { number: count }): Path<Number<u64>>,
+) -> Answer {
+    reply::json(json!({ "messages": Box::pin(skipping::skip_messages(&admin.broker, &topic, &name, count)).await? }))
 }
 
 async fn skip_all(

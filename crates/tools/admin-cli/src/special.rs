@@ -40,6 +40,7 @@ pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>)
         "partitioned-lookup" => context.partitioned_lookup().await,
         "delete-topics" => context.delete_topics().await,
         "create-partitioned-topic" => context.create_partitioned_topic().await,
+        "skip" => context.skip().await,
         "peek" => context.peek().await,
         "search" => scanning::list(context, scanning::SEARCH).await,
         "dead-letters" => scanning::list(context, scanning::DEAD_LETTERS).await,
@@ -99,6 +100,27 @@ impl<S: Server> VerbContext<'_, S> {
             Format::Text => text(self.out),
             format => self.out.push_str(&print::formatted(&value.to_string(), format)),
         }
+    }
+
+    /// Skips entries or messages, and says how many messages that were if the server tells.
+    async fn skip(&mut self) -> Result<(), Failure> {
+        let is_exact = self.invocation.flag("messages");
+        let verb = if is_exact { "skipMessages" } else { "skip" };
+        let path = self.invocation.path(&format!("/{{topic}}/subscription/{{subscription}}/{verb}/{{count}}"));
+        let reply = self.server.request(Request::new("POST", path, None)).await?;
+        let told = reply.headers.get("hulse-skipped-messages").and_then(|count| count.to_str().ok()?.parse().ok());
+        let messages = if is_exact { reply.json()?["messages"].as_u64() } else { told };
+        let asked = self.invocation.values.get("count").and_then(Value::as_u64);
+        let text = match messages {
+            Some(1) => "Skipped 1 message".to_owned(),
+            Some(count) if Some(count) > asked => {
+                format!("Skipped {count} messages, because an entry can be a batch. Add --messages to count messages")
+            }
+            Some(count) => format!("Skipped {count} messages"),
+            None => "Skipped the entries. Their messages were not counted, and each can be a batch".to_owned(),
+        };
+        self.show(&json!({ "messages": messages }), |out| line(out, &text));
+        Ok(())
     }
 
     /// Sets the replication clusters at `path`, and prints what the server says about removed clusters.

@@ -295,11 +295,11 @@ impl Topic {
         self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
     }
 
-    /// Acknowledges one entry on behalf of an operator.
-    pub(super) fn skip_entry(
+    /// Acknowledges entries on behalf of an operator, except the messages in their bit sets.
+    pub(super) fn skip_each(
         &mut self,
         name: &Arc<str>,
-        position: Position,
+        acks: Vec<(Position, Vec<i64>)>,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
@@ -308,14 +308,24 @@ impl Topic {
             Err(error) => return drop(reply.send(Err(error))),
         };
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        let is_waiting = self.ledger.contains(position) && !self.ledger.is_acked(subscription.cursor, position);
-        ctx.env.discards.add(permit, &[(Unit::Entries, is_waiting.into())]);
-        let (cursor, ack) = (subscription.cursor, CursorAck::Individual { position, remaining: Vec::new() });
-        // No consumer has the key 0.
-        subscription.acked(0, position, 0, ctx.now.unix_ms);
-        compaction::acknowledge(subscription, &ack, &mut self.ledger, ctx);
-        let token = self.token(PendingOperation::Moved { reply });
-        self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
+        if acks.is_empty() {
+            return drop(reply.send(Ok(())));
+        }
+        let cursor = subscription.cursor;
+        let before = self.ledger.backlog_entries(cursor);
+        let token = self.tokens.next(TokenOwner::Requests);
+        self.waiting.insert(token, PendingOperation::Moved { reply });
+        let mut acks = acks.into_iter().peekable();
+        while let Some((position, remaining)) = acks.next() {
+            let ack = CursorAck::Individual { position, remaining };
+            compaction::acknowledge(subscription, &ack, &mut self.ledger, ctx);
+            // Each result covers the earlier acknowledgements, so only the last one needs the token.
+            self.ledger.ack(ctx.now, cursor, &ack, acks.peek().is_none().then_some(token), ctx.effects);
+            let left = self.ledger.ack_set(cursor, position).map_or(0, count_unacked);
+            // No consumer has the key 0.
+            subscription.acked(0, position, left, ctx.now.unix_ms);
+        }
+        ctx.env.discards.add(permit, &[(Unit::Entries, before.saturating_sub(self.ledger.backlog_entries(cursor)))]);
         self.dirty = true;
     }
 

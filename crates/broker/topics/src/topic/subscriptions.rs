@@ -369,7 +369,14 @@ impl Topic {
             SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
             SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
             SubscriptionRequest::Flush { reply } => self.flush_acks(name, PendingOperation::Moved { reply }, ctx),
-            SubscriptionRequest::SkipEntry { position, reply } => self.skip_entry(name, position, reply, ctx),
+            SubscriptionRequest::SkipMessages { reply, .. } if subscription.has_trimmed_backlog() => {
+                let message = "the backlog begins in the compacted ledger, so only whole entries can be skipped";
+                drop(reply.send(refused(BrokerErrorKind::PreconditionFailed, message)));
+            }
+            SubscriptionRequest::SkipMessages { acks, reply } => self.skip_each(name, acks, reply, ctx),
+            SubscriptionRequest::SkipEntry { position, reply } => {
+                self.skip_each(name, vec![(position, Vec::new())], reply, ctx)
+            }
             SubscriptionRequest::Expire { expiry, reason, reply } => self.expire(name, expiry, reason, reply, ctx),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),
             SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, ctx),

@@ -107,11 +107,11 @@ export async function subscription(view) {
     });
   };
   const skip = () => ask("Skip messages", "Skip", [
-    muted("The oldest entries of the backlog are acknowledged without being delivered. An entry can be a batch of messages."),
-    input("Entries", "entries", { type: "number", min: 1, value: 1, required: true }),
-  ], async ({ entries }) => {
-    await request("POST", `${path}/skip/${Number(entries)}`);
-    return "The entries are skipped.";
+    muted("The oldest messages of the backlog are acknowledged without being delivered. The rest of their batch stays."),
+    input("Messages", "messages", { type: "number", min: 1, value: 1, required: true }),
+  ], async ({ messages }) => {
+    const skipped = await request("POST", `${path}/skipMessages/${Number(messages)}`);
+    return `Skipped ${plural(skipped.messages, "message")}.`;
   });
   const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
     input("Older than, in seconds", "seconds", { type: "number", min: 1, max: 2 ** 31 - 1, value: 3600, required: true }),
