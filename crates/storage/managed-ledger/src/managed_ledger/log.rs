@@ -149,6 +149,14 @@ impl ManagedLedger {
         before_skipped(self.log.properties.skipped(), index)
     }
 
+    /// Whether confirmed entries may have been lost after the one that has this index and was stored at this time.
+    #[must_use]
+    pub fn may_have_lost_after(&self, index: u64, stored_ms: u64) -> bool {
+        let lost_tails = self.write_cache_stats().and_then(|stats| stats.lost_tails);
+        self.log.properties.skipped().iter().any(|range| index < range.end)
+            || lost_tails.is_some_and(|lost| stored_ms < lost.noticed_unix_ms)
+    }
+
     /// Whether this managed ledger was opened as a shadow's, and so takes announcements instead of entries.
     #[must_use]
     pub fn is_shadow(&self) -> bool {

@@ -365,6 +365,12 @@ impl Topic {
             return state.held.push_back((key, publish));
         }
         let messages = publish.messages.max(1);
+        let is_after_loss = match (publish.sequencing, &state.step, self.ledger.managed()) {
+            (Sequencing::Idempotent(sequence), Step::On, Some(log)) => {
+                state.producers.resume(sequence, |index, stored_ms| log.may_have_lost_after(index, stored_ms))
+            }
+            _ => false,
+        };
         let split_from = match (publish.sequencing, &state.step) {
             (Sequencing::Idempotent(sequence), Step::On) => {
                 let is_new = || state.producers.classify(sequence, messages) == Verdict::New;
@@ -408,6 +414,10 @@ impl Topic {
                 position: Position::EARLIEST,
                 first_index: Some(first_index),
             },
+            (Step::On, Verdict::OutOfOrder { .. }) if is_after_loss => refusal(
+                BrokerErrorKind::Persistence,
+                format!("earlier batches of producer {producer} may be lost: send this one again"),
+            ),
             (Step::On, Verdict::OutOfOrder { expected }) => refusal(
                 BrokerErrorKind::PreconditionFailed,
                 format!("producer {producer} sent sequence number {first} in epoch {epoch}, but {expected} is next"),

@@ -55,6 +55,8 @@ struct Producer {
     /// The last stored batches, oldest first.
     batches: Vec<Batch>,
     last_ms: u64,
+    /// The epoch and first sequence number of the earliest batch that has come after a gap; see [`Producers::resume`].
+    after_gap: Option<(u16, u32)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +91,34 @@ impl Producers {
         }
     }
 
+    /// Lets a producer go on whose last confirmed batches the log has lost. `may_have_lost_after` gets the index and the
+    /// time of its last stored batch. Returns whether this batch must be sent again first.
+    ///
+    /// A client resends from its oldest unanswered batch. So a gap is accepted only when the earliest batch after it comes
+    /// a second time: an earlier one may have failed on its way here, and the client would take it for stored.
+    pub(super) fn resume(
+        &mut self,
+        sequence: ProducerSequence,
+        may_have_lost_after: impl FnOnce(u64, u64) -> bool,
+    ) -> bool {
+        let Some(producer) = self.by_id.get_mut(&sequence.producer).filter(|one| one.in_flight == 0) else {
+            return false;
+        };
+        let batch = (sequence.epoch, sequence.first);
+        let is_expected = batch == producer.next || sequence.first == 0;
+        let is_explained = |last: &Batch| may_have_lost_after(last.first_index, producer.last_ms);
+        if is_expected || !is_after(batch, producer.next) || !producer.batches.last().is_some_and(is_explained) {
+            return false;
+        }
+        let is_oldest = producer.after_gap.is_some_and(|earliest| !is_after(batch, earliest));
+        if is_oldest {
+            producer.next = batch;
+        } else {
+            producer.after_gap.get_or_insert(batch);
+        }
+        !is_oldest
+    }
+
     /// Returns how many messages of a batch are stored, if a failure has left only its first pieces.
     pub(super) fn stored_part(&self, sequence: ProducerSequence, messages: u32) -> Option<u32> {
         let producer = self.by_id.get(&sequence.producer).filter(|producer| producer.in_flight == 0)?;
@@ -102,6 +132,7 @@ impl Producers {
         let producer = self.producer(sequence, now_ms);
         producer.next = (sequence.epoch, sequence_after(sequence.first, messages));
         producer.in_flight += 1;
+        producer.after_gap = None;
         self.in_flight.push_back(InFlight { token, sequence, messages });
     }
 
@@ -205,6 +236,7 @@ impl Producers {
             epoch: sequence.epoch,
             batches: Vec::with_capacity(BATCHES),
             last_ms: now_ms,
+            after_gap: None,
         })
     }
 }
@@ -221,6 +253,11 @@ impl Producer {
         self.batches.push(Batch { first: sequence.first, messages, first_index });
         self.last_ms = now_ms;
     }
+}
+
+/// Compares epochs, and then sequence numbers, which wrap around at 2^31.
+fn is_after((epoch, first): (u16, u32), (other_epoch, other_first): (u16, u32)) -> bool {
+    epoch > other_epoch || epoch == other_epoch && (1..1 << 30).contains(&(first.wrapping_sub(other_first) % (1 << 31)))
 }
 
 #[cfg(test)]
@@ -242,6 +279,19 @@ mod tests {
             producers.stored(first.into(), u64::from(first) * 10 + 1, 1000);
         }
         producers
+    }
+
+    #[test]
+    fn only_a_loss_explains_a_gap_and_the_oldest_unanswered_batch_comes_first() {
+        let mut producers = with_batches([10]);
+        let mut send = |first, has_lost| match producers.resume(at(1, first), |_, _| has_lost) {
+            true => None,
+            false => Some(producers.classify(at(1, first), 2)),
+        };
+        assert_eq!([send(20, false), send(20, false)], [Some(Verdict::OutOfOrder { expected: 12 }); 2]);
+        assert_eq!(send(10, true), Some(Verdict::Duplicate(100)));
+        // The batch 20 has failed on its way to the topic.
+        assert_eq!([send(22, true), send(24, true), send(20, true)], [None, None, Some(Verdict::New)]);
     }
 
     #[test]
