@@ -92,8 +92,8 @@ pub(crate) struct Repairs {
     /// then reported as nonexistent
     #[arg(long)]
     accept_lost_folders: bool,
-    /// Continue with a metadata store that was restored from a snapshot; ledgers that were created after the snapshot
-    /// are then deleted, and their ids are not used again
+    /// Continue with a metadata store that was restored from a snapshot; the first broker then recovers what was
+    /// written since, and no ledger id is used again
     #[arg(long)]
     accept_older_store: bool,
     /// Serve the stored entries read-only, without contacting the metadata store, so that `hulse metadata restore` can

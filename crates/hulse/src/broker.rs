@@ -202,7 +202,8 @@ pub(crate) async fn serve(
     crate::ipv6::listen_if_needed_for(&host);
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let starting = Starting::default();
-    let stores = Stores::connect(&cluster_settings, keys, machine, &starting, node.is_some()).await?;
+    let access = crate::metadata_command::Access { cluster: keys, serving, bookie_tls, offload: offload_keys };
+    let stores = Stores::connect(&cluster_settings, access, machine, &starting, node.is_some()).await?;
     cluster_version::stored(&*stores.all).await?;
     stores.check_cluster(&cluster_settings).await?;
 

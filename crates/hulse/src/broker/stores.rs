@@ -10,7 +10,6 @@ use bookie_server::continuity::{CheckedStore, ContinuityError};
 use bookkeeper_proto::LedgersRoot;
 use broker::BrokerError;
 use bytes::Bytes;
-use hulse_config::Cluster as Keys;
 use metadata::{
     Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, LastKnownStore, MetadataError, MetadataStore,
     Node, SessionWatch, Stat, Watch,
@@ -21,6 +20,7 @@ use super::outages::{COPY_WITH_ABSENCE, REMEMBERED};
 use super::settings::ClusterSettings;
 use crate::capacity::etcd::EtcdForecast;
 use crate::machine::Machine;
+use crate::metadata_command::{Access, reconcile_at_start};
 use crate::starting_store::Starting;
 
 /// The broker's open metadata stores. Stores with the same address share one connection.
@@ -62,11 +62,12 @@ fn others(known: &[String]) -> String {
 impl Stores {
     pub(super) async fn connect(
         cluster_settings: &ClusterSettings,
-        keys: &Keys,
+        access: Access<'_>,
         machine: &dyn Machine,
         starting: &Starting,
         is_node: bool,
     ) -> Result<Stores, StoresError> {
+        let keys = access.cluster;
         let options = ConnectOptions {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
             operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
@@ -105,8 +106,15 @@ impl Stores {
             found.map(|(_, store)| store.clone()).expect("each of them was opened above")
         };
         let (checking, root) = (Starting::default(), LedgersRoot::default());
-        let checked =
-            CheckedStore::for_client(checking.wrap(of(&cluster_settings.bookkeeper.store)), root.clone()).await?;
+        let checked = loop {
+            let store = of(&cluster_settings.bookkeeper.store);
+            let checked = CheckedStore::for_client(checking.wrap(store.clone()), root.clone()).await?;
+            if !checked.is_unreconciled().await.map_err(ContinuityError::from)? {
+                break checked;
+            }
+            // Each further bookie that accepts the store ends a checked one, so this is checked again afterwards.
+            Box::pin(reconcile_at_start(&store, access)).await;
+        };
         drop(checking);
         let of = |address: &Address| -> Arc<dyn MetadataStore> {
             starting.wrap(if *address == cluster_settings.bookkeeper.store { checked.clone() } else { of(address) })

@@ -15,6 +15,7 @@
 //! | `requests/<bookie>` | A process waits for this bookie's check. The bookie deletes the node if the check passes. |
 //! | `older` | A bookie found that the store went back in time. The value is its evidence. |
 //! | `accepted` | Rewritten whenever an operator accepts an older store. |
+//! | `unreconciled-1` | An older store was accepted, and lacks ledgers that bookies have. No garbage is collected, and no broker starts. |
 
 mod checked;
 mod claim;
@@ -52,7 +53,7 @@ pub enum ContinuityError {
     Cookie { path: String },
     #[error(
         "the metadata store went back in time: {evidence}. Nothing was deleted. Bring back the current store; or, to \
-         give up what was written since, stop all brokers and start every bookie once with --accept-older-store"
+         go on with this one, stop all brokers and start every bookie once with --accept-older-store"
     )]
     Older { evidence: String },
     #[error("an older metadata store was accepted while this process was running; start it again")]
@@ -75,6 +76,11 @@ pub enum ContinuityError {
 /// Returns the path of a node in the table above.
 pub fn node_path(cluster: &Cluster, name: &str) -> String {
     format!("{}/underreplication/hulse-{}/{name}", cluster.root, cluster.instance_id.as_deref().unwrap_or_default())
+}
+
+/// Returns the path of the node that exists until an accepted store has been reconciled with the bookies.
+pub fn unreconciled_path(cluster: &Cluster) -> String {
+    node_path(cluster, "unreconciled-1")
 }
 
 async fn read_text(store: &dyn MetadataStore, path: &str) -> Result<Option<String>, MetadataError> {

@@ -161,7 +161,8 @@ impl Collector {
         self.check_cluster().await?;
         // Local ledgers are listed before the metadata, because a ledger's metadata exists before its first entry.
         let stored = self.ledgers.ledgers();
-        if stored.is_empty() {
+        let unreconciled = crate::continuity::unreconciled_path(&self.cluster);
+        if stored.is_empty() || self.store.exists(&unreconciled).await.map_err(cannot_read(&unreconciled))? {
             self.candidates.clear();
             return Ok(0);
         }

@@ -43,6 +43,7 @@ impl ClusterVersion {
                 "An AMQP policy that is set from now on does not apply to a queue whose type lacks one of its keys.",
                 "A purge of an AMQP queue is refused while the dead letters of its overdue messages cannot be stored.",
                 "AMQP gets operator policies, patterns with look-around, virtual hosts of any name, and their deletion.",
+                "After --accept-older-store, brokers wait for all bookies, and recover what was written since the snapshot.",
             ],
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! A restore has four steps. [`Objects`] and [`Survey`] read what is stored, [`Plan`] decides without I/O, and
 //! [`restore`] writes. Ledgers that the [`Backup`] does not know are traced by their [labels](bookkeeper_proto::label).
+//! A store that was restored from a snapshot takes the same steps in place, as a [`Reconciliation`].
 //!
 //! The crate knows no command line and no configuration keys. Table tests are beside the code, and whole clusters are
 //! restored in `tests/e2e/clusters/test_metadata_restore.py`.
@@ -23,6 +24,7 @@ mod holding;
 mod moving;
 mod objects;
 mod plan;
+mod reconciling;
 mod restoring;
 mod survey;
 
@@ -34,6 +36,7 @@ pub use self::holding::{hold_namespace, namespace_to_hold};
 pub use self::moving::{MOVING, is_being_filled, move_into, rename_bookie};
 pub use self::objects::Objects;
 pub use self::plan::{Plan, PlanOptions};
+pub use self::reconciling::Reconciliation;
 pub use self::restoring::{check_target, restore};
 pub use self::survey::{Inventory, Survey, SurveyOptions};
 
@@ -63,6 +66,8 @@ pub enum Error {
         "cannot list what bookie {bookie} holds. Start it with `hulse bookie --without-metadata`; if it is lost or a Java bookie, add --without-bookie {bookie}"
     )]
     Bookie { bookie: BookieId, source: BookieError },
+    #[error("another process is reconciling the store with the bookies")]
+    Reconciling,
     #[error("the address of bookie {0} is unknown: add --bookie {0}=HOST:PORT, or --without-bookie {0}")]
     NoAddress(BookieId),
     #[error("bookie {0} has changed since the plan was made: stop all brokers, and repeat the restore")]

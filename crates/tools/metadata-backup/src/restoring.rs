@@ -1,10 +1,10 @@
 //! Writes a plan to an empty store, and moves every counter past the values that the lost store may have given out.
 
 use bookie_server::cluster::Cluster;
-use bookie_server::continuity::node_path;
-use bookkeeper_proto::LedgersRoot;
+use bookie_server::continuity::{node_path, unreconciled_path};
 use bookkeeper_proto::id_counter::IdCounter;
 use bookkeeper_proto::layout::INSTANCE_ID_PATH;
+use bookkeeper_proto::{BookieId, LedgersRoot};
 use bytes::Bytes;
 use managed_ledger::stored_list;
 use metadata::{Expected, MetadataStore};
@@ -52,25 +52,10 @@ pub async fn restore(
         store.delete_recursive(&format!("/{root}")).await?;
     }
     if let Some(first_new) = backup.first_new_ledger {
-        let held = survey.bookies.values().filter_map(|(_, ledgers)| ledgers.last()).map(|ledger| ledger.0);
-        let highest = held.chain(objects.new.keys().copied()).fold(first_new, i64::max);
-        // Counter 1 follows a first counter that was used up. Skipping it tells effectively-once functions that the ids
-        // from 2^30 on were never issued, so that they can number the new ledgers with those.
-        let high = if highest < 1 << 29 { 2 } else { (highest >> 32) + 1 };
-        nodes.insert(format!("{}/HOB-{high:010}", IdCounter::long_parent(&LedgersRoot::default())), Bytes::new());
-        nodes.remove(PRODUCER_IDS);
-        for (namespace, value) in below(&backup.nodes, SUBJECTS) {
-            let skipped = schemas::skip_subject_ids(value, SCHEMA_ID_MARGIN);
-            nodes.extend(skipped.map(|value| (format!("{SUBJECTS}/{namespace}"), value)));
-        }
+        skip_used_ids(store, &mut nodes, first_new, (backup, survey, objects), progress).await?;
+        // The new version stops the brokers that are still running.
         let accepted = make_current(&mut nodes, survey);
-        for (path, margin) in [(&*accepted, 1), (TRANSACTION_LOGS, COUNTER_MARGIN)] {
-            let target = backup.versions.get(path).unwrap_or(&0) + margin;
-            count_to(target, progress, async || Ok(store.put(path, Bytes::new(), Expected::Any).await?.version))
-                .await?;
-        }
-        // A producer with the name of an earlier one would have its messages dropped as duplicates.
-        count_to(backup.broker_starts + COUNTER_MARGIN, progress, async || count_broker_start(store).await).await?;
+        count_past(store, backup, &accepted, 1, progress).await?;
     }
     // Parents go first. No broker starts without its cluster, and no bookie without the instance id.
     let turn =
@@ -87,22 +72,74 @@ pub async fn restore(
     Ok(store.delete(RESTORING, Expected::Any).await?)
 }
 
-/// Lets the bookies that the plan has accounted for take the store for current; see [`bookie_server::continuity`]. Returns
-/// the path of the node whose new version stops the brokers that are still running.
+/// Moves every counter past the values that may have been given out since the backup.
+pub(crate) async fn skip_used_ids(
+    store: &dyn MetadataStore,
+    nodes: &mut Nodes,
+    first_new_ledger: i64,
+    (backup, survey, objects): (&Backup, &Survey, &Objects),
+    progress: Progress<'_>,
+) -> Result<(), Error> {
+    let held = survey.bookies.values().filter_map(|(_, ledgers)| ledgers.last()).map(|ledger| ledger.0);
+    let highest = held.chain(objects.new.keys().copied()).fold(first_new_ledger, i64::max);
+    // Counter 1 follows a first counter that was used up. Skipping it tells effectively-once functions that the ids
+    // from 2^30 on were never issued, so that they can number the new ledgers with those.
+    let high = if highest < 1 << 29 { 2 } else { (highest >> 32) + 1 };
+    nodes.insert(format!("{}/HOB-{high:010}", IdCounter::long_parent(&LedgersRoot::default())), Bytes::new());
+    nodes.remove(PRODUCER_IDS);
+    for (namespace, value) in below(&backup.nodes, SUBJECTS) {
+        let skipped = schemas::skip_subject_ids(value, SCHEMA_ID_MARGIN);
+        nodes.extend(skipped.map(|value| (format!("{SUBJECTS}/{namespace}"), value)));
+    }
+    count_past(store, backup, TRANSACTION_LOGS, COUNTER_MARGIN, progress).await?;
+    // A producer with the name of an earlier one would have its messages dropped as duplicates.
+    count_to(backup.broker_starts + COUNTER_MARGIN, progress, async || count_broker_start(store).await).await
+}
+
+/// Raises the version of a node to `margin` above that in the backup.
+async fn count_past(
+    store: &dyn MetadataStore,
+    backup: &Backup,
+    path: &str,
+    margin: i64,
+    progress: Progress<'_>,
+) -> Result<(), Error> {
+    let target = backup.versions.get(path).unwrap_or(&0) + margin;
+    count_to(target, progress, async || Ok(store.put(path, Bytes::new(), Expected::Any).await?.version)).await
+}
+
+pub(crate) fn cluster_with(instance_id: Option<&Bytes>) -> Cluster {
+    Cluster {
+        root: LedgersRoot::default(),
+        instance_id: instance_id.map(|id| String::from_utf8_lossy(id).into_owned()),
+    }
+}
+
+/// Lets the bookies that the plan has accounted for take the store for current. Returns the path of the node `accepted`.
 fn make_current(nodes: &mut Nodes, survey: &Survey) -> String {
-    let instance_id = nodes.get(INSTANCE_ID_PATH).map(|id| String::from_utf8_lossy(id).into_owned());
-    let cluster = Cluster { root: LedgersRoot::default(), instance_id };
+    let cluster = cluster_with(nodes.get(INSTANCE_ID_PATH));
+    raise_marks(nodes, &cluster, survey.bookies.keys(), survey);
+    nodes.remove(&node_path(&cluster, "older"));
+    nodes.remove(&unreconciled_path(&cluster));
+    node_path(&cluster, "accepted")
+}
+
+/// Gives these bookies and those that were left out a mark above their own; see [`bookie_server::continuity`].
+pub(crate) fn raise_marks<'a>(
+    nodes: &mut Nodes,
+    cluster: &Cluster,
+    bookies: impl Iterator<Item = &'a BookieId>,
+    survey: &'a Survey,
+) {
     // A bookie raises its mark about once a second, so the time is above it also after an earlier restore.
     let mark = Bytes::from(clock::unix().as_millis().to_string());
-    let marked = Vec::from_iter(below(nodes, &node_path(&cluster, "marks")).map(|(bookie, _)| bookie.to_owned()));
+    let marked = Vec::from_iter(below(nodes, &node_path(cluster, "marks")).map(|(bookie, _)| bookie.to_owned()));
     // A Java bookie has no mark, and brokers would wait for its answer if it got one.
-    for bookie in survey.bookies.keys().chain(survey.left_out.iter().filter(|bookie| marked.contains(&bookie.0))) {
-        nodes.insert(node_path(&cluster, &format!("marks/{bookie}")), mark.clone());
+    for bookie in bookies.chain(survey.left_out.iter().filter(|bookie| marked.contains(&bookie.0))) {
+        nodes.insert(node_path(cluster, &format!("marks/{bookie}")), mark.clone());
         // The plan has moved the offsets that may have been used.
-        nodes.remove(&node_path(&cluster, &format!("running/{bookie}")));
+        nodes.remove(&node_path(cluster, &format!("running/{bookie}")));
     }
-    nodes.remove(&node_path(&cluster, "older"));
-    node_path(&cluster, "accepted")
 }
 
 pub(crate) async fn count_to(

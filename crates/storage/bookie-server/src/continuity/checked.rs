@@ -73,6 +73,11 @@ impl CheckedStore {
         Self::open(inner, cluster, Role::Client { accepted }).await
     }
 
+    /// Whether the store was accepted although it is older, and has not been reconciled with the bookies yet.
+    pub async fn is_unreconciled(&self) -> Result<bool, MetadataError> {
+        self.inner.exists(&super::unreconciled_path(&self.cluster)).await
+    }
+
     /// Keeps checking, and returns when the process must stop. Another cluster's store is only refused, so that the
     /// process continues when its own is back.
     pub async fn until_older(&self) -> ContinuityError {

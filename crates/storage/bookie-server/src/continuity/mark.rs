@@ -7,14 +7,19 @@ use std::sync::Arc;
 use bookie::Storage;
 use bookkeeper_proto::id_counter::IdCounter;
 use bookkeeper_proto::identity::Claim;
+use bookkeeper_proto::label::LABEL_KEY_PATH;
 use bookkeeper_proto::{BookieId, LedgerId};
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore, Node};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::progress::{Doubt, Progress};
-use super::{ContinuityError, check_cluster, check_cluster_and_read, delete_if_present, node_path, read_text, text_of};
+use super::{
+    ContinuityError, check_cluster, check_cluster_and_read, delete_if_present, node_path, read_text, text_of,
+    unreconciled_path,
+};
 use crate::cluster::Cluster;
 use crate::garbage::LocalLedgers;
 
@@ -87,6 +92,17 @@ impl Mark {
             Err(ContinuityError::Older { evidence }) => evidence,
             other => return other,
         };
+        // Only Hulse's brokers reconcile, with labelled ledgers and topics in this store. Older ones would not wait for it.
+        let is_reconcilable = store.exists(LABEL_KEY_PATH).await?
+            && store.exists("/managed-ledgers").await?
+            && cluster_version::decode(store.get(cluster_version::NODE).await?.as_ref().map(|node| &node.value[..]))
+                .is_ok_and(|version| version >= ClusterVersion::V0_7);
+        if is_reconcilable {
+            match store.put(&unreconciled_path(&self.cluster), Bytes::new(), Expected::Absent).await {
+                Err(error) if !error.is_bad_version() => return Err(error.into()),
+                Ok(_) | Err(_) => {}
+            }
+        }
         let high = (self.highest_ledger().unwrap_or(0) >> 32) + 1;
         let counter = format!("{}/HOB-{high:010}", IdCounter::long_parent(&self.cluster.root));
         for path in [counter, node_path(&self.cluster, "accepted")] {
@@ -94,7 +110,11 @@ impl Mark {
         }
         self.raise(store).await?;
         delete_if_present(store, &node_path(&self.cluster, "older")).await?;
-        warn!(evidence, "accepted an older metadata store; ledgers that it does not know will be deleted");
+        if is_reconcilable {
+            warn!(evidence, "accepted an older metadata store; the first broker recovers what was written since");
+        } else {
+            warn!(evidence, "accepted an older metadata store; ledgers that it does not know will be deleted");
+        }
         Ok(())
     }
 
