@@ -272,6 +272,8 @@ def test_the_size_of_retention_holds_across_segments(configured):
     assert backlog(server) == 5
     assert server.call("POST", f"{CLASSIC}/x/subscription/s/skip_all")[0] == 204
     until(lambda: list(server.get(f"{SCALABLE}/x")["segments"]) == ["3", "4", "5"])
+    counted = re.compile(r'hulse_discarded_topics_total{.*reason="retention".*} 3\b')
+    until(lambda: counted.search(server.get("/metrics/", raw=True)), what="the count of the segments")
 
 
 @pytest.mark.long

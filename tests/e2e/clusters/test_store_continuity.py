@@ -5,13 +5,16 @@ import shutil
 import signal
 import subprocess
 
+import amqp_support as amqp
 import cluster
 import pulsar
 import pytest
 from bookies import Bookie
 from cluster_faults import freeze
 from hulse import BINARY, until
+from nodes import Nodes
 from pulsar_support import connected, read_all, send_each
+from restoring import metadata
 from test_auto_recovery import ENTRIES, AutoRecovery, shell, write
 
 pytestmark = pytest.mark.long
@@ -40,8 +43,9 @@ class ReplaceableStore:
         assert b"is ready" in started.process.stdout.readline(), started.log_text()
         return started
 
-    def broker(self):
-        self.processes.append(cluster.Broker(self.folder / f"process{len(self.processes)}", self.server.store))
+    def broker(self, **settings):
+        folder = self.folder / f"process{len(self.processes)}"
+        self.processes.append(cluster.Broker(folder, self.server.store, **settings))
         return self.processes[-1].start()
 
     def snapshot(self):
@@ -171,7 +175,61 @@ def test_an_older_store_is_refused_until_it_is_accepted(site, processes):
     accepting.stop()
     bookie.start()
     assert publish_ten(broker.start(), "b") > ledger
-    assert (read(broker, "early"), read(broker, "b")) == (["early"] * 10, ["b"] * 10)
+    assert [read(broker, topic) for topic in ("early", "a", "b")] == [["early"] * 10, ["a"] * 10, ["b"] * 10]
+
+
+def test_an_accepted_snapshot_keeps_the_jobs_whose_ledgers_were_thinned_since(site):
+    small = {"managedLedgerMaxEntriesPerLedger": 500, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
+    bookie, broker = site.bookie(), site.broker(**small, **amqp.listening())
+    jobs = [b"%1000d" % number for number in range(3000)]
+    with contextlib.closing(amqp.connect(broker)) as connection:
+        channel = amqp.confirming(connection)
+        channel.queue_declare("jobs", durable=True)
+        amqp.publish(channel, "jobs", *jobs)
+        first = broker.get(f"{TOPICS}/jobs/internalStats")["ledgers"][0]["ledgerId"]
+        snapshot = site.snapshot()
+        for number, (method, _, _) in zip(range(3000), channel.consume("jobs"), strict=False):
+            if number % 50:
+                channel.basic_ack(method.delivery_tag)
+        amqp.serve(channel)
+        until(lambda: not holds(bookie, first), 120, "the deletion of a thinned ledger")
+        for process in site.processes:
+            process.kill9()
+    site.replace_store(snapshot)
+
+    accepting = AcceptingBookie(bookie.folder, site.uri, **bookie.settings)
+    accepting.web = bookie.web
+    site.processes.append(accepting)
+    accepting.start()
+    with contextlib.closing(amqp.connect(broker.start())) as connection:
+        channel = connection.channel()
+        assert amqp.ready(channel, "jobs") >= 60
+        assert set(jobs[::50]) <= set(amqp.drain(channel, "jobs"))
+    assert "hulse-restored" in broker.get(f"{TOPICS}/jobs/subscriptions")
+
+
+def test_nodes_on_a_snapshot_delete_nothing_while_they_wait_for_a_lost_one(site):
+    nodes = Nodes(site.folder, site.server)
+    site.processes = nodes.all
+    first, second, lost = nodes.start(3, clusterName="test", gcWaitTime=200)
+    nodes.run("status", "--wait")
+    publish_ten(first, "early")
+    snapshot = site.snapshot()
+    publish_ten(first, "late")
+    for node in nodes.all:
+        node.kill9()
+    site.replace_store(snapshot)
+
+    for node in (first, second):
+        with open(node.log_path, "ab") as log:
+            node.process = subprocess.Popen([*node.command(), "--accept-older-store"], stdout=log, stderr=log)
+    for node in (first, second):
+        until(lambda at=node: "waiting to reconcile" in at.log_text(), 120, "the warning")
+    command = "reconcile", "--metadata-store", site.server.store, "--without-bookie", lost.id
+    assert "CREATE    topic persistent://public/default/late" in metadata(*command, "--yes")
+    assert "nothing to do" in metadata(*command)
+    until(first.healthy, 120, "the health check")
+    assert [read(first, topic) for topic in ("early", "late")] == [["early"] * 10, ["late"] * 10]
 
 
 @BOTH_STORES

@@ -4,13 +4,15 @@ import subprocess
 import tarfile
 
 import cluster
+import confluent_kafka
 import pulsar
 import pytest
 from bookies import OK, Bookie
 from harness import E2E
 from hulse import BINARY, until
+from kafka_support import client_options, produce
 from nodes import AFTER_A_FAULT, running_nodes
-from pulsar_support import connected
+from pulsar_support import connected, read_all
 from test_auto_recovery import tls
 from test_nodes import FEW_PARTITIONS, check_backlog, owner
 
@@ -72,6 +74,40 @@ def test_the_kill_of_one_node_takes_nothing(tmp_path):
             reader = client.create_reader("t", pulsar.MessageId.earliest)
             assert [int(reader.read_next(120_000).data()) for _ in range(50)] == list(range(50))
         assert stats(victim, "t")["possibleLosses"] == 0
+
+
+@pytest.mark.long
+def test_an_idempotent_producer_of_librdkafka_goes_on_after_a_lost_tail(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, *_ = nodes.start(3, "--kafka", **FEW_PARTITIONS)
+        nodes.announce("")
+        nodes.run("status", "--wait")
+        assert first.call("POST", POLICY, 1000)[0] == 204
+        with connected(first) as client:
+            client.subscribe("t", "s").close()
+        options = client_options(",".join(f"{node.host.address}:9092" for node in nodes.all))
+        producer = confluent_kafka.Producer(options | {"enable.idempotence": True, "linger.ms": 0})
+
+        def loses_a_tail():
+            """The last batch is confirmed from memory, unless a commit happens to follow it at once."""
+            for _ in range(5):
+                produce(producer, "t", [b"before"])
+            for node in nodes.all:
+                node.process.kill()
+            for node in nodes.all:
+                node.kill9()
+                node.start(wait=False)
+            answers = []
+            # The client retries this batch, and librdkafka would then not go on after UNKNOWN_PRODUCER_ID either.
+            producer.produce("t", b"after", on_delivery=lambda error, _: answers.append(error))
+            producer.flush(180)
+            assert answers == [None]
+            with connected(first) as client:
+                texts = read_all(client, "t")
+            assert texts[-1] == "after" and texts[-2] != "after"
+            return texts.count("before") < 5 * texts.count("after")
+
+        until(loses_a_tail, 600, "a lost tail")
 
 
 def test_a_crashed_bookie_that_cannot_connect_to_others_stays_in_doubt(tmp_path):

@@ -6,6 +6,7 @@ mod caps;
 mod closed_topics;
 mod due_messages;
 mod full_disks;
+mod inactivity;
 mod kafka;
 mod machines;
 mod mqtt;

@@ -20,6 +20,9 @@ pub(super) async fn protection(
         return Ok(None);
     }
     let grant = inner.router.grant(topic, Creation::Never).await?;
+    if grant.policies.for_topic(topic).is_in_doubt {
+        return Ok(Some("its policies are in doubt"));
+    }
     let own = [Scope::Local, Scope::Global].map(|scope| grant.policies.topic_policies(topic, scope));
     if grant.namespace.policies.inactive_topic_policies.is_some()
         || own.iter().flatten().any(|policies| policies.inactive_topic_policies.is_some())

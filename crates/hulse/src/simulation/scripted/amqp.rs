@@ -257,6 +257,8 @@ fn a_stream_keeps_its_newest_bytes_and_drops_what_is_too_old() {
         server.put(&topic("sized/unload"), ()).await;
         channel.publish("sized", [vec!["x".repeat(100_000); 3], numbers(0..20)].concat()).await;
         until_equal(async || (channel.ready("sized").await, channel.ready("aged").await), (21, 0)).await;
+        let discarded = async |reason| server.metric("hulse_discarded_entries_total", &[reason]).await;
+        assert_eq!([discarded("reason=\"queue_limit\"").await, discarded("reason=\"requested\"").await], [4.0, 0.0]);
         channel.limit_prefetch(100).await;
         channel.try_consume("sized", 0, json!({"x-stream-offset": "first"})).await.unwrap();
         assert_eq!(channel.delivery().await.content.headers["x-stream-offset"], 3);

@@ -302,6 +302,32 @@ fn a_power_loss_of_all_takes_only_the_stated_tail_and_says_so() {
 }
 
 #[test]
+fn an_idempotent_producer_goes_on_after_its_last_batches_are_lost() {
+    script(async || {
+        let servers = owner_first(start("--kafka", 1000).await, "t").await;
+        let mut kafka = servers[0].kafka().await;
+        for sequence in 0..20 {
+            kafka.try_produce_in_sequence("t", sequence).await.unwrap();
+        }
+        black_out(&servers).await;
+        Server::close_pulsar_clients().await;
+        let kept = servers[0].read("t").await.len();
+        assert!(kept < 20, "nothing was lost");
+
+        let servers = owner_first(servers, "t").await;
+        let mut kafka = servers[0].kafka().await;
+        assert!(kafka.try_produce_in_sequence("t", 20).await.is_err_and(|error| error.is_retriable()));
+        let offset = kafka.try_produce_in_sequence("t", 20).await.unwrap();
+        assert_eq!(kafka.try_produce_in_sequence("t", 20).await, Ok(offset));
+        // The loss explains only one gap.
+        for _ in 0..2 {
+            assert!(kafka.try_produce_in_sequence("t", 30).await.is_err());
+        }
+        assert_eq!(kafka.try_produce_in_sequence("t", 21).await, Ok(offset + 1));
+    });
+}
+
+#[test]
 fn no_cursor_is_stored_beyond_the_synced_entries() {
     script(async || {
         let servers = owner_first(start("", 1000).await, "t").await;

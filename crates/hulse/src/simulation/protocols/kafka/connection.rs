@@ -96,6 +96,12 @@ impl Connection {
         self.send_batch(topic, &records).await.unwrap();
     }
 
+    /// Sends one record as the idempotent producer 7.
+    pub(crate) async fn try_produce_in_sequence(&mut self, topic: &str, sequence: i32) -> Answer<i64> {
+        let record = record(None, Some(sequence.to_string().into()));
+        self.send_batch(topic, &[Record { producer_id: 7, producer_epoch: 0, sequence, ..record }]).await
+    }
+
     /// Sends one record with acks=0.
     pub(crate) async fn produce_without_answer(&mut self, topic: &str, value: &str) {
         let records = [record(None, Some(Bytes::copy_from_slice(value.as_bytes())))];

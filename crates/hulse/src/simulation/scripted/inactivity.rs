@@ -1,0 +1,96 @@
+//! What the deletion of inactive topics spares by default: dead letters, and what somebody has configured.
+
+use client::{OutgoingMessage, ProducerOptions};
+
+use crate::simulation::script::*;
+
+const CONFIGURED: [&str; 4] = ["granted", "limited", "typed", "with-properties"];
+
+async fn listed(server: &Server) -> Vec<String> {
+    let all = server.get("persistent/public/default").await;
+    let names = all.as_array().unwrap().iter().filter_map(|name| name.as_str()?.rsplit('/').next());
+    let mut names = Vec::from_iter(names.filter(|name| !name.starts_with("__")).map(str::to_owned));
+    names.sort();
+    names
+}
+
+/// Creates the topics [`CONFIGURED`] and `plain`, and publishes to each.
+async fn configure(server: &Server) {
+    server.put(&topic("with-properties"), json!({"team": "billing"})).await;
+    for name in ["granted", "limited", "typed", "plain"] {
+        server.put(&topic(name), ()).await;
+    }
+    server.post(&topic("granted/permissions/app"), ["produce"]).await;
+    server.post(&topic("limited/maxProducers"), 9).await;
+    server.post("schemas/public/default/typed/schema", json!({"type": "STRING", "schema": "", "properties": {}})).await;
+    for name in CONFIGURED.into_iter().chain(["plain"]) {
+        server.publish(name, ["any"]).await;
+    }
+}
+
+#[test]
+fn by_default_inactivity_deletes_no_topic_that_somebody_has_configured() {
+    script(async || {
+        let server = standalone("").await;
+        configure(&server).await;
+        wait(200 * SECOND).await;
+        assert_eq!(listed(&server).await, CONFIGURED);
+        assert_eq!(server.metric("hulse_discarded_topics_total", &["reason=\"inactive_topic\""]).await, 1.0);
+
+        server.put(&topic("created"), ()).await;
+        server.post("namespaces/public/default/autoTopicCreation", json!({"allowAutoTopicCreation": false})).await;
+        wait(200 * SECOND).await;
+        assert!(listed(&server).await.contains(&"created".to_owned()));
+    });
+}
+
+#[test]
+fn an_explicit_setting_deletes_configured_topics_too() {
+    for key in ["brokerDeleteInactiveTopicsEnabled=true", ""] {
+        script(async move || {
+            let server = standalone(key).await;
+            if key.is_empty() {
+                let policy = json!({"inactiveTopicDeleteMode": "delete_when_no_subscriptions",
+                    "maxInactiveDurationSeconds": 60, "deleteWhileInactive": true});
+                server.post("namespaces/public/default/inactiveTopicPolicies", policy).await;
+            }
+            configure(&server).await;
+            wait(200 * SECOND).await;
+            assert_eq!(listed(&server).await, [""; 0]);
+        });
+    }
+}
+
+#[test]
+fn unread_dead_letters_stay_for_a_week_also_across_a_restart() {
+    const KEPT: [&str; 4] = ["named-by-origin", "named-by-producer", "p-s-DLQ-partition-0", "t-s-DLQ"];
+    script(async || {
+        let server = standalone("brokerDeleteInactiveTopicsEnabled=true").await;
+        server.put(&topic("p-s-DLQ/partitions"), 1).await;
+        for name in ["t-s-DLQ", "p-s-DLQ", "plain"] {
+            server.publish(name, ["dead"]).await;
+        }
+        let options = ProducerOptions { name: Some("t-s-consumer-DLQ".to_owned()), ..ProducerOptions::default() };
+        server.pulsar().producer("named-by-producer", options).await.unwrap().publish(["dead"]).await;
+        let properties = vec![("REAL_TOPIC".to_owned(), "t".to_owned())];
+        let unbatched = ProducerOptions { batching: None, ..ProducerOptions::default() };
+        let producer = server.pulsar().producer("named-by-origin", unbatched).await.unwrap();
+        producer.send(OutgoingMessage { properties, ..message("dead") }).await.unwrap();
+        drop(producer);
+        Server::close_pulsar_clients().await;
+        skip(3 * DAY).await;
+        assert_eq!(listed(&server).await, KEPT);
+
+        server.crash().await;
+        for name in KEPT {
+            server.trim(name).await;
+        }
+        skip(3 * DAY).await;
+        for name in KEPT {
+            assert_eq!(server.read(name).await, ["dead"], "{name}");
+        }
+        Server::close_pulsar_clients().await;
+        skip(8 * DAY).await;
+        assert_eq!(listed(&server).await, [""; 0]);
+    });
+}
