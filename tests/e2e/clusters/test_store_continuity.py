@@ -7,6 +7,7 @@ import subprocess
 
 import amqp_support as amqp
 import cluster
+import pika
 import pulsar
 import pytest
 from bookies import Bookie
@@ -182,7 +183,8 @@ def test_an_accepted_snapshot_keeps_the_jobs_whose_ledgers_were_thinned_since(si
     small = {"managedLedgerMaxEntriesPerLedger": 500, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
     bookie, broker = site.bookie(), site.broker(**small, **amqp.listening())
     jobs = [b"%1000d" % number for number in range(3000)]
-    with contextlib.closing(amqp.connect(broker)) as connection:
+    # Closing fails, because the broker is killed while it has the unacknowledged jobs.
+    with contextlib.suppress(pika.exceptions.StreamLostError), contextlib.closing(amqp.connect(broker)) as connection:
         channel = amqp.confirming(connection)
         channel.queue_declare("jobs", durable=True)
         amqp.publish(channel, "jobs", *jobs)

@@ -19,8 +19,8 @@ use super::{ShardContext, Topic};
 use crate::options::TopicFlag;
 use crate::producing::Publish;
 
-/// The property in which Pulsar's clients name the topic that a dead letter comes from.
-const ORIGIN_PROPERTY: &str = "REAL_TOPIC";
+/// The properties in which Pulsar's clients say where a dead letter comes from. Go's adds to the second name.
+const ORIGIN_PROPERTIES: [&str; 2] = ["REAL_TOPIC", "ORIGIN_MESSAGE_ID"];
 
 impl Topic {
     /// To be called with each producer's first message.
@@ -75,7 +75,8 @@ fn has_dead_letter_name(topic: &TopicName) -> bool {
 fn is_dead_letter(topic: &TopicName, producer: &Producer, publish: &Publish) -> bool {
     let block = PayloadBlock::parse(publish.payload.clone()).ok();
     let metadata = || MessageMetadata::decode(block.as_ref()?.metadata().ok()?).ok();
-    has_dead_letter_name(topic)
-        || producer.name.ends_with("-DLQ")
-        || metadata().is_some_and(|one| one.properties.iter().any(|property| property.key == ORIGIN_PROPERTY))
+    let names_origin = |metadata: MessageMetadata| {
+        ORIGIN_PROPERTIES.iter().all(|name| metadata.properties.iter().any(|property| property.key.starts_with(name)))
+    };
+    has_dead_letter_name(topic) || producer.name.ends_with("-DLQ") || metadata().is_some_and(names_origin)
 }

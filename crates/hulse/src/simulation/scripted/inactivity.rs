@@ -72,7 +72,7 @@ fn unread_dead_letters_stay_for_a_week_also_across_a_restart() {
         }
         let options = ProducerOptions { name: Some("t-s-consumer-DLQ".to_owned()), ..ProducerOptions::default() };
         server.pulsar().producer("named-by-producer", options).await.unwrap().publish(["dead"]).await;
-        let properties = vec![("REAL_TOPIC".to_owned(), "t".to_owned())];
+        let properties = ["REAL_TOPIC", "ORIGIN_MESSAGE_ID"].map(|key| (key.to_owned(), "any".to_owned())).to_vec();
         let unbatched = ProducerOptions { batching: None, ..ProducerOptions::default() };
         let producer = server.pulsar().producer("named-by-origin", unbatched).await.unwrap();
         producer.send(OutgoingMessage { properties, ..message("dead") }).await.unwrap();
