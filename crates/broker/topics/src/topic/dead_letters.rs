@@ -8,48 +8,59 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use managed_ledger::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
+use policies::Effective;
 use prost::Message;
 use pulsar_proto::TopicName;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
-use tokio::sync::oneshot;
 
 use super::publishing::Producer;
-use super::{ShardContext, Topic};
+use super::subscriptions::Consuming;
+use super::{Topic, TopicLog};
 use crate::options::TopicFlag;
 use crate::producing::Publish;
 
 /// The properties in which Pulsar's clients say where a dead letter comes from. Go's adds to the second name.
 const ORIGIN_PROPERTIES: [&str; 2] = ["REAL_TOPIC", "ORIGIN_MESSAGE_ID"];
 
-impl Topic {
-    /// To be called with each producer's first message.
+/// What a topic shows to decide about its dead letters.
+pub(super) struct DeadLetters<'a> {
+    name: &'a TopicName,
+    policies: &'a Effective,
+    log: &'a TopicLog,
+    consuming: &'a Consuming,
+}
+
+impl<'a> DeadLetters<'a> {
+    pub(super) fn of(topic: &'a Topic) -> Self {
+        Self { name: &topic.name, policies: &topic.policies, log: &topic.ledger, consuming: &topic.consuming }
+    }
+
+    /// Returns the settings that a topic needs from now on, if a producer's first message is a dead letter that nothing
+    /// keeps yet.
     #[cold]
-    pub(super) fn note_first_message(&mut self, key: u64, publish: &Publish, ctx: &mut ShardContext<'_>) {
-        let least = ctx.env.config.dead_letter_retention;
+    pub(super) fn config_for(
+        &self,
+        producer: &Producer,
+        first: &Publish,
+        least: Duration,
+    ) -> Option<Arc<ManagedLedgerConfig>> {
         let is_exposed = !least.is_zero()
             && self.policies.log.is_none()
-            && !self.ledger.has(TopicFlag::DeadLetters)
+            && !self.log.has(TopicFlag::DeadLetters)
             && !self.consuming.subscriptions.values().any(|subscription| subscription.durable);
-        if is_exposed
-            && let Some(log) = self.ledger.managed()
-            && self.publishing.producers.get(&key).is_some_and(|one| is_dead_letter(&self.name, one, publish))
-        {
-            let config = with_least_retention(log.config(), least);
-            self.ledger.set_config(config);
-            // The result is ignored. If the write fails, the topic is opened again, and the producer begins anew.
-            self.change_properties(TopicFlag::DeadLetters.to_changes(), oneshot::channel().0, ctx);
-        }
+        let log = self.log.managed().filter(|_| is_exposed && is_dead_letter(self.name, producer, first))?;
+        Some(with_least_retention(log.config(), least))
     }
 
     /// Returns the entries of a dead letter topic that no subscription has acknowledged, while it has no consumer.
-    pub(super) fn unread_dead_letters(&self) -> u64 {
-        let is_watched = !self.consuming.consumers.is_empty() || self.policies.log.is_some();
-        if is_watched || !(has_dead_letter_name(&self.name) || self.ledger.has(TopicFlag::DeadLetters)) {
+    pub(super) fn unread(&self) -> u64 {
+        let is_read = !self.consuming.consumers.is_empty() || self.policies.log.is_some();
+        if is_read || !(has_dead_letter_name(self.name) || self.log.has(TopicFlag::DeadLetters)) {
             return 0;
         }
-        let backlogs = self.consuming.subscriptions.values().map(|one| self.backlogs().entries(one));
-        backlogs.min().unwrap_or_else(|| self.ledger.stats().entries)
+        let backlogs = self.consuming.subscriptions.values().map(|one| self.log.backlog_entries(one.cursor));
+        backlogs.min().unwrap_or_else(|| self.log.stats().entries)
     }
 }
 

@@ -238,7 +238,10 @@ impl Topic {
             return;
         }
         let Some(limit) = self.deletion_delay(ctx) else { return };
-        let Ok(permit) = self.permit(Reason::InactiveTopic { inactive, limit }) else { return };
+        let Ok(permit) = self.consuming.permit(&self.name, &self.policies, Reason::InactiveTopic { inactive, limit })
+        else {
+            return;
+        };
         // If too many deletions are in progress, this topic waits for the next check. Disposable topics may be
         // created faster than that would delete them, so they wait only for their next tick.
         self.maintenance.idleness.is_due = self.ledger.has(TopicFlag::Disposable);
@@ -249,7 +252,7 @@ impl Topic {
             topic: self.name.clone(),
             closed,
             permit,
-            contents: self.contents(),
+            contents: self.ledger.contents(),
             has_properties,
         });
         self.close_for_deletion(reply, ctx);

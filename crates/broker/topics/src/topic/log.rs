@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bookkeeper_proto::AddDone;
+use managed_ledger::discarding::Unit;
 use managed_ledger::{
     Ack, CloseError, CursorId, CursorStats, Effect, Effects, Entry, Event, ManagedLedger, ManagedLedgerConfig,
     NewCursor, NewEntry, Now, Position, Read, ReadError, ReadLimit, Scanned, Stats, TrimKeeps,
@@ -410,6 +411,12 @@ impl TopicLog {
 
     pub(super) fn has(&self, flag: TopicFlag) -> bool {
         self.property(flag.key()).is_some()
+    }
+
+    /// Returns what a deletion of the topic discards.
+    pub(super) fn contents(&self) -> [(Unit, u64); 3] {
+        let stored = self.stats();
+        [(Unit::Topics, 1), (Unit::Entries, stored.entries), (Unit::Bytes, stored.bytes)]
     }
 
     pub(super) fn property(&self, key: &str) -> Option<&str> {

@@ -56,7 +56,7 @@ use std::sync::Arc;
 use bookkeeper_proto::{AddDone, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
 use ledger::ErrorChain;
-use managed_ledger::discarding::{DiscardCounts, Unit};
+use managed_ledger::discarding::DiscardCounts;
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, WriteFailure};
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
@@ -541,19 +541,13 @@ impl Topic {
                 if let (false, Err(error)) = (force, self.followers.replication.check_no_backlog()) {
                     return drop(reply.send(Err(error)));
                 }
-                match self.permit(reason) {
-                    Ok(permit) => ctx.env.discards.add(permit, &self.contents()),
+                match self.consuming.permit(&self.name, &self.policies, reason) {
+                    Ok(permit) => ctx.env.discards.add(permit, &self.ledger.contents()),
                     Err(error) => return drop(reply.send(Err(error))),
                 }
                 self.close_for_deletion(reply, ctx);
             }
         }
-    }
-
-    /// Returns what a deletion of the topic discards.
-    fn contents(&self) -> [(Unit, u64); 3] {
-        let stored = self.ledger.stats();
-        [(Unit::Topics, 1), (Unit::Entries, stored.entries), (Unit::Bytes, stored.bytes)]
     }
 
     /// Closes the topic, and replies with what deletes it. The caller has a permit.

@@ -266,7 +266,7 @@ impl Topic {
 
     /// Acknowledges the whole backlog, other than what the consumers of a work queue hold.
     pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
-        let permit = match self.permit(Reason::Requested) {
+        let permit = match self.consuming.permit(&self.name, &self.policies, Reason::Requested) {
             Ok(permit) => permit,
             Err(error) => return drop(reply.send(Err(error))),
         };
@@ -303,7 +303,7 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let permit = match self.permit(Reason::Requested) {
+        let permit = match self.consuming.permit(&self.name, &self.policies, Reason::Requested) {
             Ok(permit) => permit,
             Err(error) => return drop(reply.send(Err(error))),
         };
@@ -339,7 +339,7 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) -> Option<u64> {
-        let permit = match self.permit(reason) {
+        let permit = match self.consuming.permit(&self.name, &self.policies, reason) {
             Ok(permit) => permit,
             Err(error) => {
                 drop(reply.send(Err(error)));

@@ -20,6 +20,7 @@ use small_collections::{OnDemand, SmallMap};
 use tokio::sync::oneshot;
 
 use self::access::Access;
+use super::dead_letters::DeadLetters;
 use super::followers::Followers;
 use super::followers::replication::shadows;
 use super::followers::time_indexing::EntryTimes;
@@ -31,7 +32,7 @@ use super::{Rates, ShardContext, State, Topic, answer};
 use crate::formats::time_index::ALL_NOTED;
 use crate::idempotence::Sequencing;
 use crate::moves::{MoveEnd, Moved};
-use crate::options::PublishOptions;
+use crate::options::{PublishOptions, TopicFlag};
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
@@ -363,8 +364,14 @@ impl Topic {
                 one.on_copy(token, &publish.payload, topic, ctx)
             });
         }
-        if is_first {
-            self.note_first_message(key, &publish, ctx);
+        if is_first
+            && let Some(producer) = self.publishing.producers.get(&key)
+            && let Some(config) =
+                DeadLetters::of(self).config_for(producer, &publish, ctx.env.config.dead_letter_retention)
+        {
+            self.ledger.set_config(config);
+            // The result is ignored. If the write fails, the topic is opened again, and the producer begins anew.
+            self.change_properties(TopicFlag::DeadLetters.to_changes(), oneshot::channel().0, ctx);
         }
         if publish.deliver_at_ms > 0 {
             self.maintenance.longest_delay.note(publish.deliver_at_ms, self.policies.message_ttl, ctx.now.unix_ms);

@@ -6,6 +6,7 @@
 use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use managed_ledger::discarding::{Gate, Permit, Reason};
 use policies::Effective;
+use pulsar_proto::TopicName;
 
 use super::subscriptions::Consuming;
 use super::{ShardContext, Topic};
@@ -20,20 +21,25 @@ impl Consuming {
     pub(super) fn gate(&self, policies: &Effective) -> Gate {
         Gate::default().in_doubt_if(policies.is_in_doubt).held_if(self.is_held())
     }
-}
 
-impl Topic {
     /// Asks the topic's gate, in the step that discards.
-    pub(super) fn permit(&self, reason: Reason) -> Result<Permit, BrokerError> {
-        self.consuming.gate(&self.policies).pass(self.name.as_str(), reason).ok_or_else(|| {
-            let (topic, label) = (&self.name, reason.kind().label());
+    pub(super) fn permit(
+        &self,
+        topic: &TopicName,
+        policies: &Effective,
+        reason: Reason,
+    ) -> Result<Permit, BrokerError> {
+        self.gate(policies).pass(topic.as_str(), reason).ok_or_else(|| {
+            let label = reason.kind().label();
             let message = format!(
                 "topic {topic} discards nothing for `{label}` while it is restored or its policies are in doubt"
             );
             BrokerError::new(BrokerErrorKind::PreconditionFailed, message)
         })
     }
+}
 
+impl Topic {
     /// Lets the labels of ledgers record the number of partitions, from which a restore recovers it.
     pub(crate) fn note_partitions(&mut self, partitions: u32, ctx: &mut ShardContext<'_>) {
         if let Some(log) = self.ledger.managed_mut() {

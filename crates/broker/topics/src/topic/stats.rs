@@ -7,6 +7,7 @@ use broker_types::{iso, iso_opt};
 use managed_ledger::{CursorId, ManagedLedger, Now, Position, Stats, WriteState};
 
 use super::backlog_quota::bytes_after;
+use super::dead_letters::DeadLetters;
 use super::followers::{Followers, is_reserved};
 use super::publishing::Publishing;
 use super::rates::{Rates, Window};
@@ -381,7 +382,7 @@ impl Topic {
         }
         let storage = self.ledger.stats();
         TopicMetrics {
-            unread_dead_letters: self.unread_dead_letters(),
+            unread_dead_letters: DeadLetters::of(self).unread(),
             delay_beyond_ttl: self.maintenance.longest_delay.beyond(self.policies.message_ttl, now.unix_ms),
             topic: self.name.to_string(),
             producers: self.publishing.local_producers().count() as u64,

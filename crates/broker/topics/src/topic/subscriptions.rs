@@ -460,7 +460,7 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let permit = match self.permit(reason) {
+        let permit = match self.consuming.permit(&self.name, &self.policies, reason) {
             Ok(permit) => permit,
             Err(error) => return drop(reply.send(Err(error))),
         };

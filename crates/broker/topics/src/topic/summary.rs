@@ -4,6 +4,7 @@ use managed_ledger::Now;
 use serde::{Deserialize, Serialize};
 
 use super::Topic;
+use super::dead_letters::DeadLetters;
 use crate::stats::Backlog;
 
 /// The main figures of one topic, or the sum of several. The serialized field names are a public interface.
@@ -94,7 +95,7 @@ impl Topic {
             replication_backlog: replicators.values().map(|one| one.replication_backlog).sum(),
             has_fault: self.followers.compaction.has_failed()
                 || self.ledger.has_recent_loss(now)
-                || self.unread_dead_letters() > 0
+                || DeadLetters::of(self).unread() > 0
                 || self.maintenance.longest_delay.beyond(self.policies.message_ttl, now.unix_ms).is_some(),
             ..TopicSummary::default()
         }
