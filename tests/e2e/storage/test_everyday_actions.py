@@ -1,4 +1,4 @@
-"""Ordinary steps of real clients and operators take nothing that their author did not mean. The timers are simulated."""
+"""Ordinary steps of real clients and operators take nothing that their author did not mean."""
 
 import pulsar
 import pytest
