@@ -272,6 +272,7 @@ impl Message {
             is_chunk: false,
             sequencing: Default::default(),
             times: None,
+            deliver_at_ms: 0,
             transaction: None,
         }
     }
