@@ -1,6 +1,6 @@
-//! What the deletion of inactive topics spares by default: dead letters, and what somebody has configured.
+//! What inactivity spares by default, and the conditions that report messages which are about to go unread.
 
-use client::{OutgoingMessage, ProducerOptions};
+use client::{ConsumerOptions, InitialPosition, OutgoingMessage, ProducerOptions};
 
 use crate::simulation::script::*;
 
@@ -92,5 +92,49 @@ fn unread_dead_letters_stay_for_a_week_also_across_a_restart() {
         Server::close_pulsar_clients().await;
         skip(8 * DAY).await;
         assert_eq!(listed(&server).await, [""; 0]);
+    });
+}
+
+/// Returns the topic for which a condition is open.
+async fn reported(server: &Server, condition: &str) -> Value {
+    wait(5 * SECOND).await;
+    server.get("alerts").await["alerts"][condition]["worst"][0]["topic"].take()
+}
+
+#[test]
+fn dead_letters_are_a_condition_until_they_are_consumed() {
+    script(async || {
+        let (server, condition) = (standalone("").await, "HulseDeadLettersUnread");
+        for name in ["t-s-DLQ", "plain"] {
+            server.publish(name, ["dead"]).await;
+        }
+        assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
+        let options = ConsumerOptions { initial_position: InitialPosition::Earliest, ..ConsumerOptions::default() };
+        server.subscribe_with("t-s-DLQ", "s", options).await.close().await;
+        assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
+        let consumer = server.subscribe("t-s-DLQ", "s").await;
+        assert_eq!(consumer.take(1).await, ["dead"]);
+        consumer.close().await;
+        assert_eq!(reported(&server, condition).await, Value::Null);
+    });
+}
+
+#[test]
+fn a_delay_beyond_the_ttl_is_a_condition_until_the_ttl_is_raised() {
+    script(async || {
+        let (server, condition) = (standalone("").await, "HulseDelaysExceedTtl");
+        let set_ttl = async |ttl: Duration| server.post("namespaces/public/default/messageTTL", ttl.as_secs()).await;
+        server.subscribe("t", "s").await.close().await;
+        let producer = server.producer("t").await;
+        let deliver_at_ms = Some(unix_ms() + DAY.as_millis() as u64);
+        producer.send(OutgoingMessage { deliver_at_ms, ..message("tomorrow") }).await.unwrap();
+        assert_eq!(reported(&server, condition).await, Value::Null);
+        set_ttl(60 * SECOND).await;
+        assert_eq!(reported(&server, condition).await, "persistent://public/default/t");
+        // The message has expired by then.
+        wait(400 * SECOND).await;
+        assert_eq!(reported(&server, condition).await, "persistent://public/default/t");
+        set_ttl(2 * DAY).await;
+        assert_eq!(reported(&server, condition).await, Value::Null);
     });
 }
