@@ -379,6 +379,13 @@ impl Connection {
             self.on_done(session, done);
             has_news = true;
         }
+        if let Poll::Ready(published) = session.poll_overdue_wills(cx) {
+            // The messages behind the will fail with it, as they would behind another message.
+            if let (Err(error), true) = (published, self.publishing.has_queued()) {
+                self.give_up(&error);
+            }
+            has_news = true;
+        }
         has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.poll_routed(session, cx);
         while session.successor.is_none()
             && let Poll::Ready(notice) = session.inbox.poll_recv(cx)

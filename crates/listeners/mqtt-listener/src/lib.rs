@@ -21,7 +21,8 @@
 //! | rights by topic filter | `acl`, `session::acl_changes` |
 //! | how properties map to those of a message | `mapping` |
 //! | CONNECT, authentication, relaying | `handshake` |
-//! | takeover, expiry, wills | `session` |
+//! | takeover, expiry | `session` |
+//! | wills | `session::wills` |
 //! | what a session takes from its tenant | `session::share` |
 //! | PUBLISH from a client | `connection::publishing`, and `appending` for QoS 2 |
 //! | SUBSCRIBE, and PUBLISH to a client | `connection::subscribing`, `connection::feeds`, `connection::delivering` |

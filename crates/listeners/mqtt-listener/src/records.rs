@@ -55,7 +55,7 @@ pub(crate) struct Actor {
 /// What decides when a session ends and when its will is due.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Whether the session was created to outlive a connection. Otherwise it is stored only for its will and its
+    /// Whether the session was created to outlive a connection. Otherwise it is stored only for its wills and its
     /// shared filters.
     pub(crate) is_persistent: bool,
     /// Whether the Pulsar subscriptions of a session without a role have a prefix before the client id. Only those that
@@ -68,6 +68,8 @@ pub(crate) struct Header {
     /// `None` while the client is connected.
     pub(crate) disconnected_ms: Option<u64>,
     pub(crate) will: Option<Box<Will>>,
+    /// The wills of earlier connections that are due and not stored yet, oldest first.
+    pub(crate) overdue_wills: Box<[Will]>,
     /// The tenant that the session is charged to, which may be `NO_TENANT`. `None` until it has a will, a filter or a
     /// flight.
     pub(crate) tenant: Option<Arc<str>>,

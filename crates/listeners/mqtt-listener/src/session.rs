@@ -9,6 +9,7 @@ mod lending;
 mod rerouting;
 mod share;
 pub(crate) mod view;
+mod wills;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use self::journal::Journal;
 pub(crate) use self::lending::Loan;
 pub(crate) use self::rerouting::MAX_OWN_TOPICS;
 pub(crate) use self::share::{Accounts, NO_ROOM, Share};
+use self::wills::WillAttempt;
 use crate::appending::Incoming;
 use crate::calls;
 use crate::connection::{Cause, Connection, Served};
@@ -71,6 +73,7 @@ pub(crate) struct Session {
     pub(crate) newest_filter_ms: u64,
     pub(crate) flights: Flights<Incoming, Publish>,
     pub(crate) journal: Journal,
+    will_attempt: Option<WillAttempt>,
     share: Share,
 }
 
@@ -151,6 +154,7 @@ impl Session {
             newest_filter_ms: 0,
             flights: Flights::new(false, random::value()),
             journal: Journal::new(shared, partition),
+            will_attempt: None,
             share: Share::new(shared, NO_TENANT, false, 0),
         })
     }
@@ -326,14 +330,10 @@ impl Session {
             .collect()
     }
 
-    /// Removes the will, the filters and the deliveries in deleted namespaces. A session that loses its last filter
+    /// Removes the wills, the filters and the deliveries in deleted namespaces. A session that loses its last filter
     /// ends, which tells its client to subscribe again.
     pub(crate) fn forget(&mut self, deleted: &Arc<DeletedNamespaces>) {
-        let will = self.header.as_ref().and_then(|header| header.will.as_ref());
-        let target = will.and_then(|will| self.shared.settings.scope.split(&will.publish.topic));
-        if target.is_some_and(|(scope, _)| deleted.contains(&scope.namespace)) {
-            self.forget_will();
-        }
+        self.forget_wills_in(deleted);
         let feeds = self.flights.feeds().filter(|feed| deleted.contains(&feed.topic.namespace()));
         for feed in feeds.cloned().collect::<Vec<_>>() {
             self.apply(Event::FeedRemoved(feed), &mut Vec::new());
@@ -454,14 +454,10 @@ impl Session {
         }
     }
 
-    /// Publishes a will that is due, and ends a session that the new connection does not continue.
+    /// Settles a will that is due, and ends a session that the new connection does not continue.
     async fn end_absence(&mut self, connect: &Connect) -> Result<(), BrokerError> {
-        let now_ms = now_ms();
-        let end = self.expiry_reason(now_ms).or(connect.is_clean.then_some(discarding::Reason::Requested));
-        if self.will_due_ms().is_some_and(|due_ms| end.is_some() || due_ms <= now_ms) {
-            self.publish_will().await?;
-            self.forget_will();
-        }
+        let end = self.expiry_reason(now_ms()).or(connect.is_clean.then_some(discarding::Reason::Requested));
+        self.settle_will(end.is_some()).await?;
         if let Some(reason) = end { self.discard(reason).await } else { Ok(()) }
     }
 
@@ -474,7 +470,9 @@ impl Session {
     ) -> Result<bool, BrokerError> {
         // A repeated request for a loan may find the session that it has created.
         let has_state = !self.subscriptions.is_empty() || self.flights.removals().next().is_some();
-        let is_present = self.header.as_ref().is_some_and(|header| header.connection != connection || has_state);
+        let has_ended = self.has_overdue_wills() && !self.is_persistent();
+        let is_present =
+            !has_ended && self.header.as_ref().is_some_and(|header| header.connection != connection || has_state);
         let expiry_s = match connect.version {
             Version::V5 => connect.properties.number(Id::SessionExpiry).unwrap_or(0),
             Version::V31 | Version::V311 if connect.is_clean => 0,
@@ -502,6 +500,7 @@ impl Session {
             roles: roles.filter(|list| Some(*list) != self.key.role.as_deref()).map(Arc::from),
             disconnected_ms: None,
             will,
+            overdue_wills: self.overdue_wills().into(),
             tenant,
             connection,
             reading: self.header.as_ref().map(|header| header.reading).unwrap_or_default(),
@@ -518,7 +517,8 @@ impl Session {
         find_topics(&self.shared, unrouted(&mut self.subscriptions, is_routed), &self.handle, includes_exact).await
     }
 
-    /// Ends the session: its Pulsar subscriptions and its records are removed.
+    /// Ends the session: its Pulsar subscriptions and its records are removed. Its overdue wills stay, in the header of an
+    /// expired session.
     async fn discard(&mut self, reason: discarding::Reason) -> Result<(), BrokerError> {
         if let Some(header) = self.header.as_mut().filter(|header| header.is_persistent) {
             // If this is interrupted, the next owner finds an expired session and starts over.
@@ -548,7 +548,10 @@ impl Session {
         for filter in filters {
             self.unsubscribe(&filter);
         }
-        self.header = None;
+        self.header = self.header.take().filter(|header| !header.overdue_wills.is_empty()).map(|ended| {
+            let Header { roles, disconnected_ms, overdue_wills, tenant, .. } = ended;
+            Header { roles, disconnected_ms, overdue_wills, tenant, ..Header::default() }
+        });
         self.record_header();
         self.flush().await?;
         (self.flights, self.journal) = (Flights::new(false, 0), Journal::new(&self.shared, self.partition.clone()));
@@ -567,6 +570,7 @@ impl Session {
 
     fn must_survive(&self) -> bool {
         self.header.as_ref().is_some_and(|header| header.is_persistent || header.will.is_some())
+            || self.has_overdue_wills()
             || self.has_shared_filter()
     }
 

@@ -44,6 +44,7 @@ impl ClusterVersion {
                 "A purge of an AMQP queue is refused while the dead letters of its overdue messages cannot be stored.",
                 "AMQP gets operator policies, patterns with look-around, virtual hosts of any name, and their deletion.",
                 "After --accept-older-store, brokers wait for all bookies, and recover what was written since the snapshot.",
+                "An MQTT client can reconnect while its will cannot be stored, as on a full disk.",
             ],
         }
     }

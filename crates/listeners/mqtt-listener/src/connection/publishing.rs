@@ -581,7 +581,10 @@ impl Connection {
     /// Ready with whether the message may be published. Otherwise it has started what finds out.
     fn prepare(&mut self, session: &Session, publish: &Publish) -> Poll<Result<(), Failure>> {
         self.check_content(publish)?;
-        if !self.publishing.is_drained(session) || self.rules.is_moving(&publish.topic, &self.shared.settings.scope) {
+        if session.has_overdue_wills()
+            || !self.publishing.is_drained(session)
+            || self.rules.is_moving(&publish.topic, &self.shared.settings.scope)
+        {
             return Poll::Pending;
         }
         let reply =

@@ -132,12 +132,14 @@ impl Contents {
                     tenant,
                     connection,
                     reading,
+                    overdue_wills,
                 } = parsed(value)?;
                 let reading = *[Reading::Own, Reading::Leaving, Reading::Routed].get(reading as usize)?;
                 let will = match will {
                     Some(packet) => Some(Will::decode(will_delay_s, packet)?),
                     None => None,
                 };
+                let overdue_wills = overdue_wills.into_iter().map(|packet| Some(*Will::decode(0, packet)?));
                 let (tenant, roles) = (tenant.map(Arc::from), roles.map(Arc::from));
                 session.header = Header {
                     is_persistent,
@@ -146,6 +148,7 @@ impl Contents {
                     roles,
                     disconnected_ms,
                     will,
+                    overdue_wills: overdue_wills.collect::<Option<_>>()?,
                     tenant,
                     connection,
                     reading,

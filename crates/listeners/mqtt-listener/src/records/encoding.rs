@@ -25,6 +25,7 @@ impl SessionKey {
             disconnected_ms: header.disconnected_ms,
             will: header.will.as_deref().map(Will::encode),
             will_delay_s: header.will.as_ref().map_or(0, |will| will.delay_s),
+            overdue_wills: header.overdue_wills.iter().map(Will::encode).collect(),
             has_prefix: header.has_prefix,
             tenant: header.tenant.as_deref().map(str::to_owned),
             connection: header.connection,

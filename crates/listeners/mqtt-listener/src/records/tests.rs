@@ -61,6 +61,23 @@ fn golden_bytes() {
 }
 
 #[test]
+fn golden_header_with_overdue_wills() {
+    let key = SessionKey { role: None, client_id: "c".into() };
+    let will = |payload: &'static str| {
+        let publish =
+            Publish { qos: QoS::AtLeastOnce, topic: "w".into(), payload: payload.into(), ..Publish::default() };
+        Will { delay_s: 0, publish }
+    };
+    let header = Header { overdue_wills: [will("x"), will("y")].into(), ..Header::default() };
+    let golden: &[u8] = b"\x08\0\x52\x09\x32\x07\0\x01w\0\x01\0x\x52\x09\x32\x07\0\x01w\0\x01\0y";
+    let record = key.header(Some(&header));
+    assert_eq!(record.value.as_deref(), Some(golden));
+    let mut contents = Contents::default();
+    contents.add(&record.key, golden.into()).unwrap();
+    assert_eq!(contents.sessions[&key].header, header);
+}
+
+#[test]
 fn golden_records_of_a_routed_session() {
     let (key, topic) = (SessionKey { role: None, client_id: "c".into() }, TopicName::parse("a/b/c").unwrap());
     let header = Header { reading: Reading::Routed, ..Header::default() };

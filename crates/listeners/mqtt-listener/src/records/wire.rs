@@ -79,6 +79,9 @@ pub(super) struct HeaderValue {
     pub(super) connection: u64,
     #[prost(uint32, tag = 9)]
     pub(super) reading: u32,
+    /// Each is encoded like `will`.
+    #[prost(bytes = "bytes", repeated, tag = 10)]
+    pub(super) overdue_wills: Vec<Bytes>,
 }
 
 #[derive(Message)]

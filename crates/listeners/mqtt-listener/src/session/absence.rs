@@ -5,27 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::discarding::Reason;
-use broker::api::{BrokerError, InitialPosition, NO_TENANT, Peer, SubscriptionType};
+use broker::api::{InitialPosition, NO_TENANT, Peer, SubscriptionType};
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use gateway::{LinkEvent, Links, ProducerOptions, new_consumer, now_ms};
-use mqtt_proto::Publish;
-use tracing::{debug, info};
+use gateway::{LinkEvent, Links, new_consumer, now_ms};
+use tracing::debug;
 
 use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, find_topics, start_since, unrouted};
-use crate::calls::{self, RetainedMessage};
 use crate::flights::Event;
-use crate::listener::{OwnOutbox, Shared};
-use crate::refusal::{is_transient, unavailable};
-use crate::routing::Destination;
+use crate::listener::OwnOutbox;
+use crate::refusal::is_transient;
 use crate::subscription_names;
 use crate::topic_index::NewTopic;
 
-const RETRY_DELAY_MS: u64 = 2000;
-
-/// For how long a will waits while a change of the rules moves its name.
-const MOVE_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const RETRY_DELAY_MS: u64 = 2000;
 
 /// The longest sleep, so that a change of the wall clock is noticed.
 const LONGEST_SLEEP_MS: u64 = 3_600_000;
@@ -49,7 +43,6 @@ impl Session {
             }
         }
         let (mut queued, mut reserving) = (VecDeque::<Reservation>::new(), FuturesUnordered::new());
-        let mut will: Option<BoxFuture<'static, Result<(), BrokerError>>> = None;
         // After a restart, and after a connection that has ended early, a topic may lack the subscription.
         let mut must_search = self.is_persistent() && std::mem::take(&mut self.may_lack_subscriptions);
         let (mut retry_ms, mut rule_changes, shared) = (0, Vec::new(), Arc::clone(&self.shared));
@@ -63,11 +56,6 @@ impl Session {
                 return None;
             };
             if self.successor.is_some() {
-                if let Some(will) = will
-                    && will.await.is_ok()
-                {
-                    self.forget_will();
-                }
                 self.may_lack_subscriptions = true;
                 return self.successor.take();
             }
@@ -78,11 +66,11 @@ impl Session {
                 continue;
             }
             let now_ms = now_ms();
-            let due_ms = self.will_due_ms().or(self.expires_ms()).filter(|_| will.is_none());
+            let due_ms = self.next_will_ms().or(self.expires_ms()).filter(|_| self.will_attempt.is_none());
             let is_due = due_ms.is_some_and(|due_ms| due_ms <= now_ms);
             if retry_ms <= now_ms && is_due {
-                let outcome = if self.will_due_ms().is_some() {
-                    will = Some(self.publish_will());
+                let outcome = if self.next_will_ms().is_some() {
+                    self.will_attempt = Some(self.attempt_will());
                     Ok(())
                 } else {
                     (queued, reserving, must_search) = Default::default();
@@ -159,7 +147,6 @@ impl Session {
                     Notice::Deleted(deleted) => {
                         self.forget(&deleted);
                         queued.retain(|(new, _)| !deleted.contains(&new.topic.namespace()));
-                        will = will.filter(|_| self.will_due_ms().is_some());
                     }
                     Notice::Rules(change) => {
                         must_search |= self.is_persistent() && !self.mapped_by(&shared.rules()).is_empty();
@@ -168,11 +155,20 @@ impl Session {
                     Notice::Closed | Notice::Dismissed(_) => return None,
                     Notice::Order(order) => _ = self.obey(order, None),
                 },
-                Some(published) = OptionFuture::from(will.as_mut()) => {
-                    will = None;
-                    match published {
-                        Ok(()) => self.forget_will(),
-                        Err(_) => retry_ms = gateway::now_ms() + RETRY_DELAY_MS,
+                Some(published) = OptionFuture::from(self.will_attempt.as_mut()) => {
+                    self.end_will_attempt(&published);
+                    if published.is_err() {
+                        retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
+                        // The backlog of an expired session may be what keeps its will from being stored.
+                        if let Some(reason) = self.expiry_reason(gateway::now_ms())
+                            && self.is_persistent()
+                            && self.may_defer_will()
+                        {
+                            (queued, reserving, must_search) = Default::default();
+                            self.defer_will();
+                            // A failure is repeated after the next attempt.
+                            let _ = Box::pin(self.discard(reason)).await;
+                        }
                     }
                 }
                 Some(unfinished) = reserving.next() => queued.extend(unfinished),
@@ -190,41 +186,6 @@ impl Session {
     pub(super) fn expiry_reason(&self, now_ms: u64) -> Option<Reason> {
         let reason = Reason::ExpiredSession { at_ms: self.expires_ms()?, now_ms }.if_due()?;
         Some(if self.header.as_ref()?.expiry_s == 0 { Reason::Requested } else { reason })
-    }
-
-    /// When the will is published: after its delay, or when the session ends.
-    pub(super) fn will_due_ms(&self) -> Option<u64> {
-        let header = self.header.as_ref()?;
-        Some(header.disconnected_ms? + u64::from(header.will.as_ref()?.delay_s.min(header.expiry_s)) * 1000)
-    }
-
-    pub(crate) fn forget_will(&mut self) {
-        if self.header.as_mut().and_then(|header| header.will.take()).is_some() {
-            self.record_header();
-        }
-    }
-
-    /// Returns a future that publishes the will. It fails only if a later attempt may succeed.
-    pub(super) fn publish_will(&self) -> BoxFuture<'static, Result<(), BrokerError>> {
-        let will = self.header.as_ref().and_then(|header| header.will.as_ref()).map(|will| will.publish.clone());
-        let (shared, key, origin) = (Arc::clone(&self.shared), self.key.clone(), self.origin);
-        let (partition, roles) = (self.partition.clone().filter(|_| shared.peers.is_some()), self.roles());
-        Box::pin(async move {
-            // The ACL may have changed with a restart.
-            let will = will.filter(|will| shared.rights_of(&key).may_write(&will.topic, &shared.settings.scope));
-            let Some(will) = will else { return Ok(()) };
-            // At the next owner, the client may have disconnected normally, or be back.
-            if let Some(partition) = partition {
-                partition.check_tenure(&shared).await?;
-            }
-            match publish(&shared, shared.session_of(roles), origin, will).await {
-                Err(error) if !is_transient(&error) => {
-                    info!(client_id = &*key.client_id, %error, "the will of an MQTT client is refused");
-                    Ok(())
-                }
-                outcome => outcome,
-            }
-        })
     }
 
     /// Returns a future that creates a subscription by opening a consumer, and returns its argument if that must be
@@ -256,33 +217,4 @@ impl Session {
 fn with_start_since(found: NewTopic) -> Reservation {
     let start = start_since(&found.subscription);
     (found, start)
-}
-
-/// Publishes a message for a client that has no connection.
-async fn publish(
-    shared: &Arc<Shared>,
-    session: broker::api::Session,
-    origin: u64,
-    publish: Publish,
-) -> Result<(), BrokerError> {
-    let settled = shared.rule_store.wait_for(|rules| !rules.is_moving(&publish.topic, &shared.settings.scope));
-    let rules =
-        tokio::time::timeout(MOVE_PATIENCE, settled).await.map_err(|_| unavailable("the rules are changing"))?;
-    let (destination, retain) = (Destination::find(shared, &rules, &session, &publish.topic).await?, publish.retain);
-    let _update = retain.then(|| shared.retaining.begin(&destination.scope, &destination.path));
-    let mut message = shared.settings.mapping.to_message(publish, origin, now_ms());
-    let outbox = OwnOutbox::new(shared);
-    let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.0.clone());
-    let mapped =
-        rules.of_path(&destination.scope, &destination.path).map(|rule| (rule.partitioning, &*destination.path));
-    let topic = destination.topics[destination.place(&mut message, mapped, origin)].clone();
-    let producer = links.producer(topic, ProducerOptions::default());
-    links.publish(producer, &message, ());
-    if let LinkEvent::Published { result, .. } = links.event().await {
-        result?;
-    }
-    if retain {
-        calls::retain(shared, vec![(destination.scope, RetainedMessage::of(&destination.path, &message))]).await?;
-    }
-    Ok(())
 }

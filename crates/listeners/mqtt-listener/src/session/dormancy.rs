@@ -34,7 +34,8 @@ impl Session {
 
     /// Takes the state out of a session that has nothing to do. Its task must then end.
     pub(super) fn take_if_idle(&mut self) -> Option<Box<Dormant>> {
-        let is_idle = self.can_be_dormant() && self.journal.is_idle() && self.inbox.is_empty();
+        let is_idle =
+            self.can_be_dormant() && !self.has_overdue_wills() && self.journal.is_idle() && self.inbox.is_empty();
         let due_ms = self.expires_ms().into_iter().chain(self.acl_due_ms()).min().unwrap_or(u64::MAX);
         let header =
             self.header.take_if(|header| is_idle && header.will.is_none() && header.disconnected_ms.is_some())?;

@@ -32,6 +32,9 @@ const FLIGHT_STEP: usize = 256;
 /// A stored session may have a will of this size without room, so that its client can return for its messages.
 const SMALL_WILL_BYTES: usize = 1024;
 
+/// The limit of a session's overdue wills together with its new one. They share a record.
+const MAX_WILLS_BYTES: usize = 256 << 10;
+
 /// The most tenants in [`Accounts`].
 const MAX_TENANTS: usize = 1024;
 
@@ -150,12 +153,23 @@ impl Session {
 
     /// Returns the tenant that the session has with a new will, or `None` if the will does not fit.
     pub(super) fn tenant_with(&mut self, will: &Will, is_persistent: bool) -> Option<Arc<str>> {
+        let overdue = self.overdue_bytes();
+        if overdue > 0
+            && overdue + will.bytes() > MAX_WILLS_BYTES.min(self.shared.broker.config().max_message_bytes / 2)
+        {
+            return None;
+        }
         let Some(tenant) = self.tenant().cloned() else {
             let tenant = self.tenant_of(will);
             return self.fits_into(&tenant, is_persistent, will.bytes()).then_some(tenant);
         };
         let old = self.header.as_ref().and_then(|header| header.will.as_deref()).map_or(0, Will::bytes);
-        (will.bytes() <= SMALL_WILL_BYTES.max(old + self.share.bytes.account().room())).then_some(tenant)
+        let is_small = will.bytes().max(overdue) <= SMALL_WILL_BYTES;
+        (is_small || will.bytes() <= old + self.share.bytes.account().room()).then_some(tenant)
+    }
+
+    fn overdue_bytes(&self) -> usize {
+        self.overdue_wills().iter().map(Will::bytes).sum()
     }
 
     /// Charges a replayed session. An earlier release has stored no tenant, so its sessions get one from their state.
@@ -177,7 +191,7 @@ impl Session {
             + FLIGHT_BYTES * flights;
         if let Some(header) = &self.header {
             let is_away = header.disconnected_ms.is_some();
-            bytes += header.will.as_deref().map_or(0, Will::bytes);
+            bytes += header.will.as_deref().map_or(0, Will::bytes) + self.overdue_bytes();
             bytes += if header.is_persistent && (is_away || header.tenant.is_some()) { self.own_bytes() } else { 0 };
         }
         if let Some(tenant) = self.header.as_mut().and_then(|header| header.tenant.as_mut()) {
@@ -228,11 +242,11 @@ impl Session {
         }
     }
 
-    /// A session has its task while a will waits for its delay.
+    /// A session has its task while a will waits for its delay, or is overdue.
     fn own_bytes(&self) -> usize {
         let will = self.header.as_ref().and_then(|header| header.will.as_ref());
         let names = self.key.client_id.len() + self.key.role.as_deref().map_or(0, str::len);
-        if self.can_be_dormant() && will.is_none_or(|will| will.delay_s == 0) {
+        if self.can_be_dormant() && will.is_none_or(|will| will.delay_s == 0) && !self.has_overdue_wills() {
             DORMANT_BYTES + names
         } else {
             SESSION_BYTES
