@@ -40,6 +40,9 @@ use crate::topic::{ShardContext, TopicLog};
 /// How often [`OPEN_FROM`] is advanced or removed.
 const OPEN_FROM_INTERVAL_MS: u64 = 10_000;
 
+/// While writes are interrupted, no orphaned transaction is aborted for this long after a marker has failed.
+const ABORT_RETRY_MS: u64 = 10_000;
+
 /// A scan on demand is kept for this many ticks after its last use, or for one if the topic has more than
 /// [`KEPT_LOOKUPS`].
 const LOOKUP_TICKS: u32 = 60;
@@ -75,6 +78,8 @@ struct Transactions {
     committed: u64,
     /// The markers being written, with their tokens.
     markers: Vec<(u64, TxnId, Outcome)>,
+    /// The end of [`ABORT_RETRY_MS`], in monotonic milliseconds.
+    next_abort_ms: u64,
     /// The end-transaction requests that wait for a marker.
     ending: Vec<(TxnId, Reply<()>)>,
 }
@@ -111,6 +116,7 @@ impl Transactions {
             has_waiting_follower: false,
             committed: 0,
             markers: Vec::new(),
+            next_abort_ms: 0,
             ending: Vec::new(),
         })
     }
@@ -215,7 +221,10 @@ impl Follower for TransactionBuffer {
         let Some(state) = &mut self.state else { return };
         match effect {
             Effect::Added { token, .. } => self.marker_written(token, Ok(()), topic.name),
-            Effect::AddFailed { token, error } => self.marker_written(token, Err(error), topic.name),
+            Effect::AddFailed { token, error } => {
+                state.next_abort_ms = ctx.now.monotonic_ms + ABORT_RETRY_MS;
+                self.marker_written(token, Err(error), topic.name);
+            }
             Effect::EntriesRead { reader, from, result } => {
                 let Some(scan) = state.scans().find(|scan| scan.reader == Some(reader)) else { return };
                 scan.on_read(topic.name, from, !topic.log.contains(from), result, ctx.now.monotonic_ms);
@@ -585,11 +594,13 @@ impl TransactionBuffer {
         }
     }
 
-    /// Aborts the open transactions that their coordinator no longer has, because nothing else will end them.
+    /// Aborts the open transactions that their coordinator no longer has, because nothing else will end them. Markers
+    /// use the reserve, so this also works while writes are interrupted.
     fn abort_orphaned(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         while topic.is_serving
-            && topic.log.managed().is_some_and(|log| log.is_writable())
             && let Some(state) = &mut self.state
+            && let Some(log) = topic.log.managed()
+            && (log.is_writable() || log.write_failure().is_some() && ctx.now.monotonic_ms >= state.next_abort_ms)
             && !state.recent.has_gaps
             && let Some(id) = state.recent.buffer.next_orphan()
             && state.recent.buffer.end(id, Outcome::Aborted, None) == EndAction::Write
