@@ -121,6 +121,10 @@ impl Appender {
         self.writer.uses_reserve = uses_reserve;
     }
 
+    pub(crate) fn uses_reserve(&self) -> bool {
+        self.writer.uses_reserve
+    }
+
     pub(crate) fn ack_quorum(&self) -> usize {
         self.writer.quorums().ack()
     }

@@ -10,6 +10,9 @@
 //! A new cursor ledger takes effect in this order: it is created, a full snapshot in it becomes durable, and
 //! `ManagedCursorInfo` is pointed to it by compare-and-set. Only then is the old ledger deleted. Until then, an
 //! acknowledgement is confirmed only if both ledgers have it; see [`Installation`].
+//!
+//! While no ledger can be created, as on full disks, the state is written to the node. One that is too large for that
+//! gets a ledger from the [reserve](ledger::reserve).
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
@@ -103,6 +106,8 @@ pub struct CursorCounts {
 #[derive(Debug)]
 pub(crate) enum CursorWork {
     CreateLedger,
+    /// Like `CreateLedger`, but the ledger may be on full disks.
+    CreateLedgerFromReserve,
     /// Writes the cursor's metadata node by compare-and-set.
     PutInfo(Bytes),
     DeleteLedger(LedgerId),
@@ -146,7 +151,7 @@ pub(crate) struct Persistence {
     next_covers_reset: bool,
     /// Whether the next write must be a full snapshot, because the recorded changes are incomplete.
     needs_snapshot: bool,
-    /// The last attempt to create a ledger failed.
+    /// An attempt to create a ledger has failed, and no new ledger has taken effect since.
     lacks_ledger: bool,
     room: NodeRoom,
     pub counts: CursorCounts,
@@ -339,7 +344,14 @@ impl Cursor {
                 Next::Creating
             }
             Next::RetryAt(at) if at <= now.monotonic_ms => {
-                work.push(CursorWork::CreateLedger);
+                // A ledger in the reserve is rolled over there too, or it would grow without a bound.
+                let is_in_reserve = store.current.as_ref().is_some_and(|current| current.appender.uses_reserve());
+                work.push(
+                    match store.lacks_ledger && (is_in_reserve || !fits_into_node(&self.acks, store.room, config)) {
+                        true => CursorWork::CreateLedgerFromReserve,
+                        false => CursorWork::CreateLedger,
+                    },
+                );
                 Next::Creating
             }
             Next::Created(mut ledger) if store.current.as_ref().is_none_or(|current| current.in_flight.is_none()) => {
@@ -379,9 +391,9 @@ impl Cursor {
         }
     }
 
-    /// Records whether a ledger could be created. Returns true unless the previous attempt had failed.
-    pub(crate) fn note_creation(&mut self, created: bool) -> bool {
-        self.persistence.as_mut().is_some_and(|store| !std::mem::replace(&mut store.lacks_ledger, !created))
+    /// Records that no ledger could be created. Returns false if that was already known.
+    pub(crate) fn note_failed_creation(&mut self) -> bool {
+        self.persistence.as_mut().is_some_and(|store| !std::mem::replace(&mut store.lacks_ledger, true))
     }
 
     /// Handles the result of creating a cursor ledger. `created` is `None` on failure.
@@ -540,6 +552,7 @@ impl Cursor {
                 confirm(receipts, out);
                 store.current = (!has_failed).then_some(ledger);
                 store.next_covers_reset = false;
+                store.lacks_ledger = false;
             }
             (Next::Installing { next, info, .. }, None) => {
                 store.next = Next::Installing { next, info, retry_at: Some(now.monotonic_ms + RETRY_MS) };

@@ -84,7 +84,10 @@ impl CursorLedger {
         let age_ms = now.monotonic_ms.saturating_sub(self.opened_ms);
         // The first snapshot does not count, or one larger than the limit would cause endless rollovers.
         let since = self.entries - self.first_snapshot_entries;
-        let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTA_TO_SNAPSHOT_RATIO * self.snapshot_bytes) as u64;
+        let max_bytes = match self.appender.uses_reserve() {
+            true => RESERVE_LEDGER_BYTES + 2 * self.snapshot_bytes as u64,
+            false => config.max_cursor_ledger_bytes + (2 * DELTA_TO_SNAPSHOT_RATIO * self.snapshot_bytes) as u64,
+        };
         since >= config.max_entries_per_cursor_ledger
             || self.appender.has_many_fragments()
             || self.appender.length() >= max_bytes && since > 0
@@ -94,7 +97,8 @@ impl CursorLedger {
     /// Appends the cursor's state. A state that fits into one entry is written there in full, because Pulsar reads only
     /// the last entry. A larger state is written as snapshots of several entries followed by deltas. In their last
     /// entry Pulsar finds the oldest ranges, as many as it would have stored itself. Without
-    /// [`ManagedLedgerConfig::repeats_cursor_state`], the deltas begin at a few ranges and hold nothing for Pulsar.
+    /// [`ManagedLedgerConfig::repeats_cursor_state`], and in the reserve, the deltas begin at a few ranges and hold
+    /// nothing for Pulsar.
     pub(crate) fn append_state(
         &mut self,
         state: &State<'_>,
@@ -105,7 +109,7 @@ impl CursorLedger {
     ) {
         let (State { acks, extras, .. }, is_first) = (state, self.entries == 0);
         let small = SMALL_STATE_RANGES.min(config.max_ranges_per_cursor_entry);
-        self.ends_with_changes = !config.repeats_cursor_state
+        self.ends_with_changes = (!config.repeats_cursor_state || self.appender.uses_reserve())
             && state.reset.is_none()
             && !self.needs_snapshot(state)
             && acks.count_ranges(small + 1) + acks.partial().len() > small;
@@ -218,6 +222,9 @@ pub(crate) struct State<'a> {
 
 /// A state of up to this many ranges and partly acknowledged batches is always written in full.
 const SMALL_STATE_RANGES: usize = 64;
+
+/// A ledger in the [reserve](ledger::reserve) is rolled over at this size, on top of twice that of its snapshot.
+const RESERVE_LEDGER_BYTES: u64 = 64 << 10;
 
 /// A new snapshot is due when the deltas since the last one add up to this many times its size.
 const DELTA_TO_SNAPSHOT_RATIO: usize = 8;

@@ -568,11 +568,11 @@ impl Cursors {
     ) {
         let slot = self.slots.get_mut(&id).filter(|slot| slot.phase == Phase::Live);
         if let Some(slot) = slot
-            && slot.cursor.note_creation(created.is_ok())
             && let Err(error) = &created
+            && slot.cursor.note_failed_creation()
         {
             let cursor = &slot.cursor.name;
-            tracing::warn!(managed_ledger = %cx.log.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node until that works");
+            tracing::warn!(managed_ledger = %cx.log.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node or in the reserve until that works");
         }
         let wanted = !cx.life.has_ended() && self.slots.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
         if wanted {
@@ -643,10 +643,12 @@ impl Cursors {
         let version = slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version);
         for work in requested {
             match work {
-                CursorWork::CreateLedger => {
-                    let (quorums, custom) =
-                        (cx.log.config.quorums, opening::custom_metadata(&cx.log.config, &cx.log.name, Some(&name)));
-                    let work = Work::CreateLedger { previous: None, quorums, custom, only_if_writable: true };
+                CursorWork::CreateLedger | CursorWork::CreateLedgerFromReserve => {
+                    let from_reserve = matches!(work, CursorWork::CreateLedgerFromReserve);
+                    let mut custom = opening::custom_metadata(&cx.log.config, &cx.log.name, Some(&name));
+                    custom.extend(from_reserve.then(ledger::reserve::request));
+                    let quorums = cx.log.config.quorums;
+                    let work = Work::CreateLedger { previous: None, quorums, custom, only_if_writable: !from_reserve };
                     run(out, Purpose::CursorLedger(id), work);
                 }
                 CursorWork::PutInfo(info) => {
