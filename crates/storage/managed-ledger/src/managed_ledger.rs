@@ -124,7 +124,8 @@ impl ManagedLedger {
             Event::Finished(result) => {
                 // Reads and cleanups finish by the thousand, and no cursor waits for them, so avoid visiting up to a
                 // thousand cursors each time.
-                let is_unrelated = matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup);
+                let is_unrelated =
+                    matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup | Purpose::DeleteCursorLedger(_));
                 self.finished(now, result, out);
                 if !is_unrelated || self.needs_drive(now) {
                     self.drive(now, out);
@@ -284,7 +285,7 @@ impl ManagedLedger {
                 self.carrier.as_mut().expect("only a carrier starts a copy").copied(&self.log, now, result);
             }
             (Purpose::Source, Outcome::Listed(result)) => self.source_was_read(now, *result, out),
-            (Purpose::DeleteCursorLedger, _) => self.cursors.ledger_deleted(),
+            (Purpose::DeleteCursorLedger(ledger), _) => self.cursors.ledger_deleted(ledger),
             (Purpose::Cleanup, _) => {}
             (purpose, outcome) => unreachable!("task for {purpose:?} returned unexpected {outcome:?}"),
         }

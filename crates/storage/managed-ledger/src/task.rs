@@ -82,8 +82,8 @@ pub(crate) enum Purpose {
     CursorInfo(CursorId),
     CreateCursor(CursorId),
     DeleteCursor(CursorId),
-    /// Deletes the ledger of a cursor that is closing.
-    DeleteCursorLedger,
+    /// Deletes a ledger that a cursor no longer needs.
+    DeleteCursorLedger(LedgerId),
     /// A step of the offloader.
     Offload,
     /// Writes a remainder.

@@ -254,19 +254,50 @@ fn a_trim_does_not_wait_for_an_add_that_gets_no_answer() {
 }
 
 #[test]
-fn a_log_without_an_open_ledger_is_closed_only_when_its_cursor_ledger_is_deleted() {
-    let (mut fixture, owner) = with_backlog(ManagedLedgerConfig::default());
-    owner.close(&mut fixture);
-    let mut owner = Owner::open(&fixture);
-    owner.consume_and_trim(&mut fixture);
-    assert_eq!(ledgers(&fixture), 1);
-    let mut out = Effects::new();
-    owner.ml.close(fixture.now, 0, &mut out);
-    owner.driver.take(&mut out);
-    while owner.driver.seen.is_empty() {
-        owner.driver.run_task(&fixture, &mut owner.ml, 0);
+fn a_cursor_that_is_too_large_for_its_node_takes_little_of_the_reserve() {
+    const ENTRIES: i64 = 6000;
+    let (mut fixture, mut owner) =
+        with_backlog(ManagedLedgerConfig { max_ranges_in_metadata: 3, ..ManagedLedgerConfig::default() });
+    owner.add(&mut fixture, ENTRIES as u64 - 3);
+    fixture.bookie.set_read_only(true);
+    let (cursor, ledger) = (owner.ml.cursor_named("s").unwrap(), owner.ml.last_confirmed().ledger.0);
+    let mut used = Vec::new();
+    // The state grows, and then shrinks until the node would take it again. Entry 0 stays, so nothing is trimmed.
+    for entry in (1..ENTRIES).step_by(2).chain((2..ENTRIES).step_by(2)) {
+        let ack = Ack::Individual { position: Position::new(ledger, entry), remaining: vec![] };
+        let mut results = owner.run(&mut fixture, |ml, now, out| ml.ack(now, cursor, &ack, Some(0), out));
+        if results.is_empty() || entry % 100 < 2 {
+            results.extend(owner.tick(&mut fixture));
+        }
+        assert_eq!(results, ["ok"], "{entry}");
+        used.extend(owner.ml.cursor_stats(cursor, 0).unwrap().ledger.map(|(ledger, _)| ledger));
     }
-    assert_eq!(ledgers(&fixture), 0);
+    used.dedup();
+    let written = owner.ml.cursor_counts(cursor).written_bytes;
+    assert!(written < 100 * ENTRIES as u64 && used.len() as u64 > written / (256 << 10), "{written} bytes in {used:?}");
+    assert!(used.len() > 1 && ledgers(&fixture) == 2, "{used:?}");
+    assert_eq!(Owner::open(&fixture).backlog(), 1);
+}
+
+#[test]
+fn a_log_is_closed_only_when_its_cursor_ledger_is_deleted() {
+    for has_open_ledger in [false, true] {
+        let (mut fixture, mut owner) = with_backlog(ManagedLedgerConfig::default());
+        if !has_open_ledger {
+            owner.close(&mut fixture);
+            owner = Owner::open(&fixture);
+        }
+        owner.consume_and_trim(&mut fixture);
+        let before = ledgers(&fixture);
+        let mut out = Effects::new();
+        owner.ml.close(fixture.now, 0, &mut out);
+        owner.driver.take(&mut out);
+        while owner.driver.seen.is_empty() {
+            // The newest task runs first, so the sealing overtakes the deletion.
+            owner.driver.run_task(&fixture, &mut owner.ml, owner.driver.tasks.len() - 1);
+        }
+        assert_eq!(ledgers(&fixture), before - 1, "{has_open_ledger}");
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Closing and terminating a managed ledger. A close waits for all sent adds to be confirmed, then stores the cursors,
-//! and then seals the open ledger and records its end in the node.
+//! and then seals the open ledger and records its end in the node. It ends when the cursor ledgers that are no longer
+//! needed are deleted too.
 
 use super::*;
 use crate::effect::{AddError, CloseError};
@@ -24,7 +25,7 @@ enum State {
     Draining {
         token: u64,
     },
-    /// The open ledger is being sealed, which is the last step of a close.
+    /// The last step of a close: the open ledger is being sealed, if there is one, and cursor ledgers are being deleted.
     Sealing {
         token: u64,
     },
@@ -80,10 +81,11 @@ impl ManagedLedger {
             let (writer, mut cx) = self.writer_mut();
             writer.terminate_when_idle(now, &mut cx, out);
         }
-        match self.life.state {
-            State::Draining { token } => self.drain(now, token, out),
-            State::Sealing { .. } if !self.node.is_busy() => self.finish_closing(Ok(()), out),
-            State::Serving | State::Sealing { .. } | State::Closed | State::Fenced { .. } => {}
+        if let State::Draining { token } = self.life.state {
+            self.drain(now, token, out);
+        }
+        if self.life.is_sealing() && !self.node.is_busy() && !self.cursors.is_deleting_ledgers() {
+            self.finish_closing(Ok(()), out);
         }
     }
 
@@ -106,11 +108,7 @@ impl ManagedLedger {
         }
         let (writer, mut cx) = self.writer_mut();
         writer.seal(now, &mut cx, out);
-        if self.node.is_busy() {
-            self.life.state = State::Sealing { token };
-        } else if !self.cursors.is_deleting_ledgers() {
-            self.finish_closing(Ok(()), out);
-        }
+        self.life.state = State::Sealing { token };
     }
 
     /// Ends a close whose last step has failed. If only the node was not written, the next owner takes the end of the
@@ -151,7 +149,7 @@ impl Lifecycle {
         matches!(self.state, State::Draining { .. } | State::Sealing { .. })
     }
 
-    /// Whether the write of the node that is in flight is the last step of a close.
+    /// Whether a close has reached its last step.
     pub(super) fn is_sealing(&self) -> bool {
         matches!(self.state, State::Sealing { .. })
     }

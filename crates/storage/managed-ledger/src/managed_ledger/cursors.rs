@@ -29,8 +29,8 @@ pub(super) struct Cursors {
     /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
     by_ledger: OnDemand<BTreeMap<LedgerId, CursorId>>,
     opened_unix_ms: u64,
-    /// The deletions of cursor ledgers that a close has started and that have not ended.
-    closing_deletions: u32,
+    /// The cursor ledgers that are no longer needed and are being deleted.
+    deleting: OnDemand<Vec<LedgerId>>,
 }
 
 /// What the cursors use of the other parts.
@@ -293,7 +293,7 @@ impl Cursors {
             last_id: 0,
             by_ledger: OnDemand::default(),
             opened_unix_ms: now.unix_ms,
-            closing_deletions: 0,
+            deleting: OnDemand::default(),
         }
     }
 
@@ -659,11 +659,10 @@ impl Cursors {
                     };
                     run(out, Purpose::CursorInfo(id), work);
                 }
-                CursorWork::DeleteLedger(ledger) if cx.life.is_closing() => {
-                    self.closing_deletions += 1;
-                    run(out, Purpose::DeleteCursorLedger, Work::DeleteLedger { ledger });
+                CursorWork::DeleteLedger(ledger) => {
+                    self.deleting.push(ledger);
+                    run(out, Purpose::DeleteCursorLedger(ledger), Work::DeleteLedger { ledger });
                 }
-                CursorWork::DeleteLedger(ledger) => out.push(delete_ledger(ledger)),
             }
         }
         cx.barrier.delay_until_synced(earlier_effects, out);
@@ -690,12 +689,12 @@ impl Cursors {
 
     /// Whether a close has to wait, because the process may stop right after it and would leave an orphaned ledger.
     pub(super) fn is_deleting_ledgers(&self) -> bool {
-        self.closing_deletions > 0
+        !self.deleting.is_empty()
     }
 
-    pub(super) fn ledger_deleted(&mut self) {
-        // The result may belong to an earlier opening, whose close did not have to wait for it.
-        self.closing_deletions = self.closing_deletions.saturating_sub(1);
+    pub(super) fn ledger_deleted(&mut self, ledger: LedgerId) {
+        self.deleting.retain(|other| *other != ledger);
+        self.deleting.shrink();
     }
 
     pub(super) fn fail_receipts(&mut self, error: &CursorError, out: &mut Effects) {
