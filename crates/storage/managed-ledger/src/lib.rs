@@ -63,7 +63,6 @@ pub mod formats;
 pub mod fuzz;
 pub mod leader_epoch;
 pub mod remainder;
-pub mod stored_backlog;
 pub mod stored_list;
 pub mod unknown;
 pub mod unloaded;

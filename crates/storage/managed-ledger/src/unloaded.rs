@@ -1,5 +1,5 @@
-//! What is stored about a managed ledger that nobody has open: its indexes, its backlogs, and when its retention or TTL
-//! can be due. Nothing here writes or fences.
+//! What is stored about a managed ledger, read without opening it: its indexes, its backlogs, and when its retention or
+//! TTL can be due. Nothing here writes or fences, so an owner is not disturbed.
 //!
 //! [`UnloadedLog::indexes`] is what an opening would find, or nothing. The other figures permit nothing: where the stored
 //! state leaves a doubt, times are too early, and counts include what a recovery may still drop.
@@ -29,16 +29,19 @@ use crate::remainder::{self, Remainder, Remainders};
 use crate::source::LedgerLocations;
 use crate::stored_list::path_of;
 use crate::{
-    Context, FirstIndex, LogSnapshot, ManagedLedger, NEXT_INDEX, OpenError, Position, SHADOW_SOURCE,
+    Context, FirstIndex, LedgerStats, LogSnapshot, ManagedLedger, NEXT_INDEX, OpenError, Position, SHADOW_SOURCE,
     StoredManagedLedger, effect, is_settled, last_ledger, task,
 };
 
-/// The limits of one read of a cursor ledger, or of the entries after a LAC.
+/// The limits of one read from a ledger.
 const READ_BYTES: usize = 1 << 20;
 const READ_ENTRIES: i64 = 256;
 
 /// Pulsar's property for the index of the last message.
 const PULSAR_LAST_INDEX: &str = "index";
+
+/// The acknowledgements and the properties of a cursor.
+type CursorState = (Acks, Vec<LongProperty>);
 
 /// The ledgers and cursors of a managed ledger, as read without opening it.
 pub struct UnloadedLog {
@@ -269,12 +272,7 @@ impl UnloadedLog {
         context: &Context,
         cursor: &UnloadedCursor,
     ) -> Result<Option<UnloadedBacklog>, OpenError> {
-        let replayed = match self.replay(context, cursor).await {
-            // An opening falls back to the node too.
-            Err(error) if effect::lost(&error).is_some() => None,
-            replayed => replayed.map_err(|source| self.failure(source))?,
-        };
-        let acks = replayed.unwrap_or_else(|| acks_of_info(&cursor.node, &self.ledgers));
+        let (acks, _) = self.state_of(context, cursor).await?;
         let Some(first) = acks.nth_unacked(1, &self.ledgers) else { return Ok(None) };
         let published_ms = self.entry(context, first).await.and_then(|entry| entry.facts.publish_time_ms);
         let closed_ms = self.ledgers.get(first.ledger).and_then(|part| part.closed_ms);
@@ -283,6 +281,35 @@ impl UnloadedLog {
             entries: self.entries_after(acks.mark_delete()).saturating_sub(acks.acked_entries()),
             since_ms: published_ms.or(closed_ms).unwrap_or(self.written_ms),
         }))
+    }
+
+    /// Returns a cursor's properties, and passes the entries after its mark-delete position to `visit`, in order.
+    /// Ledgers that have left the bookies are skipped. To be called after [`Self::measure`].
+    ///
+    /// # Errors
+    /// The cursor's ledger or an entry cannot be read.
+    pub async fn read_backlog(
+        &self,
+        context: &Context,
+        cursor: &UnloadedCursor,
+        visit: &mut (dyn FnMut(&Entry) + Send),
+    ) -> Result<Vec<LongProperty>, OpenError> {
+        let (acks, properties) = self.state_of(context, cursor).await?;
+        let mark_delete = acks.mark_delete();
+        let backlog = Vec::from_iter(self.ledgers().filter(|one| one.ledger >= mark_delete.ledger));
+        for LedgerStats { ledger, entries, .. } in backlog {
+            let mut next = if ledger == mark_delete.ledger { mark_delete.entry.next() } else { EntryId(0) };
+            let last = EntryId(entries as i64 - 1);
+            while next <= last {
+                let read = match task::read(context, ledger, next, last, READ_BYTES).await {
+                    Err(LedgerError::NotFound { .. }) => break,
+                    read => read.map_err(|source| self.failure(source))?,
+                };
+                read.iter().for_each(&mut *visit);
+                next = EntryId(next.0 + read.len() as i64);
+            }
+        }
+        Ok(properties)
     }
 
     /// Returns the indexes that the log would have if it were opened now, or `None` if only an opening can tell.
@@ -366,8 +393,17 @@ impl UnloadedLog {
         LedgerLocations { name, config, offloaded: Vec::new(), thinned: thinned.collect() }
     }
 
-    /// Returns the acknowledgements in the cursor's ledger, or `None` if its node has them.
-    async fn replay(&self, context: &Context, cursor: &UnloadedCursor) -> Result<Option<Acks>, LedgerError> {
+    async fn state_of(&self, context: &Context, cursor: &UnloadedCursor) -> Result<CursorState, OpenError> {
+        let replayed = match self.replay(context, cursor).await {
+            // An opening falls back to the node too.
+            Err(error) if effect::lost(&error).is_some() => None,
+            replayed => replayed.map_err(|source| self.failure(source))?,
+        };
+        Ok(replayed.unwrap_or_else(|| (acks_of_info(&cursor.node, &self.ledgers), cursor.node.properties.clone())))
+    }
+
+    /// Returns the state in the cursor's ledger, or `None` if its node has it.
+    async fn replay(&self, context: &Context, cursor: &UnloadedCursor) -> Result<Option<CursorState>, LedgerError> {
         let ledger = LedgerId(cursor.node.cursors_ledger_id);
         let count = if cursor.has_ledger() { written_size(context, ledger).await?.0 } else { 0 };
         let Some(last) = count.checked_sub(1).map(|last| EntryId(last as i64)) else { return Ok(None) };
@@ -382,7 +418,8 @@ impl UnloadedLog {
                 next += 1;
             }
         }
-        Ok(Some(replay.finish().0))
+        let (acks, extras) = replay.finish();
+        Ok(Some((acks, extras.properties)))
     }
 
     fn failure(&self, source: LedgerError) -> OpenError {

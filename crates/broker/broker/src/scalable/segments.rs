@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use futures_util::future::try_join_all;
+use ledger::ErrorChain;
 use managed_ledger::Position;
 use managed_ledger::discarding::Reason;
 use pulsar_proto::TopicName;
@@ -95,7 +96,7 @@ impl ScalableTopics {
     ) -> Result<Option<topics::StoredIds>, BrokerError> {
         let (name, max_bytes) = (segment.managed_ledger_name(), self.config.max_message_bytes);
         let read = topics::stored_sequence_ids(&self.storage, &name, producer, max_bytes).await;
-        read.map_err(|error| not_ready(format!("cannot read the sequence ids of {segment}: {}", error.message)))
+        read.map_err(|error| not_ready(format!("cannot read the sequence ids of {segment}: {}", ErrorChain(&error))))
     }
 
     /// Deletes a segment's messages and subscriptions. It does not change the layout.

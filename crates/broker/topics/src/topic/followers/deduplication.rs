@@ -16,7 +16,8 @@ mod tests;
 
 use broker_types::BrokerError;
 use bytes::Bytes;
-use managed_ledger::{Context, Effect, Entry, Position, StorageError, stored_backlog};
+use managed_ledger::unloaded::UnloadedLog;
+use managed_ledger::{Context, Effect, Entry, OpenError, Position};
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 use runtime::HashMap;
@@ -188,7 +189,10 @@ pub async fn stored_sequence_ids(
     name: &str,
     producer: &str,
     max_message_bytes: usize,
-) -> Result<Option<StoredIds>, StorageError> {
+) -> Result<Option<StoredIds>, OpenError> {
+    let Some(mut log) = UnloadedLog::read(context, name).await? else { return Ok(None) };
+    log.measure(context).await?;
+    let Some(cursor) = log.cursors.iter().find(|cursor| cursor.name == CURSOR) else { return Ok(None) };
     let mut entries = Vec::new();
     let mut visit = |entry: &Entry| {
         let limit = |metadata: &MetadataPeek<'_>| (metadata.producer_name == producer).then_some(max_message_bytes);
@@ -196,7 +200,7 @@ pub async fn stored_sequence_ids(
             |ids: SequenceIds<'_>| (ids.producer == producer).then(|| (entry.position, ids.with_producer(producer)));
         entries.extend(with_sequence_ids(entry.payload(), || true, limit, own).flatten());
     };
-    let properties = stored_backlog::read(context, name, CURSOR, &mut visit).await?;
+    let properties = log.read_backlog(context, cursor, &mut visit).await?;
     let mut properties = properties.into_iter().map(|one| (one.name, one.value)).collect();
     let end = snapshot::verify(&mut properties);
     let mut stored = snapshot::producers(properties).remove(producer);
