@@ -109,6 +109,21 @@ impl ClosedTopics {
         offsets.ends(&policies, &self.storage.config, unix_ms())
     }
 
+    /// Returns the stored size of a topic or partition that this broker owns. It is `None` if the topic is open, or if
+    /// only an opening can tell. The caller checks the permission.
+    pub async fn storage_bytes(&self, topic: &TopicName) -> Option<u64> {
+        if let Some(ends) = self.ends(topic).await {
+            return Some(ends.storage_bytes);
+        }
+        if !topic.is_persistent() || !topic.is_classic() || self.catalog.is_open(topic).await {
+            return None;
+        }
+        // Unlike the offsets, the size needs no proof.
+        let mut log = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await.ok()??;
+        log.measure(&self.storage).await.ok()?;
+        Some(log.bytes())
+    }
+
     /// Returns the metrics of the closed topics with the largest backlogs. It reads only memory. A topic is left out from
     /// the moment at which its bundle is given up, so no two brokers report it.
     pub async fn backlog_metrics(&self) -> Vec<TopicMetrics> {

@@ -1,5 +1,7 @@
 //! Questions about closed topics, which are answered without opening them: their offsets and their backlogs.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
@@ -140,6 +142,41 @@ fn a_lag_monitor_opens_no_partition_and_causes_no_write() {
 }
 
 #[test]
+fn the_sizes_of_all_logs_are_described_without_a_write() {
+    for crashes in [false, true] {
+        script(async move || {
+            let server = standalone("--kafka offsetsTopicNumPartitions=2").await;
+            let mut kafka = server.kafka().await;
+            kafka.create("t", "").await;
+            kafka.produce("t", &[("k", "a")]).await;
+            Routed::new(server.host(), "t", "group").commit(1).await;
+            let sizes = async || {
+                let request = DescribeLogDirsRequest::default().with_topics(None);
+                let topics = server.kafka().await.call(1, request).await.results.remove(0).topics;
+                let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (topic, one)));
+                BTreeMap::from_iter(
+                    all.map(|(topic, one)| ((topic.name.clone(), one.partition_index), one.partition_size)),
+                )
+            };
+            let expected = sizes().await;
+            assert_eq!(expected.values().filter(|size| **size > 0).count(), 2, "{expected:?}");
+            if crashes {
+                server.crash().await
+            } else {
+                restart(&server).await
+            }
+            // The policies are loaded with their first use.
+            server.kafka().await.call(1, MetadataRequest::default().with_topics(None)).await;
+            wait(5 * SECOND).await;
+
+            let before = writes(&server);
+            assert_eq!(sizes().await, expected);
+            assert_eq!(writes(&server), before);
+        });
+    }
+}
+
+#[test]
 fn a_closed_partition_has_the_offsets_that_it_had_when_it_was_open() {
     for (configs, start) in [("", 0), ("", 4), ("retention.ms=60000", 6), ("cleanup.policy=compact segment.ms=1000", 0)]
     {
@@ -198,8 +235,6 @@ fn a_partition_is_opened_if_its_record_proves_nothing() {
 fn a_backlog_and_its_age_are_reported_without_a_client() {
     for case in ["stop", "kill", "unload", "bundle"] {
         script(async move || {
-            // The final stop does not wait for the deletion of a cursor's ledger.
-            announce("cannot notify a bookie of a deleted ledger");
             let server = standalone("").await;
             leave_backlog(&server, 800).await;
             leap(HOUR).await;
