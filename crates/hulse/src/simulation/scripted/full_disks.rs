@@ -4,13 +4,14 @@
 
 mod history;
 
+use client::OutgoingMessage;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{ListOffsetsRequest, TopicName};
 use tokio::time::timeout;
 
 use crate::simulation::node::shrink_logs;
 use crate::simulation::protocols::kafka::{self, Routed};
-use crate::simulation::protocols::mqtt::{Login, Message};
+use crate::simulation::protocols::mqtt::{Login, Message, PUBACK};
 use crate::simulation::protocols::patiently;
 use crate::simulation::protocols::rocketmq::{UPDATE_OFFSET, of_queue};
 use crate::simulation::script::*;
@@ -47,12 +48,7 @@ struct Site {
 #[test]
 fn an_absent_mqtt_client_returns_and_frees_the_disks() {
     on_both_sites(async |site, restart| {
-        let mut absent = site.first().mqtt(Login::lasting("absent")).await;
-        absent.subscribe("t").await;
-        absent.disconnect().await;
-        let mut publisher = site.first().mqtt(Login::clean("publisher")).await;
-        publisher.publish_all(backlog().map(|text| Message::new("t", &text))).await;
-        publisher.disconnect().await;
+        site.leave_mqtt_backlog().await;
         site.fill("ballast", restart).await;
 
         let mut returned = site.last().mqtt(Login::lasting("absent")).await;
@@ -60,6 +56,52 @@ fn an_absent_mqtt_client_returns_and_frees_the_disks() {
         assert!(returned.take(BACKLOG).await.into_iter().eq(backlog()));
         site.until_writable().await;
     });
+}
+
+#[test]
+fn an_mqtt_client_returns_while_its_wills_cannot_be_stored_and_its_messages_follow_them() {
+    on_both_sites(async |site, restart| {
+        site.leave_mqtt_session("watcher", "status").await;
+        site.leave_mqtt_backlog().await;
+        site.fill("ballast", Restart::None).await;
+        for (will, server) in ["first", "second", "second"].into_iter().zip(site.servers.iter().cycle()) {
+            drop(server.mqtt(absent_with_will(will)).await);
+            wait(SECOND).await;
+        }
+        site.restart(restart).await;
+
+        let mut returned = site.last().mqtt(Login::lasting("absent")).await;
+        assert!(returned.has_resumed);
+        assert!(returned.take(1).await.into_iter().eq(backlog().take(1)));
+        returned.send(&Message::new("status", "back")).await;
+        assert!(returned.take(BACKLOG - 1).await.into_iter().eq(backlog().skip(1)));
+        assert_eq!(returned.answer(PUBACK, 1).await, 0);
+        assert_eq!(site.first().mqtt(Login::lasting("watcher")).await.take(3).await, ["first", "second", "back"]);
+    });
+}
+
+#[test]
+fn an_mqtt_session_ends_while_its_will_cannot_be_stored() {
+    for expires in [false, true] {
+        script(async move || {
+            let site = Site::start(Kind::Standalone, "").await;
+            site.leave_mqtt_session("watcher", "status").await;
+            site.leave_mqtt_backlog().await;
+            site.fill("ballast", Restart::None).await;
+            let expiry_s = if expires { 5 } else { 3600 };
+            drop(site.first().mqtt(Login { expiry_s, ..absent_with_will("gone") }).await);
+            wait(SECOND).await;
+            if !expires {
+                let mut returned = site.first().mqtt(Login::clean("absent")).await;
+                assert!(!returned.has_resumed);
+                returned.disconnect().await;
+            }
+
+            site.until_writable().await;
+            assert_eq!(site.first().mqtt(Login::lasting("watcher")).await.receive().await, "gone");
+            assert!(!site.first().mqtt(Login::lasting("absent")).await.has_resumed);
+        });
+    }
 }
 
 #[test]
@@ -194,6 +236,57 @@ fn a_pulsar_transaction_ends_in_a_topic_whose_writes_have_failed() {
 }
 
 #[test]
+fn an_orphaned_pulsar_transaction_is_aborted_in_a_topic_whose_writes_have_failed() {
+    on_both_sites(async |site, restart| {
+        site.first().subscribe("t", "s").await.close().await;
+        let producer = site.first().producer("t").await;
+        let transaction = site.first().pulsar().transaction(HOUR).await.unwrap();
+        // The coordinator is not told of this topic.
+        producer.send(OutgoingMessage { transaction: Some(transaction.id()), ..message("orphaned") }).await.unwrap();
+        producer.publish(["after it"]).await;
+        site.fill("t", restart).await;
+
+        patiently("the abort", transaction.abort()).await.unwrap();
+        assert_eq!(site.last().subscribe("t", "s").await.take(1).await, ["after it"]);
+        assert!(!site.is_writable().await);
+    });
+}
+
+#[test]
+fn acknowledgements_with_more_ranges_than_a_node_takes_get_receipts() {
+    script(async || acknowledge_many_ranges(Kind::Standalone).await);
+}
+
+#[test]
+#[ignore = "long"]
+fn acknowledgements_with_more_ranges_than_a_node_takes_get_receipts_from_read_only_bookies() {
+    script(async || acknowledge_many_ranges(Kind::Nodes).await);
+}
+
+async fn acknowledge_many_ranges(kind: Kind) {
+    const RANGES: usize = 1010;
+    let site = Site::start(kind, "").await;
+    let (consumer, producer) = (site.first().subscribe("t", "s").await, site.first().producer("t").await);
+    let sent = join_all((0..2 * RANGES).map(|_| producer.send(message("m")))).await;
+    assert!(sent.iter().all(Result::is_ok));
+    let mut ids = Vec::new();
+    for _ in 0..RANGES {
+        consumer.next_message().await;
+        ids.push(consumer.next_message().await.id());
+    }
+    site.fill("ballast", Restart::None).await;
+
+    let (most, last) = ids.split_at(RANGES - 5);
+    most.iter().for_each(|id| consumer.acknowledge(*id).unwrap());
+    for id in last {
+        timeout(5 * SECOND, consumer.acknowledge_confirmed(*id)).await.unwrap().unwrap();
+    }
+    assert!(!site.is_writable().await);
+    site.restart(Restart::PowerLoss).await;
+    assert_eq!(site.last().get(&topic("t/stats")).await["subscriptions"]["s"]["msgBacklog"], RANGES);
+}
+
+#[test]
 fn retained_messages_do_not_use_the_reserve() {
     for kind in [Kind::Standalone, Kind::Nodes] {
         script(async move || {
@@ -321,6 +414,20 @@ impl Site {
         }
     }
 
+    async fn leave_mqtt_session(&self, id: &str, filter: &str) {
+        let mut device = self.first().mqtt(Login::lasting(id)).await;
+        device.subscribe(filter).await;
+        device.disconnect().await;
+    }
+
+    /// Leaves the session `absent` with the [`backlog`].
+    async fn leave_mqtt_backlog(&self) {
+        self.leave_mqtt_session("absent", "t").await;
+        let mut publisher = self.first().mqtt(Login::clean("publisher")).await;
+        publisher.publish_all(backlog().map(|text| Message::new("t", &text))).await;
+        publisher.disconnect().await;
+    }
+
     /// Creates the topic `t` with these records, and returns a client of it.
     async fn kafka_topic(&self, configs: &str, values: impl IntoIterator<Item = String>) -> Routed {
         self.first().kafka().await.create("t", configs).await;
@@ -351,6 +458,11 @@ async fn last_stable_offset(kafka: &mut kafka::Connection) -> i64 {
     let topics = vec![ListOffsetsTopic::default().with_name(TopicName("t".into())).with_partitions(partitions)];
     let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_isolation_level(1);
     kafka.call(2, request.with_topics(topics)).await.topics[0].partitions[0].offset
+}
+
+/// Resumes the session `absent`, with a will for the name `status`.
+fn absent_with_will(payload: &str) -> Login {
+    Login { will: Some(Message::new("status", payload)), receive_maximum: Some(1), ..Login::lasting("absent") }
 }
 
 fn backlog() -> impl Iterator<Item = String> {
