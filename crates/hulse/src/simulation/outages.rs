@@ -182,9 +182,19 @@ async fn two_owners(region: &Region) -> Result<(), String> {
     expect(&mut first.subscribe("s").await, 0..5).await
 }
 
+/// Like [`reconnect`], but the broker repeats its trim before it can learn in another way that it is fenced: from getting
+/// the bundle back, or from writing its cursor.
+async fn reconnect_for_trimming(broker: &Node) {
+    let store = broker.machine().store;
+    store.stall_writes(&["/namespace/", "/managed-ledgers/public/default/persistent/t/"]);
+    reconnect(broker);
+    sleep(3 * SECOND).await;
+    store.stall_writes(&[]);
+}
+
 /// An owner without a session finds its ledgers consumed, while the next owner has to retain them. That one releases the
 /// bundle, so the first one gets it back with a topic that is outdated.
-async fn former_owner(region: &Region) -> Result<(), String> {
+async fn former_owner(region: &Region, reconnect: impl AsyncFnOnce(&Node)) -> Result<(), String> {
     let (owner, other) = prepare(region).await?;
     let (first, second) = (Pinned::to(owner), Pinned::to(other));
     let mut consumer = first.subscribe("s").await;
@@ -197,9 +207,7 @@ async fn former_owner(region: &Region) -> Result<(), String> {
     send(&producer, 3).await?;
     producer.close().await;
     region.change("PUT", "namespaces/public/default/unload", Value::Null).await;
-    // The owner tries to trim every two seconds. Some seeds must have it try just before it learns that it is fenced.
-    sleep(Duration::from_millis(runtime::random::value::<u64>() % 2000)).await;
-    reconnect(owner);
+    reconnect(owner).await;
     expect(&mut consumer, [3]).await?;
     // The bookies would collect deleted ledgers in this time.
     sleep(30 * SECOND).await;
@@ -292,13 +300,15 @@ fn fencing_and_not_the_session_keeps_two_owners_from_confirming() {
 
 #[test]
 fn a_broker_without_a_session_deletes_nothing() {
-    short_history(former_owner).check(0..3);
+    short_history(async |region| former_owner(region, async |broker| reconnect(broker)).await).check(0..3);
 }
 
 #[test]
 #[ignore = "long"]
 fn a_former_owner_that_trims_is_found() {
-    short_history(former_owner).check_finds("a former owner trims", "message 1 is lost", 0..60);
+    let history = short_history(async |region| former_owner(region, reconnect_for_trimming).await);
+    history.check([0]);
+    history.check_finds("a former owner trims", "is lost", [0]);
 }
 
 #[test]

@@ -17,14 +17,24 @@ use tokio::time::sleep;
 
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A session, the number of its reads of each path, and the number of its writes.
-pub(super) struct StoreConnection(pub(super) MemoryStore, Mutex<BTreeMap<String, u32>>, AtomicU64);
+/// A session, the number of its reads of each path, the number of its writes, and the prefixes whose writes are stalled.
+pub(super) struct StoreConnection(
+    pub(super) MemoryStore,
+    Mutex<BTreeMap<String, u32>>,
+    AtomicU64,
+    Mutex<&'static [&'static str]>,
+);
 
 type Answer<T> = Result<T, MetadataError>;
 
 impl StoreConnection {
     pub(super) fn new(session: MemoryStore) -> Self {
-        StoreConnection(session, Mutex::default(), AtomicU64::default())
+        StoreConnection(session, Mutex::default(), AtomicU64::default(), Mutex::default())
+    }
+
+    /// Makes the writes to paths with these prefixes wait until the next call.
+    pub(super) fn stall_writes(&self, prefixes: &'static [&'static str]) {
+        *self.3.lock() = prefixes;
     }
 
     /// Returns how often each path has been read since the last call.
@@ -59,11 +69,14 @@ impl StoreConnection {
         answer
     }
 
-    async fn write<T>(&self, request: impl Future<Output = Answer<T>>) -> Answer<T> {
+    async fn write<T>(&self, path: &str, request: impl Future<Output = Answer<T>>) -> Answer<T> {
         self.count_write();
         let generation = self.0.session().current().generation;
         let has_expired = || self.0.session().current().generation != generation;
         self.travel().await;
+        while self.3.lock().iter().any(|prefix| path.starts_with(prefix)) {
+            sleep(Duration::from_millis(100)).await;
+        }
         if has_expired() {
             return Err(MetadataError::SessionLost);
         }
@@ -82,19 +95,19 @@ impl MetadataStore for StoreConnection {
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Answer<Stat> {
-        self.write(self.0.put(path, value, expected)).await
+        self.write(path, self.0.put(path, value, expected)).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Answer<Created> {
-        self.write(self.0.create(path, value, mode)).await
+        self.write(path, self.0.create(path, value, mode)).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Answer<()> {
-        self.write(self.0.delete(path, expected)).await
+        self.write(path, self.0.delete(path, expected)).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Answer<()> {
-        self.write(self.0.delete_recursive(path)).await
+        self.write(path, self.0.delete_recursive(path)).await
     }
 
     async fn children(&self, path: &str) -> Answer<Vec<String>> {
