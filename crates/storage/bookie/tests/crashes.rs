@@ -7,7 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieStateMachine, CompactionStatus, Compactor, Priority, Request, SYNC_POINTS};
+use bookie::{
+    BookieConfig, BookieStateMachine, CompactionStatus, Compactor, Priority, Request, SYNC_FOUND_SORTED_NAMES,
+    SYNC_POINTS, SYNC_SORTED_NAME,
+};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
 use bytes::Bytes;
 use disk::SyncPoint;
@@ -405,6 +408,37 @@ fn play(seed: u64, steps: usize, mut history: History) -> Result<History, String
     Ok(history)
 }
 
+/// Kills the process when a merge has named its output and not yet made that durable. The machine crashes soon after the
+/// next start, which frees the sources. Random histories rarely have this order.
+fn interrupt_merge(seed: u64, skipped: Option<SyncPoint>) -> Outcome {
+    let mut history = History::begin(seed, skipped, false)?;
+    history.process.kill_before(SYNC_SORTED_NAME);
+    for _ in 0..200 {
+        history.work()?;
+        history.compact();
+        if history.process.is_dead() {
+            break;
+        }
+    }
+    history.reopen()?;
+    for _ in 0..2 {
+        history.work()?;
+        history.bookie.tick();
+        history.compact();
+    }
+    history.crash()
+}
+
+#[test]
+fn an_interrupted_merge_loses_nothing_unless_the_next_start_skips_its_sync() {
+    for seed in 0..10 {
+        interrupt_merge(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+    let found = (0..30).find_map(|seed| Some((seed, interrupt_merge(seed, Some(SYNC_FOUND_SORTED_NAMES)).err()?)));
+    println!("{found:?}");
+    assert!(found.is_some());
+}
+
 #[test]
 fn what_was_acknowledged_survives_a_few_histories() {
     for seed in 0..10 {
@@ -439,7 +473,8 @@ fn no_sync_of_the_log_can_be_left_out() {
 #[test]
 #[ignore = "long"]
 fn no_other_sync_can_be_left_out() {
-    check_syncs_are_needed(|name| !name.starts_with("log-"));
+    // That one is shown by `interrupt_merge`.
+    check_syncs_are_needed(|name| !name.starts_with("log-") && name != SYNC_FOUND_SORTED_NAMES.0);
 }
 
 fn check_syncs_are_needed(is_chosen: fn(&str) -> bool) {
@@ -451,7 +486,6 @@ fn check_syncs_are_needed(is_chosen: fn(&str) -> bool) {
             "log-freed-name" => 30,
             "log-found-names" => 55,
             "sorted-gone" => 77,
-            "sorted-found-names" => 82,
             _ => 0,
         };
         let found = (first..first + 300).find_map(|seed| run(seed, 150, Some(point)).err());

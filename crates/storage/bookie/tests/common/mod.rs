@@ -142,6 +142,8 @@ pub fn read(bookie: &BookieStateMachine, ledger: i64, entry: i64) -> Result<Byte
 pub struct Process {
     disk: Arc<dyn Disk>,
     operations_left: Arc<AtomicI64>,
+    /// See [`Process::kill_before`].
+    fatal_sync: Arc<Mutex<Option<SyncPoint>>>,
     /// If set, the sorted tier's fsyncs report success but are deferred until the next log segment is freed. This
     /// injects a bug in which no step is missing but the order is wrong.
     late: Option<Arc<Mutex<Vec<DeferredSync>>>>,
@@ -159,7 +161,13 @@ enum DeferredSync {
 impl Process {
     pub fn new(disk: impl Disk) -> Process {
         let operations_left = Arc::new(AtomicI64::new(i64::MAX));
-        Process { disk: Arc::new(disk), operations_left, late: None, before_read: Arc::default() }
+        Process {
+            disk: Arc::new(disk),
+            operations_left,
+            fatal_sync: Arc::default(),
+            late: None,
+            before_read: Arc::default(),
+        }
     }
 
     /// Calls `hook` inside each opening and each read of a file, as another thread could run there, until it returns
@@ -206,6 +214,11 @@ impl Process {
         self.operations_left.store(operations, Ordering::Relaxed);
     }
 
+    /// Kills the process when it is about to fsync a directory at this point.
+    pub fn kill_before(&self, point: SyncPoint) {
+        *self.fatal_sync.lock() = Some(point);
+    }
+
     pub fn is_dead(&self) -> bool {
         self.operations_left.load(Ordering::Relaxed) <= 0
     }
@@ -248,6 +261,9 @@ impl Disk for Process {
         self.disk.list(path)
     }
     fn sync_dir(&self, path: &Path, point: SyncPoint) -> io::Result<()> {
+        if *self.fatal_sync.lock() == Some(point) {
+            self.kill_after(0);
+        }
         self.operate()?;
         if self.defer(point, || DeferredSync::Folder(path.to_owned(), point)) {
             return Ok(());
