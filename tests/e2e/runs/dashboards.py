@@ -197,8 +197,7 @@ def start_traffic(servers: dict[str, Server], kafka: str, stack: contextlib.Exit
         return f"{TOPICS}/{topic}/ledger/{sent.ledger_id()}/entry/{sent.entry_id()}"
 
     on_bookie, offloaded = with_closed_ledger("stored"), with_closed_ledger("old")
-    newest = broker.get(f"{TOPICS}/old/internalStats")["ledgers"][-1]["ledgerId"]
-    geo.ask(broker, "PUT", f"{TOPICS}/old/offload", {"ledgerId": newest, "entryId": 0, "partitionIndex": -1})
+    geo.ask(broker, "PUT", f"{TOPICS}/old/offload", {"ledgerId": 2**62, "entryId": 0, "partitionIndex": -1})
     until(lambda: broker.get(f"{TOPICS}/old/offload")["status"] == "SUCCESS", what="the offloading")
 
     coordinator = stack.enter_context(contextlib.closing(wire.Connection(broker.port, timeout=60)))
