@@ -61,7 +61,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Prints messages, and decodes each with the version of the schema that it carries.
 struct Printer {
     client: Client,
-    /// By the version of the schema.
+    /// The decoders of the payloads, keyed by the version of their schema.
     payloads: BTreeMap<i64, Payloads>,
     /// The number of messages that are still wanted. It is 0 once standard output is closed.
     left: u64,
