@@ -33,6 +33,10 @@ etcd add `hulse_metadata_latency_seconds`.
 histogram_quantile(0.99, sum by (namespace, le) (rate(hulse_write_latency_seconds_bucket[5m])))
 ```
 
+Each open [condition](../operating/operations.md#conditions) adds a series `hulse_condition`, with the labels `condition` and those of its subject, and with its figure as the value.
+A time that is left is negative. Each loaded file of certificates adds `hulse_certificate_expiry_timestamp_seconds`, with the label `file`.
+A node also serves these metrics of its bookie on the broker's port: `auditor_…`, `replication_worker_…`, `hulse_garbage_…`, `bookie_SERVER_STATUS`, and the latencies of adds and reads.
+
 As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
 It adds the metrics of [load balancing](../clusters/load-balancing.md#seeing-what-the-balancer-does).
 """
@@ -45,6 +49,8 @@ def table(title, text):
             labels = families.setdefault(tuple(line.split()[2:]), set())
         elif not line.startswith("#"):
             labels.update(re.findall(r'(\w+)="', line))
+    # Whether a condition is open depends on the machine.
+    families.pop(("hulse_condition", "gauge"), None)
     rows = "".join(f"| `{name}` | {kind} | {', '.join(sorted(labels))} |\n" for (name, kind), labels in sorted(families.items()))
     return f"\n## {title}\n\n| name | type | labels |\n|--|--|--|\n{rows}"
 

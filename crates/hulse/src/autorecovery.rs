@@ -13,10 +13,10 @@ use hulse_config::{Bookie as Keys, ProcessKind, Values};
 use tracing::info;
 
 use crate::bookie::{ClusterSettings, HttpPorts, log_ignored_keys, process_metrics, remote_config};
-use crate::listeners;
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::recovery_daemon::{self, BookieDecommissioner};
 use crate::starting_store::Starting;
+use crate::{listeners, monitoring};
 
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
@@ -67,6 +67,8 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     };
     let daemon = recovery_daemon::start(&store, &cluster.root, remote, config, &stats).await?;
     drop(starting_up);
+    let monitor = monitoring::start_for_process(&identity.id.0);
+    monitoring::check_store(monitor, &*store);
     let metrics_stats = stats.clone();
     let pages = AutoRecoveryHttpContext {
         store: store.clone(),
@@ -91,6 +93,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
         result = shutdown.wait_unless(checked.until_older()) => result,
         too_new = cluster_version::until_unsupported(&*store) => Err(too_new.into()),
     };
+    monitor.stop();
     daemon.stop().await;
     web.stop().await;
     store.close().await;

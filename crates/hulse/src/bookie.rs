@@ -19,8 +19,8 @@ mod web;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use auto_recovery::Stats;
@@ -30,7 +30,7 @@ use bookie_server::continuity::{CheckedStore, Mark, Reconnect, Vacancy};
 use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
-use bookie_server::http::{self, BookieHttpContext, Lifecycle};
+use bookie_server::http::{self, BookieHttpContext, Family, Lifecycle};
 use bookie_server::identity::{Identity, ThisMachine};
 use bookie_server::registration::{Registrar, RegistrationConfig};
 use bookie_server::wire::{Server, WireConfig, WireStats};
@@ -38,10 +38,12 @@ use bookkeeper_proto::identity::{Greeting, PLUGIN};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
+use conditions::{Monitor, list};
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
 use metadata::{Address, ConnectOptions, Expected, MetadataStore};
 use runtime::net::ReservedPort;
 use runtime::random;
+use telemetry::Page;
 use thiserror::Error;
 use tracing::{info, warn};
 
@@ -55,7 +57,7 @@ use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::recovery_daemon::BookieDecommissioner;
 use crate::starting_store::Starting;
-use crate::{listeners, recovery_daemon, recovery_report, samples, tracer};
+use crate::{listeners, monitoring, recovery_daemon, recovery_report, samples, tracer};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -130,6 +132,21 @@ pub(crate) struct Running {
     pub(crate) recovery_stats: Arc<Stats>,
     pub(crate) disks: Arc<DiskForecast>,
     pub(crate) etcd: Arc<EtcdForecast>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) metrics: Metrics,
+}
+
+/// Reads the metrics of a bookie and its auto-recovery for as long as they run.
+#[derive(Clone)]
+pub(crate) struct Metrics(Weak<dyn Fn() -> Vec<Family> + Send + Sync>);
+
+impl Metrics {
+    /// Writes the families whose names are wanted.
+    pub(crate) fn write(&self, page: &mut Page, is_wanted: impl Fn(&str) -> bool) {
+        let mut families = self.0.upgrade().map(|read| read()).unwrap_or_default();
+        families.retain(|family| is_wanted(&family.name));
+        http::write_families(page, &families);
+    }
 }
 
 /// The reason why the process could not start.
@@ -183,7 +200,8 @@ pub(crate) fn configure(
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     let keys = Keys::parse(values)?;
     ClusterSettings::from_keys(&keys)?;
-    settings::tls(&keys)?;
+    // This only notes the validity of the certificates. The start reports files that cannot be loaded.
+    let _ = settings::tls(&keys)?.map(|files| files.open());
     if keys.auto_recovery_daemon_enabled {
         remote_config(&keys)?;
     }
@@ -351,32 +369,27 @@ pub(crate) async fn serve(
     let metrics_stats = recovery.is_some().then(|| recovery_stats.clone());
     let measured = Arc::downgrade(&storage);
     let spaces = move || measured.upgrade().map_or_else(Vec::new, |storage| samples::spaces_of(&storage));
-    let disks = DiskForecast::start(keys.disk_usage_threshold.0, spaces);
+    let disks = DiskForecast::start(&storage, keys.disk_usage_threshold.0, spaces);
     let (of_disks, of_etcd) = (disks.clone(), [etcd.clone()]);
+    let monitor = monitoring::start(&identity.id.0);
+    // A node has its conditions on the broker's port.
+    let checks = setup.node.is_none().then(|| monitor.clone());
     let more_metrics = move || {
-        let own = [vec![of_disks.sample()], capacity::etcd::samples(&of_etcd), tracer::samples()].concat();
+        let open = checks.as_ref().map(|checks| checks.latest().samples()).unwrap_or_default();
+        let own = [vec![of_disks.sample()], capacity::etcd::samples(&of_etcd), open, tracer::samples()].concat();
         let recovery = metrics_stats.iter().flat_map(|stats| recovery_daemon::families(stats));
         recovery.chain(web::families(own)).chain(web::process_metrics()).collect()
     };
     let peers = Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote });
     let self_repair = self_repair::start(&storage, identity.id.clone(), peers.clone());
-    let running = Running {
-        id: identity.id.clone(),
-        store: store.clone(),
-        storage: storage.clone(),
-        health: health.clone(),
-        recovery_stats,
-        disks,
-        etcd,
-    };
     let pages = BookieHttpContext {
         bookie: identity.id.clone(),
         removal: Arc::new(decommissioner),
         peers,
-        store,
+        store: store.clone(),
         root: cluster.root,
         storage: Arc::clone(&storage),
-        health,
+        health: health.clone(),
         garbage: Arc::new(garbage),
         status: registrar.watch(),
         lifecycle: Arc::clone(&lifecycle),
@@ -384,6 +397,24 @@ pub(crate) async fn serve(
         settings: [&keys.runtime[..], tracing.map_or(&[][..], |keys| &keys.runtime[..])].concat().into(),
         folders: folders.paths().into(),
         more_metrics: Arc::new(more_metrics),
+    };
+    let read_metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync> = Arc::new(http::metrics_source(pages.clone()));
+    let metrics = Metrics(Arc::downgrade(&read_metrics));
+    let checked_metrics = metrics.clone();
+    let write_metrics = move |page: &mut Page| checked_metrics.write(page, |_| true);
+    monitoring::check_bookie(&monitor, &identity.id.0, &storage, &list::NOT_WRITABLE, write_metrics);
+    monitoring::check_store(&monitor, &*store);
+    etcd.add_check_to(&monitor);
+    let running = Running {
+        id: identity.id.clone(),
+        store,
+        storage: storage.clone(),
+        health,
+        recovery_stats,
+        disks,
+        etcd,
+        monitor: monitor.clone(),
+        metrics,
     };
     let api = http::bookie_router(pages.clone()).merge(admin::bookie_trace_routes());
     // `pages` owns the tasks of garbage collection and health, so it must outlive routers that no port serves.
@@ -408,6 +439,7 @@ pub(crate) async fn serve(
         too_new = cluster_version::until_unsupported(&*checked) => Some(too_new.into()),
     };
     lifecycle.is_stopping.store(true, Ordering::Relaxed);
+    monitor.stop();
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
     comparing.abort();
     self_repair.abort();
@@ -424,7 +456,7 @@ pub(crate) async fn serve(
     if doubts::end_write_cache(&storage).await {
         checked.record_stop().await;
     }
-    drop(pages);
+    drop((pages, read_metrics));
     storage.close();
     if let Some(export) = export {
         export.stop().await;

@@ -19,6 +19,7 @@ use admin::Sample;
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use broker::api::ClusterData;
 use clap::Parser;
+use conditions::Monitor;
 use hulse_config::memory::{Budget, ByteSize};
 use hulse_config::{
     BookieTls, Cluster, Host, LoadBalancerKeys, OffloadKeys, ProcessKind, ServingKeys, TracingKeys, Values,
@@ -34,11 +35,12 @@ pub(crate) use self::bookies::{max_lag_bytes, peak_add_bytes};
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
-use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
+use crate::frontend::{self, BookieMetrics, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::listeners;
 use crate::logging::Console;
 use crate::machine::{Machine, RealMachine};
+use crate::monitoring;
 use crate::offloading::{self, Offloading};
 use crate::outbound_tls;
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
@@ -102,6 +104,8 @@ pub(crate) struct InNode {
     pub(crate) banner: String,
     /// The upkeep of the bookie's store.
     pub(crate) etcd: Arc<EtcdForecast>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) bookie_metrics: BookieMetrics,
     pub(crate) samples: Arc<dyn Fn() -> Vec<Sample> + Send + Sync>,
 }
 
@@ -242,6 +246,8 @@ pub(crate) async fn serve(
         bookies: Vec::new(),
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
         is_caught_up: node.map(|node| node.is_caught_up.clone()),
+        monitor: node.map(|node| node.monitor.clone()),
+        bookie_metrics: node.map(|node| node.bookie_metrics.clone()),
         runtime: config.runtime(),
     };
     if let Some((_, name)) = deployment.runtime.iter_mut().find(|(key, _)| *key == "clusterName") {
@@ -251,6 +257,10 @@ pub(crate) async fn serve(
     let forecasts = Vec::from_iter(stores.forecasts.iter().chain(node.map(|node| &node.etcd)).cloned());
     let samples = move || of_node.iter().flat_map(|samples| samples()).chain(etcd::samples(&forecasts)).collect();
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, samples).await?;
+    monitoring::check_store(&running.monitor, &*stores.all);
+    monitoring::check_store(&running.monitor, &*stores.bookkeeper);
+    monitoring::check_way_to_bookies(&running.monitor, &running.broker.config().broker_id, &bookies.ledgers);
+    stores.forecasts.iter().for_each(|etcd| etcd.add_check_to(&running.monitor));
     if let Some(node) = node {
         let (path, id) = (format!("{}/{}", broker::NODE_BROKERS, node.bookie.id), &running.broker.config().broker_id);
         if let Err(error) = stores.bookkeeper.put(&path, id.clone().into(), Expected::Any).await {

@@ -4,10 +4,10 @@
 pub(crate) mod etcd;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bookie::DiskSpace;
+use bookie::{DiskSpace, Storage};
 use parking_lot::Mutex;
 use rate_limit::aligned_pause;
 use runtime::TaskKind;
@@ -19,8 +19,10 @@ const HOUR: Duration = Duration::from_secs(3600);
 const DISK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The forecast for the disks of a bookie.
-#[derive(Default)]
-pub(crate) struct DiskForecast(Mutex<Option<Duration>>);
+pub(crate) struct DiskForecast {
+    storage: Weak<Storage>,
+    time_left: Mutex<Option<Duration>>,
+}
 
 /// The recent sizes of something that can become full.
 struct Trend {
@@ -33,8 +35,12 @@ struct Trend {
 
 impl DiskForecast {
     /// Measures the disks until the forecast is dropped. A disk counts as full when `full_share` of it is used.
-    pub(crate) fn start(full_share: f64, spaces: impl Fn() -> Vec<DiskSpace> + Send + 'static) -> Arc<DiskForecast> {
-        let forecast = Arc::<DiskForecast>::default();
+    pub(crate) fn start(
+        storage: &Arc<Storage>,
+        full_share: f64,
+        spaces: impl Fn() -> Vec<DiskSpace> + Send + 'static,
+    ) -> Arc<DiskForecast> {
+        let forecast = Arc::new(DiskForecast { storage: Arc::downgrade(storage), time_left: Mutex::default() });
         let (weak, mut trends) = (Arc::downgrade(&forecast), Vec::new());
         runtime::spawn(TaskKind::Job("forecasting the disks"), async move {
             loop {
@@ -47,15 +53,21 @@ impl DiskForecast {
                 let left = trends.iter_mut().zip(spaces).filter_map(|(trend, DiskSpace { total, usable })| {
                     trend.time_left(since_start(), total.saturating_sub(usable), (total as f64 * full_share) as u64)
                 });
-                *forecast.0.lock() = left.min();
+                *forecast.time_left.lock() = left.min();
             }
         });
         forecast
     }
 
-    /// Returns the time until the first disk is full, or `None` if none is known to grow.
+    /// Returns the time until the first disk is full, or `None` if none is known to grow. It is zero exactly while a
+    /// disk refuses entries for lack of space, which the log's reserve can cause before the limit is reached.
     pub(crate) fn time_left(&self) -> Option<Duration> {
-        *self.0.lock()
+        // The storage tells the kind of a refusal only in its reason: "its disk is full", or "its disk is 96 % full".
+        let state = self.storage.upgrade()?.state();
+        if state.folders.iter().any(|folder| folder.reason.starts_with("its disk is ")) {
+            return Some(Duration::ZERO);
+        }
+        self.time_left.lock().filter(|left| left.as_secs() > 0)
     }
 
     pub(crate) fn sample(&self) -> Sample {
@@ -86,17 +98,6 @@ impl Trend {
         let seconds = (self.sizes[middle].0 - first).as_secs_f64() * free_bytes as f64 / grown_bytes as f64;
         // Without growth, the quotient is not finite.
         Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known)
-    }
-}
-
-/// Words a time for an operator, who needs no precision.
-pub(crate) fn roughly(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ ..120 => format!("{seconds} seconds"),
-        seconds @ ..7200 => format!("{} minutes", seconds / 60),
-        seconds @ ..172_800 => format!("{} hours", seconds / 3600),
-        seconds @ ..63_072_000 => format!("{} days", seconds / 86_400),
-        seconds => format!("{} years", seconds / 31_536_000),
     }
 }
 

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::{
-    autorecovery, backup, bookie, broker, cluster_init, completion, config_command, functions, java_runtime, listeners,
-    logging, metadata_command, node, process_list, proxy, shell, sql, standalone,
+    autorecovery, backup, bookie, broker, cluster_init, completion, config_command, functions, health_command,
+    java_runtime, listeners, logging, metadata_command, node, process_list, proxy, shell, sql, standalone,
 };
 
 /// Apache Pulsar and Apache BookKeeper in one small, fast binary, which also serves Kafka, MQTT, AMQP and RocketMQ clients.
@@ -29,6 +29,8 @@ pub(crate) enum Command {
     Publish(cli_tools::lines::PublishArguments),
     /// Show who is behind, by how many messages and seconds: subscriptions, groups, queues and sessions
     Lag(admin_cli::consumers::LagArguments),
+    /// Show what is wrong with a server or cluster, and the cure; the exit code tells the severity
+    Health(health_command::Args),
     /// Deliver a topic's messages again from a point in time, after a preview
     Replay(admin_cli::consumers::ReplayArguments),
     /// Add, list and switch the clusters that the commands talk to
@@ -115,6 +117,10 @@ pub fn main(commit: &str) -> ExitCode {
         Command::Lag(arguments) => {
             logging::start_for_tool();
             admin_cli::consumers::lag(&arguments)
+        }
+        Command::Health(args) => {
+            logging::start_for_tool();
+            health_command::run(&args)
         }
         Command::Replay(arguments) => {
             logging::start_for_tool();

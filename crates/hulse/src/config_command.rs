@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use conditions::Findings;
 use hulse_config::{ProcessKind, Values};
 
 use crate::process::AnyError;
-use crate::{bookie, broker, listeners, node, proxy, standalone};
+use crate::{bookie, broker, listeners, monitoring, node, proxy, standalone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -23,7 +24,7 @@ pub(crate) enum Command {
     Check {
         #[command(flatten)]
         given: ConfigSources,
-        /// Also fail on warnings, such as for keys that are unknown or have no effect
+        /// Also fail on warnings, such as for keys that are unknown or have no effect, and for certificates that expire
         #[arg(long)]
         strict: bool,
     },
@@ -52,6 +53,7 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
         }
         Command::Check { given, strict } => {
             let mut values = given.read()?;
+            tls::keep_certificates();
             match given.process {
                 ProcessKind::Standalone => standalone::check(&values)?,
                 ProcessKind::Broker => broker::check(&values)?,
@@ -59,7 +61,12 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
                 ProcessKind::Proxy => proxy::check(&values)?,
                 ProcessKind::Node => node::check(&mut values)?,
             }
-            if strict && !values.warnings().is_empty() {
+            let mut found = Findings::default();
+            monitoring::judge_certificates(&mut found, "this configuration");
+            for (_, case) in found.cases() {
+                cli_tools::print_error(&format!("warning: {}", case.cause));
+            }
+            if strict && !(values.warnings().is_empty() && found.is_empty()) {
                 return Err("--strict allows no warnings".into());
             }
             format!("`hulse {}` accepts this configuration", given.process.name())

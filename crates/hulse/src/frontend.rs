@@ -11,6 +11,7 @@ use authentication::{Authenticator, BadSettings};
 use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, TransactionsConfig};
 use cli_common::terminal::print_line;
 use client::ClientOptions;
+use conditions::Monitor;
 use hulse_config::memory::Budget;
 use hulse_config::{
     CLUSTER_DYNAMIC_KEYS, ConfigError, DYNAMIC_KEYS, ListenerAuthentication, ListenerConfig, LoadBalancerKeys,
@@ -21,7 +22,7 @@ use network::{ConnectionLimits, Network};
 use peers::{Peers, Registration};
 use runtime::TaskKind;
 use runtime::net::BoundPort;
-use telemetry::Sample;
+use telemetry::{Page, Sample};
 use thiserror::Error;
 use tls::ServerTls;
 use tokio::runtime::Handle;
@@ -40,7 +41,7 @@ use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
-use crate::{features, release, samples};
+use crate::{features, monitoring, release, samples};
 
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
@@ -117,11 +118,17 @@ pub(crate) struct Deployment {
     pub(crate) own_bookie: Option<String>,
     /// Whether a node has copied what it had missed before its start.
     pub(crate) is_caught_up: Option<Arc<AtomicBool>>,
+    /// The monitor of a node, which its bookie has started.
+    pub(crate) monitor: Option<Arc<Monitor>>,
+    pub(crate) bookie_metrics: Option<BookieMetrics>,
     /// Starts a graceful shutdown for the REST API. `None` if the process belongs to another program.
     pub(crate) stop: Option<fn()>,
     /// Every supported configuration key with its effective value.
     pub(crate) runtime: Vec<(&'static str, String)>,
 }
+
+/// Writes those metrics of a node's bookie and auto-recovery that its ordinary port serves too.
+pub(crate) type BookieMetrics = Arc<dyn Fn(&mut Page) + Send + Sync>;
 
 /// What a functions worker needs to know of the broker that it runs in.
 pub(crate) struct WorkerHost<'a> {
@@ -140,6 +147,7 @@ pub(crate) struct Frontend {
     /// A non-loopback address that is served without authentication, if there is one.
     unauthenticated_address: Option<IpAddr>,
     pub(crate) broker: Broker,
+    pub(crate) monitor: Arc<Monitor>,
     pub(crate) protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
@@ -288,6 +296,7 @@ impl Frontend {
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) =
             (deployment.cluster.clone(), own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
+        let monitor = deployment.monitor.clone().unwrap_or_else(|| monitoring::start(&broker_id));
         let export = tracer::start_for_broker(
             &deployment.tracing,
             &broker_id,
@@ -332,6 +341,10 @@ impl Frontend {
         let web_limits =
             if worker.is_some() { deployment.functions.with_uploads(ports.web_limits) } else { ports.web_limits };
         offloading.start(broker.clone());
+        broker_checks::add_to(&monitor, &broker);
+        if let Some(worker) = &worker {
+            functions::check_instances(&monitor, worker);
+        }
         let at_start = keys.clone();
         let dynamic_keys = if is_standalone { DYNAMIC_KEYS } else { CLUSTER_DYNAMIC_KEYS.as_slice() };
         let configure = move |changes: &SettingOverrides| {
@@ -359,6 +372,7 @@ impl Frontend {
         let api = HttpApi::new(keys, &deployment, &broker, http_authentication)?;
         let origins = ports.origins.with_hosts([host.as_str()]);
         let services = Services {
+            monitor: &monitor,
             network: &network,
             storage: &storage,
             serving: keys,
@@ -380,7 +394,9 @@ impl Frontend {
         let memory = Vec::from_iter(broker.memory_budgets().cloned());
         let publish_buffer = network.clone();
         let compatibility = storage.ledgers.compatibility().clone();
+        let checks = monitor.clone();
         let samples = move || {
+            let open = checks.latest().filtered(|case| has_topic_metrics || !case.labels.contains_key("topic"));
             protocol_samples()
                 .into_iter()
                 .chain(more_samples())
@@ -389,6 +405,7 @@ impl Frontend {
                 .chain(samples::client_memory(&memory))
                 .chain(publish_buffer.buffer_samples())
                 .chain([release::upgrade_sample(compatibility.stored())])
+                .chain(open.samples())
                 .chain(samples::process())
                 .collect()
         };
@@ -428,6 +445,7 @@ impl Frontend {
         Ok(Frontend {
             unauthenticated_address,
             broker,
+            monitor,
             protocols,
             peers: network.peers().cloned(),
             registration,
@@ -484,6 +502,7 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
+        self.monitor.stop();
         let Frontend { broker, protocols, registration, inspections, web, stop_web, sockets, worker, .. } = self;
         if let Some(worker) = worker {
             worker.stop().await;

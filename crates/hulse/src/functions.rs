@@ -314,6 +314,12 @@ impl FunctionsConfig {
     }
 }
 
+pub(crate) fn check_instances(monitor: &conditions::Monitor, worker: &Arc<Worker>) {
+    let worker = worker.clone();
+    let check = move |found: &mut conditions::Findings| worker.judge_instances(found);
+    monitor.add("the functions", crate::monitoring::SHORT_PERIOD, check);
+}
+
 /// Returns the routes that a broker's worker adds to its REST API.
 pub(crate) fn web_apis(worker: Option<&Arc<Worker>>) -> Vec<Extension> {
     Vec::from_iter(worker.map(|worker| worker.clone() as Extension))
@@ -424,6 +430,8 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     if let Some(authentication) = &authentication {
         authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
     }
+    let monitor = crate::monitoring::start_for_process(&worker_id);
+    crate::monitoring::check_store(monitor, &*store);
     let own = WorkerInfo { worker_id, worker_hostname: host.clone(), port };
     let defaults =
         config.settings(own, &keys.cluster, [keys.service_url.clone(), keys.web_service_url.clone()], store.clone())?;
@@ -439,6 +447,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         ..defaults
     });
     worker.start();
+    check_instances(monitor, &worker);
     cli_tools::print_line(&ready);
     if authentication.is_none() && !address.is_loopback() {
         cli_tools::print_line(OPEN_TO_ALL);
@@ -453,6 +462,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     );
 
     let result = shutdown.wait_unless(cluster_version::until_unsupported(&*store)).await;
+    monitor.stop();
     worker.stop().await;
     web.abort();
     store.close().await;

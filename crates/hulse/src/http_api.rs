@@ -11,12 +11,12 @@ use client::{ClientOptions, UrlError};
 use hulse_config::memory::Budget;
 use hulse_config::{HttpAuthentication, ServingKeys};
 use pulsar_listener::LocalPort;
-use telemetry::Sample;
+use telemetry::{Page, Sample};
 pub(crate) use web_console::keep_log_line;
 use web_console::{Console, OpenIdClient, OpenIdClientSettings, SqlService, TokenIssuing};
 pub(crate) use websocket::WebSockets;
 
-use crate::frontend::Deployment;
+use crate::frontend::{BookieMetrics, Deployment};
 use crate::listeners::{PULSAR_VERSION, Services};
 use crate::process::AnyError;
 
@@ -27,6 +27,20 @@ pub(crate) type Extension = Arc<dyn admin::Extension>;
 pub(crate) struct HttpApi {
     authentication: Option<admin::Authentication>,
     console: web_console::Settings,
+}
+
+/// Adds metrics of a node's bookie to the broker's page.
+struct OwnBookie {
+    cluster: String,
+    write: BookieMetrics,
+}
+
+impl admin::Extension for OwnBookie {
+    fn write_metrics(&self, out: &mut String) {
+        let mut page = Page::new(&[("cluster", &self.cluster)]);
+        (self.write)(&mut page);
+        out.push_str(page.text());
+    }
 }
 
 impl HttpApi {
@@ -74,7 +88,11 @@ impl HttpApi {
         let sockets = (services.local_port.take().filter(|_| deployment.web_sockets))
             .map(|local| sockets(keys, budget, broker, local, services.to_brokers.clone()))
             .transpose()?;
-        let console = Console::new(web_console::Settings { protocols, ..self.console }, services.network);
+        let console = Console::new(
+            web_console::Settings { protocols, ..self.console },
+            services.network,
+            services.monitor.clone(),
+        );
         let samples = Arc::new(samples);
         if let Some(bookie) = deployment.own_bookie.clone().filter(|_| !deployment.is_standalone) {
             console.show_own_bookie(bookie, samples.clone());
@@ -102,10 +120,12 @@ impl HttpApi {
             stop: deployment.stop,
             is_secret: Some(hulse_config::is_secret),
         };
+        let of_bookie = |write| Arc::new(OwnBookie { cluster: deployment.cluster.clone(), write }) as Extension;
         let admin = Admin::new(services.network, settings, move || samples())
             .with_shares_of(limits)
             .with_websockets(sockets.clone())
             .with_extension(Some(console))
+            .with_extension(deployment.bookie_metrics.clone().map(of_bookie))
             .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))));
         Ok((services.web_apis.take().into_iter().map(Some).fold(admin, Admin::with_extension), sockets))
     }

@@ -43,6 +43,7 @@
 // - The settings, start-up check and metrics of tiered storage: `offloading`.
 // - The simulation of whole clusters: `simulation`; what it replaces: `machine`.
 // - Metrics that are not about topics: `samples`; how long the disks and etcd will last: `capacity`.
+// - The checks for conditions: `monitoring`; `hulse health`: `health_command`.
 // - `hulse config`: `config_command`; shell completion: `completion`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -85,6 +86,8 @@ mod frontend;
 #[cfg_attr(not(feature = "cli"), path = "not_built/functions.rs")]
 mod functions;
 mod garbage;
+#[cfg(feature = "cli")]
+mod health_command;
 #[cfg_attr(not(feature = "http"), path = "not_built/http_api.rs")]
 mod http_api;
 mod ipv6;
@@ -95,6 +98,7 @@ mod logging;
 mod machine;
 #[cfg(feature = "cli")]
 mod metadata_command;
+mod monitoring;
 #[cfg(feature = "cli")]
 mod node;
 #[cfg_attr(not(feature = "tiered-storage"), path = "not_built/offloading.rs")]

@@ -113,6 +113,7 @@ pub(crate) struct Binding<'a> {
 
 /// What the process gives to every listener.
 pub(crate) struct Services<'a> {
+    pub(crate) monitor: &'a Arc<conditions::Monitor>,
     /// The broker, the connection limits, and the memory budget to which connections are charged.
     pub(crate) network: &'a Network,
     pub(crate) storage: &'a Context,

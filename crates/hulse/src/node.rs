@@ -27,10 +27,12 @@ use auto_recovery::{Catalog, GapProgress, Locks, Repairer, Stats, UnderReplicati
 use bookie_server::identity::Identity;
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use clap::{Parser, Subcommand};
+use conditions::{Findings, list};
 use hulse_config::{Bookie as BookieKeys, ProcessKind, Values};
 use ledger::directory::{LocalBookie, RemoteBookies};
 use metadata::{Expected, MetadataStore};
 use runtime::{TaskKind, random};
+use telemetry::Page;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -40,7 +42,7 @@ use crate::bookie_access::InProcess;
 use crate::logging::{self, Console};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
-use crate::{bookie, broker, data_folder, listeners, recovery_daemon, samples};
+use crate::{bookie, broker, data_folder, listeners, monitoring, recovery_daemon, samples};
 
 /// How long a starting node copies ledgers before it serves. In a new cluster that is enough for all of them, so none has
 /// a single replica once the second node is ready.
@@ -49,6 +51,18 @@ const FIRST_PASS_WAIT: Duration = Duration::from_secs(3);
 /// A node that has run for this long and copies nothing counts as caught up. What it still lacks cannot be had now, and
 /// must not keep clients away.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(120);
+
+/// The beginnings of the names of the bookie's metrics that the node's ordinary port serves too. The alerts need them.
+const SHARED_METRICS: [&str; 8] = [
+    "auditor_",
+    "bookie_SERVER_STATUS",
+    "bookkeeper_server_ADD_ENTRY_REQUEST",
+    "bookkeeper_server_READ_ENTRY_REQUEST",
+    "hulse_delayed_bookie_audits",
+    "hulse_garbage_",
+    "hulse_is_auditor",
+    "replication_worker_",
+];
 
 #[derive(Debug, Parser)]
 #[command(
@@ -239,7 +253,7 @@ async fn serve(
 async fn serve_broker(
     settings: &Settings,
     (cluster, is_new): (String, bool),
-    bookie::Running { id, store, storage, health, recovery_stats, disks, etcd }: bookie::Running,
+    bookie::Running { id, store, storage, health, recovery_stats, disks, etcd, monitor, metrics }: bookie::Running,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
@@ -253,6 +267,7 @@ async fn serve_broker(
         recovery_stats: recovery_stats.clone(),
         disks: disks.clone(),
         etcd: etcd.clone(),
+        monitor: monitor.clone(),
     };
     let answering = runtime::spawn(TaskKind::Critical("answering checks"), answerer.run());
     if is_new {
@@ -276,6 +291,10 @@ async fn serve_broker(
     let (own, gaps) = (storage.clone(), Arc::<GapProgress>::default());
     let filling = auto_recovery::fill_gaps(repairer, id.clone(), move || own.ledgers(), gaps.clone());
     let filling = runtime::spawn(TaskKind::Critical("copying missed entries"), filling);
+    let (own_id, own_gaps) = (id.0.clone(), gaps.clone());
+    monitor.add("the replicas", monitoring::SHORT_PERIOD, move |found: &mut Findings| {
+        found.judge(&list::REPLICA_LAG, own_gaps.missing_bytes.load(Ordering::Relaxed) as f64, &[("bookie", &own_id)]);
+    });
     let catching_up = note_catch_up(gaps.clone(), has_widened, recovery_stats, is_caught_up.clone());
     let catching_up = runtime::spawn(TaskKind::Critical("noting the end of catching up"), catching_up);
     let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0);
@@ -299,6 +318,10 @@ async fn serve_broker(
         cluster,
         banner: joining::banner(&*store, &id).await,
         etcd,
+        monitor,
+        bookie_metrics: Arc::new(move |page: &mut Page| {
+            metrics.write(page, |name| SHARED_METRICS.iter().any(|start| name.starts_with(start)));
+        }),
         bookie: LocalBookie { id, access },
         is_caught_up,
         narrowing: settings.narrowing,

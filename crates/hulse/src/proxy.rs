@@ -102,6 +102,7 @@ async fn serve(
         crate::release::check_supports(&**store).await?;
     }
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
+    crate::monitoring::start_for_process("the proxy");
     cli_tools::print_line(&ready);
 
     let signal = shutdown.wait().await;

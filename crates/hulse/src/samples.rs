@@ -63,7 +63,7 @@ pub(crate) fn embedded_bookie(
     // The forecast must not keep the directories locked after the server has stopped.
     let measured = Vec::from_iter(disks.iter().map(Arc::downgrade));
     let forecast =
-        DiskForecast::start(1.0, move || measured.iter().filter_map(|disk| space(&disk.upgrade()?)).collect());
+        DiskForecast::start(&bookie, 1.0, move || measured.iter().filter_map(|disk| space(&disk.upgrade()?)).collect());
     storage(bookie, forecast, move |_| disks.iter().filter_map(space).collect())
 }
 
@@ -152,6 +152,7 @@ pub(crate) fn process() -> Vec<Sample> {
     for (kind, name, value) in measured {
         all.extend(value.map(|value| Sample { name, kind, labels: Vec::new(), value }));
     }
+    all.extend(crate::monitoring::process_samples());
     all
 }
 

@@ -102,6 +102,10 @@ def bundle(megabytes):
     return [series("pulsar_bundle_msg_throughput_in", megabytes * 10**6, bundle="b", instance=0)]
 
 
+def condition(name, value, **labels):
+    return [series("hulse_condition", value, condition=f"Hulse{name}", **labels)]
+
+
 def exceptions(**per_second):
     name = "pulsar_function_{}_exceptions_total"
     return [series(name.format(kind), growing(60 * rate), fqfn="f") for kind, rate in per_second.items()]
@@ -158,6 +162,8 @@ CASES = {
         (subscription(back_log_no_delayed=4000) + subscription(on="other", back_log_no_delayed=4000), QUIET),
         (subscription(back_log_no_delayed=0, back_log=200_000), QUIET),
         (subscription(back_log_no_delayed="0x390 200000x30"), QUIET),
+        # The entries are batches.
+        (subscription(back_log_no_delayed=720) + condition("BacklogHigh", 200_000, subscription="s", **TOPIC), BOTH),
         # The topic's owner restarts.
         (subscription(back_log_no_delayed="8000x400 stale _ _ 8000x16"), WARNING),
     ],
@@ -242,13 +248,31 @@ CASES = {
         ([series("hulse_garbage_stopped", 1)], WARNING),
         ([series("hulse_garbage_stopped", 0)], QUIET),
     ],
-    "HulseTooFewWritableBookies": [(bookies(1, 0), CRITICAL), (bookies(0, 0), CRITICAL), (bookies(1, 1, -1), QUIET)],
+    "HulseTooFewWritableBookies": [
+        (bookies(1, 0), CRITICAL),
+        (bookies(0, 0), CRITICAL),
+        (bookies(1, 1, -1), QUIET),
+        (bookies(1, 1, 1) + condition("TooFewWritableBookies", 1), CRITICAL),
+        # A cluster of one node, whose broker has enough.
+        (bookies(1) + [series("hulse_open_conditions", 0), series("pulsar_version_info", 1)], QUIET),
+    ],
     "HulseStandaloneReadOnly": [
         ([series("hulse_log_read_only", 1)], CRITICAL),
         ([series("hulse_log_read_only", 0)], QUIET),
+        ([series("hulse_log_read_only", 1), series("hulse_node_caught_up", 1)], QUIET),
     ],
     "HulseBookieDiskFilling": [(disks(91, 92), BOTH), (disks(10, 76), WARNING), (disks(74, 74), QUIET)],
-    "HulseDiskFullSoon": [(lasting("disk", 0.9), BOTH), (lasting("disk", 6), WARNING), (lasting("disk", 8), QUIET)],
+    "HulseDiskFull": [(lasting("disk", 0), CRITICAL), (lasting("disk", 0.1), QUIET)],
+    "HulseDiskFullSoon": [
+        (lasting("disk", 0.9), BOTH),
+        (lasting("disk", 6), WARNING),
+        (lasting("disk", 8), QUIET),
+        (lasting("disk", 0), QUIET),
+    ],
+    "HulseCertificateExpiring": [
+        (condition("CertificateExpiring", -days * 86400, file="f", server="s"), fired)
+        for days, fired in ((2, BOTH), (29, WARNING), (31, QUIET))
+    ],
     "HulseMetadataStoreFilling": [(store(91), BOTH), (store(76), WARNING), (store(74), QUIET)],
     "HulseMetadataStoreFullSoon": [
         (lasting("metadata_store", 2), BOTH),
@@ -322,13 +346,27 @@ def annotation_labels(rule):
     return set(re.findall(r"\$labels\.(\w+)", json.dumps(rule["annotations"])))
 
 
+def cases_of_plain_conditions(rules):
+    """The server decides these alone, so each alert fires if its series has lasted, and only then."""
+    cases = {}
+    for rule in rules:
+        if re.fullmatch(r'max (without|by) \([^)]*\) \(hulse_condition\{condition="\w+"\}\) > 0', rule["expr"]):
+            name, labels = rule["alert"].removeprefix("Hulse"), dict.fromkeys(annotation_labels(rule), "x")
+            fired = (rule["labels"]["severity"],)
+            cases[rule["alert"]] = [(condition(name, 1, **labels), fired), (condition(name, "1x9", **labels), QUIET)]
+    return cases
+
+
 def test_each_rule_fires_when_it_should_and_only_then(tmp_path, rules):
-    assert {rule["alert"] for rule in rules} == set(CASES)
+    all_cases = CASES | cases_of_plain_conditions(rules)
+    assert {rule["alert"] for rule in rules} == set(all_cases)
     inputs, expected = {}, {}
     for rule in rules:
-        assert {rule["labels"]["severity"] in fired for _, fired in CASES[rule["alert"]]} == {True, False}, rule
-        assert set(rule["annotations"]) == {"summary", "description"}
-    for alert, cases in CASES.items():
+        assert {rule["labels"]["severity"] in fired for _, fired in all_cases[rule["alert"]]} == {True, False}, rule
+        assert set(rule["annotations"]) == {"summary", "description", "runbook_url"}
+        page, anchor = rule["annotations"]["runbook_url"].split("#")
+        assert f"\n### {anchor}\n" in (PACKAGING.parent / page).read_text().lower()
+    for alert, cases in all_cases.items():
         # The alert must have every label that its texts print.
         printed = set().union(*(annotation_labels(rule) for rule in rules if rule["alert"] == alert))
         for number, (all_series, fired) in enumerate(cases):
@@ -399,10 +437,10 @@ def cluster_pages(start_cluster, tmp_path):
 
 def selectors(query):
     """The selectors of series in a query, and the labels by which it groups or joins them."""
-    grouping = r"\b(?:by|on|group_left) \(([^)]*)\)"
+    grouping = r"\b(?:by|on|without|group_left) \(([^)]*)\)"
     labels = set(re.findall(r"\w+", " ".join(re.findall(grouping, query))))
     words = re.findall(r"\b[a-zA-Z_]\w*\b(?!\()(?:\{[^}]*\})?|\{[^}]*\}", re.sub(grouping, "()", query))
-    return [word for word in words if word not in ("and", "or", "bool", "sum", "min", "max", "avg", "count")], labels
+    return [word for word in words if word not in ("and", "or", "unless", "bool", "sum", "min", "max", "avg", "count")], labels
 
 
 def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(
@@ -427,6 +465,8 @@ def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(
     for query, printed in queries:
         (first, *others), grouped = selectors(query)
         asked += [(first, grouped | printed), *((other, grouped - {"le"}) for other in others)]
+    # A healthy server has no such series. The tests that cause the conditions look for them.
+    asked = [(query, labels) for query, labels in asked if not query.startswith("hulse_condition")]
 
     expected = {}
     for query, labels in asked:

@@ -26,6 +26,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("proxy-protocol", &["connection-limit"]),
     ("rate-limit", &[]),
     ("tenant-budget", &[]),
+    ("conditions", &["rate-limit"]),
     ("http-server", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "tenant-budget"]),
     ("pulsar-proto", &["checksum"]),
     ("http-client", &["tls"]),
@@ -232,9 +233,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "peers",
         ],
     ),
+    ("broker-checks", &["conditions", "broker"]),
     (
         "web-console",
         &[
+            "broker-checks",
+            "conditions",
             "avro",
             "lenient-json",
             "pulsar-proto",
@@ -333,6 +337,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "functions-worker",
         &[
+            "conditions",
             "bookkeeper-proto",
             "tls",
             "lenient-json",

@@ -25,6 +25,7 @@
 //! - The code of a function never runs in the worker's process.
 
 mod api;
+mod checks;
 mod creator;
 mod credentials;
 mod dead_letters;

@@ -140,10 +140,11 @@ pub(crate) fn process_metrics() -> Vec<Family> {
 }
 
 pub(crate) fn families(samples: Vec<admin::Sample>) -> Vec<Family> {
-    let family = |sample: admin::Sample| Family {
-        name: sample.name.to_owned(),
-        kind: if sample.kind == "counter" { Kind::Counter } else { Kind::Gauge },
-        metrics: vec![Metric { suffix: "", labels: sample.labels, value: sample.value }],
+    let metric = |sample: &admin::Sample| Metric { suffix: "", labels: sample.labels.clone(), value: sample.value };
+    let family = |same: &[admin::Sample]| Family {
+        name: same[0].name.to_owned(),
+        kind: if same[0].kind == "counter" { Kind::Counter } else { Kind::Gauge },
+        metrics: same.iter().map(metric).collect(),
     };
-    samples.into_iter().map(family).collect()
+    samples.chunk_by(|one, next| one.name == next.name).map(family).collect()
 }

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use conditions::{Check, Findings, Monitor, list, roughly};
 use metadata::{Address, ConnectError, ConnectOptions};
-use metadata_remote::{EtcdUpkeep, EtcdUsage, History};
+use metadata_remote::{EtcdMembers, EtcdUpkeep, EtcdUsage, History};
 use parking_lot::Mutex;
 use runtime::TaskKind;
 use runtime::clock::since_start;
@@ -12,15 +13,15 @@ use serde::{Deserialize, Serialize};
 use telemetry::Sample;
 use tracing::{error, info, warn};
 
-use super::{HOUR, Trend, roughly, seconds_sample};
+use super::{HOUR, Trend, seconds_sample};
+use crate::monitoring::LONG_PERIOD;
 
 /// The nodes at the top of the tree that Hulse, Pulsar and BookKeeper write.
 const ROOTS: &str = "/admin /amqp /bookies /counters /function-state /functions /hulse* /kafka /ledgers /loadbalance
     /managed-ledgers /mqtt /namespace /packages /pulsar /rocketmq /schema-subjects /schemas /stream /topics";
 
-/// The thresholds of the warnings in `alerts.yaml`.
-const NEARLY_FULL_PERCENT: u64 = 75;
-const SOON: Duration = Duration::from_secs(30 * 86_400);
+/// Why the history is kept, if that is [`History::Refused`].
+const REFUSED: &str = "etcd lets only the role `root` do that";
 
 const WARNING_INTERVAL: Duration = HOUR;
 
@@ -33,8 +34,17 @@ const SETTLING_TIME: Duration = Duration::from_secs(900);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The latest findings about one etcd cluster. Its upkeep ends when this is dropped.
-#[derive(Default)]
-pub(crate) struct EtcdForecast(Mutex<Option<Outlook>>);
+pub(crate) struct EtcdForecast {
+    outlook: Mutex<Option<Outlook>>,
+    /// `None` if the store is not etcd.
+    members: Option<EtcdMembers>,
+}
+
+struct EtcdCheck {
+    server: String,
+    forecast: Arc<EtcdForecast>,
+    members: EtcdMembers,
+}
 
 /// How full an etcd cluster is, and how long it will last. Nodes send it to `hulse node status`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,15 +65,37 @@ impl EtcdForecast {
         options: &ConnectOptions,
         compacts: Option<bool>,
     ) -> Result<Arc<EtcdForecast>, ConnectError> {
-        let forecast = Arc::<EtcdForecast>::default();
-        if let Some(upkeep) = EtcdUpkeep::new(address, options, compacts, &Vec::from_iter(ROOTS.split_whitespace()))? {
+        let upkeep = EtcdUpkeep::new(address, options, compacts, &Vec::from_iter(ROOTS.split_whitespace()))?;
+        let members = upkeep.as_ref().map(EtcdUpkeep::members);
+        let forecast = Arc::new(EtcdForecast { outlook: Mutex::default(), members });
+        if let Some(upkeep) = upkeep {
             runtime::spawn(TaskKind::Critical("upkeep of etcd"), run(upkeep, Arc::downgrade(&forecast)));
         }
         Ok(forecast)
     }
 
     pub(crate) fn outlook(&self) -> Option<Outlook> {
-        self.0.lock().clone()
+        self.outlook.lock().clone()
+    }
+
+    pub(crate) fn add_check_to(self: &Arc<Self>, monitor: &Monitor) {
+        if let Some(members) = self.members.clone() {
+            let server = monitor.server().to_owned();
+            monitor.add("etcd", LONG_PERIOD, EtcdCheck { server, forecast: self.clone(), members });
+        }
+    }
+}
+
+impl Check for EtcdCheck {
+    async fn run(&mut self, found: &mut Findings) -> Result<(), String> {
+        for (member, reason) in self.members.missing().await {
+            found.open(&list::ETCD_MEMBER_DOWN, &[("member", &member)], &reason);
+        }
+        let outlook = self.forecast.outlook().unwrap_or_default();
+        outlook.judge(found);
+        let is_refused = outlook.history_kept.as_deref() == Some(REFUSED);
+        found.judge(&list::COMPACTION_REFUSED, is_refused.into(), &[("server", &self.server)]);
+        Ok(())
     }
 }
 
@@ -85,8 +117,20 @@ impl Outlook {
         (!self.is_alarming(), self.seconds_left.unwrap_or(u64::MAX), std::cmp::Reverse(self.used_percent()))
     }
 
-    pub(crate) fn is_alarming(&self) -> bool {
-        self.used_percent() > NEARLY_FULL_PERCENT || self.seconds_left.is_some_and(|left| left < SOON.as_secs())
+    pub(crate) fn judge(&self, found: &mut Findings) {
+        if let Some(case) = found.judge(&list::STORE_FILLING, self.used_percent() as f64, &[]) {
+            case.cure = self.remedy();
+        }
+        let left = self.seconds_left.map_or(Duration::MAX, Duration::from_secs);
+        if let Some(case) = found.judge_time_left(&list::STORE_FULL_SOON, left, &[]) {
+            (case.cause, case.cure) = (self.summary(), self.remedy());
+        }
+    }
+
+    fn is_alarming(&self) -> bool {
+        let mut found = Findings::default();
+        self.judge(&mut found);
+        !found.is_empty()
     }
 
     pub(crate) fn summary(&self) -> String {
@@ -98,13 +142,16 @@ impl Outlook {
         }
     }
 
-    pub(crate) fn remedy(&self) -> String {
-        match &self.history_kept {
+    fn remedy(&self) -> String {
+        match self.history_kept.as_deref() {
+            Some(REFUSED) => {
+                format!("Hulse does not compact its history, because {REFUSED}. {}", list::COMPACTION_REFUSED.cure)
+            }
             Some(why) => format!(
-                "Hulse does not compact its history, because {why}. Set etcdCompactionEnabled=true, or run etcd with \
-                 --auto-compaction-retention=15m"
+                "Hulse does not compact its history, because {why}. Run etcd with --auto-compaction-retention=15m, or \
+                 set etcdCompactionEnabled=true. With authentication, etcd 3.6 lets only the role `root` compact."
             ),
-            None => "Raise etcd's --quota-backend-bytes, or delete topics and shorten their retention".to_owned(),
+            None => "Raise etcd's --quota-backend-bytes, or delete topics and shorten their retention.".to_owned(),
         }
     }
 
@@ -135,10 +182,10 @@ async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
             history_kept: match history {
                 History::Compacted => None,
                 History::Kept(why) => Some(why),
-                History::Refused => Some("etcd lets only the role `root` compact".to_owned()),
+                History::Refused => Some(REFUSED.to_owned()),
             },
         };
-        let before = forecast.upgrade().and_then(|forecast| forecast.0.lock().replace(outlook.clone()));
+        let before = forecast.upgrade().and_then(|forecast| forecast.outlook.lock().replace(outlook.clone()));
         if let Some(why) = &outlook.history_kept
             && before.is_none_or(|before| before.history_kept.is_none())
         {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use auto_recovery::fragments::Presence;
 use auto_recovery::{Catalog, Stats};
 use bookkeeper_proto::BookieId;
+use conditions::{Findings, Monitor};
 use futures_util::future::join_all;
 use ledger::directory::RemoteBookies;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
@@ -35,6 +36,9 @@ const ANSWERS: &str = "/hulse/nodes-1/answers";
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An answer lists this many subjects of a condition, because it must fit into one node of the store.
+const MAX_CASES: usize = 3;
 
 /// A member of the cluster.
 pub(super) struct Member {
@@ -97,6 +101,8 @@ pub(super) struct Report {
     /// The settings that must be the same on all nodes.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) failures: Vec<(Target, Failure)>,
+    #[serde(skip_serializing_if = "Findings::is_empty")]
+    pub(super) conditions: Findings,
 }
 
 /// The side of a running node.
@@ -108,6 +114,7 @@ pub(super) struct Answerer {
     pub(super) recovery_stats: Arc<Stats>,
     pub(super) disks: Arc<DiskForecast>,
     pub(super) etcd: Arc<EtcdForecast>,
+    pub(super) monitor: Arc<Monitor>,
 }
 
 impl Member {
@@ -141,9 +148,11 @@ impl Failure {
         match self {
             Failure::Unresolved => "Add the name to DNS, or set advertisedAddress to one that all nodes resolve",
             Failure::Unconnected(at, _) | Failure::Stranger(at) if at.ip().is_loopback() => {
-                "On several machines, set advertisedAddress and bindAddress to addresses that all of them reach"
+                "Check that the node runs. On several machines, set advertisedAddress and bindAddress to addresses that all of them reach"
             }
-            Failure::Unconnected(..) => "Check the firewall, bindAddress, and that the name has the present address",
+            Failure::Unconnected(..) => {
+                "Check that the node runs, the firewall, bindAddress, and that the name has the present address"
+            }
             Failure::Stranger(_) => {
                 "Check that the name has the present address, that the node is not frozen, and its keys for TLS"
             }
@@ -210,8 +219,10 @@ impl Answerer {
             store.get(&question).await?.and_then(|node| serde_json::from_slice::<Vec<Target>>(&node.value).ok());
         let Some(mut targets) = targets else { return Ok(()) };
         targets.retain(|target| target.node != self.id.0);
-        let (results, disk) =
-            tokio::join!(join_all(targets.iter().map(|it| self.reach(it))), disk_of(&self.bookies, &self.id));
+        let reaching = join_all(targets.iter().map(|it| self.reach(it)));
+        let (results, disk, mut conditions) =
+            tokio::join!(reaching, disk_of(&self.bookies, &self.id), self.monitor.refresh());
+        conditions.truncate(MAX_CASES);
         let report = Report {
             release: crate::release::name().to_owned(),
             clock_ms,
@@ -226,6 +237,7 @@ impl Answerer {
                 .zip(results)
                 .filter_map(|(target, result)| Some((target, result.err()?)))
                 .collect(),
+            conditions,
         };
         let value = serde_json::to_vec(&report).expect("a struct of strings and numbers encodes");
         store.create(&answer, value.into(), CreateMode::Ephemeral).await?;
@@ -279,7 +291,8 @@ mod tests {
     fn golden_report() {
         let golden = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{"k":"v"},"failures":[[{"node":"a","address":"a:1","expects":{"greeting":9}},"unresolved"],[{"node":"b","address":"b:1","expects":"bookie"},{"stranger":"10.0.0.1:1"}],[{"node":"b","address":"b:2","expects":"nothing"},{"unconnected":["10.0.0.1:2","timed out"]}]]}"#;
         let with_forecasts = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"diskSecondsLeft":9,"etcd":{"usedBytes":1,"quotaBytes":2,"secondsLeft":3,"historyKept":"why"},"copiedBytesPerSecond":4,"settings":{},"failures":[]}"#;
-        for golden in [golden, with_forecasts] {
+        let with_conditions = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{},"failures":[],"conditions":{"HulseDiskFull":{"count":1,"worst":[{"severity":"critical","value":1.0,"cause":"a","cure":"b","bookie":"c"}]}}}"#;
+        for golden in [golden, with_forecasts, with_conditions] {
             assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
         }
     }

@@ -1,14 +1,14 @@
-//! Turns what the nodes report into the findings of `hulse node status`. It does no I/O.
+//! Turns what the nodes report into the conditions of `hulse node status`. It does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
 use bookkeeper_proto::BookieId;
+use conditions::{Findings, judge_disk, list, roughly};
 
 use super::checks::{Member, Report};
 use crate::capacity::etcd::Outlook;
-use crate::capacity::roughly;
 
 /// With different values of these keys, what happens to a topic depends on the node that owns it. None is a secret.
 const SHARED_KEYS: &str = "authenticationEnabled authenticationProviders authorizationEnabled superUserRoles proxyRoles
@@ -23,17 +23,6 @@ const SHARED_KEYS: &str = "authenticationEnabled authenticationProviders authori
 
 /// These keys must be set on all nodes or on none.
 const LISTENER_KEYS: [&str; 4] = ["kafkaListeners", "mqttListeners", "amqpListeners", "rocketmqListeners"];
-
-const NEARLY_FULL_PERCENT: u8 = 90;
-
-/// A disk that lasts for less than this is a problem.
-const SOON: Duration = Duration::from_secs(7 * 86_400);
-
-/// This is more than the time that a node may take to see a question.
-const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
-
-/// A problem and its remedy.
-pub(super) type Finding = (String, String);
 
 pub(super) type Reports = BTreeMap<BookieId, Report>;
 
@@ -51,66 +40,52 @@ pub(super) fn shared_settings(all: Vec<(&'static str, String)>) -> BTreeMap<Stri
     all.into_iter().filter_map(shared).collect()
 }
 
-pub(super) fn findings(members: &[Member], reports: &Reports) -> Vec<Finding> {
-    let mut found = Vec::from_iter(of_absent(members));
-    let mut add = |problem: String, remedy: &str| found.push((problem, remedy.to_owned()));
+/// Joins the conditions that the nodes have found with those that only a comparison shows.
+pub(super) fn findings(members: &[Member], reports: &Reports) -> Findings {
+    let mut found = Findings::default();
+    for (id, report) in reports {
+        found.merge(report.conditions.clone());
+        // Earlier releases report only figures.
+        let left = report.disk_seconds_left.map(|seconds| seconds as f64);
+        judge_disk(&mut found, &id.0, report.disk_used_percent.map(f64::from), left);
+        report.etcd.iter().for_each(|etcd| etcd.judge(&mut found));
+    }
+    judge_absent(&mut found, members);
     let has_other_machines = members.iter().any(|member| member.has_loopback_address() == Some(false));
     for member @ Member { id, .. } in members {
-        if has_other_machines && member.presence != Presence::Gone && member.has_loopback_address() == Some(true) {
-            add(
-                format!("{id} has a loopback address, which leads every machine to itself"),
-                "Restart it with an advertisedAddress that all machines reach",
-            );
-        }
-        let report = reports.get(id);
-        if member.is_running_node() && report.is_none() {
-            add(
-                format!("{id} does not answer checks"),
-                "Look at its process and its log. Releases up to 0.4.0 never answer",
-            );
-        }
-        if let Some(used @ NEARLY_FULL_PERCENT..) = report.and_then(|report| report.disk_used_percent) {
-            add(format!("the disk of {id} is {used} % full"), "Enlarge it, add a node, or shorten the retention");
-        } else if let Some(left) = report.and_then(disk_time_left).filter(|left| *left < SOON) {
-            add(disk_forecast(id, left), "Enlarge it, add a node, or shorten the retention");
-        }
-        if member.presence == Presence::ReadOnly {
-            add(
-                format!("{id} takes no new entries"),
-                "Its log says why: a full or failed disk, a removal, or a setting",
-            );
-        }
-        // One finding stands for all ports of a node.
+        let (bookie, report) = (("bookie", id.0.as_str()), reports.get(id));
+        let is_local = member.presence != Presence::Gone && member.has_loopback_address() == Some(true);
+        found.judge(&list::LOOPBACK_ADDRESS, (has_other_machines && is_local).into(), &[bookie]);
+        found.judge(&list::NODE_SILENT, (member.is_running_node() && report.is_none()).into(), &[bookie]);
+        found.judge(&list::NOT_WRITABLE, (member.presence == Presence::ReadOnly).into(), &[bookie]);
+        // One case stands for all ports of a node.
         for failures in report.iter().flat_map(|report| report.failures.chunk_by(|one, next| one.0.node == next.0.node))
         {
             let (target, failure) = &failures[0];
             let addresses = Vec::from_iter(failures.iter().map(|(target, _)| &*target.address)).join(", ");
-            add(format!("{id} cannot reach {} at {addresses}: {failure}", target.node), failure.remedy());
+            let labels = [bookie, ("peer", &target.node), ("addresses", &addresses)];
+            if let Some(case) = found.open(&list::NODE_UNREACHABLE, &labels, &failure.to_string()) {
+                case.cure = format!("{}.", failure.remedy());
+            }
         }
     }
-    if let Some(etcd) = etcd_outlook(reports).filter(|etcd| etcd.is_alarming()) {
-        add(etcd.summary(), &etcd.remedy());
-    }
     if let Some(values) = differences(reports, |report| Some(&report.release)) {
-        add(format!("the releases differ: {values}"), "Finish the upgrade, one node at a time");
+        found.open(&list::RELEASES_DIFFER, &[], &values);
     }
     for key in SHARED_KEYS.split_whitespace().chain(LISTENER_KEYS) {
         if let Some(values) = differences(reports, |report| report.settings.get(key)) {
-            add(format!("{key} differs: {values}"), "Give all nodes the same value, and restart those that change");
+            found.open(&list::SETTING_DIFFERS, &[("key", key)], &values);
         }
     }
     let clocks = || reports.iter().map(|(id, report)| (report.clock_ms, id));
-    if let Some(((earliest, behind), (latest, ahead))) = clocks().min().zip(clocks().max())
-        && latest - earliest > MAX_CLOCK_DIFFERENCE_MS
-    {
-        add(
-            format!("the clock of {ahead} is {} s ahead of that of {behind}", (latest - earliest) / 1000),
-            "Synchronize the clocks, because retention, delays and tokens go by them",
+    if let Some(((earliest, behind), (latest, ahead))) = clocks().min().zip(clocks().max()) {
+        found.judge(
+            &list::CLOCKS_DIFFER,
+            (latest - earliest) as f64 / 1000.0,
+            &[("bookie", &ahead.0), ("peer", &behind.0)],
         );
     }
-    if members.len() < 3 {
-        add("the cluster does not survive the loss of a node".to_owned(), "Run at least three nodes");
-    }
+    found.judge(&list::TOO_FEW_NODES, (members.len() < 3).into(), &[]);
     found
 }
 
@@ -129,23 +104,28 @@ fn disk_time_left(report: &Report) -> Option<Duration> {
 }
 
 fn disk_forecast(id: &BookieId, left: Duration) -> String {
-    format!("the disk of {id} will be full in {} at the present rate", roughly(left))
+    match left {
+        Duration::ZERO => format!("the disk of {id} is full"),
+        left => format!("the disk of {id} will be full in {} at the present rate", roughly(left)),
+    }
 }
 
 fn etcd_outlook(reports: &Reports) -> Option<&Outlook> {
     reports.values().filter_map(|report| report.etcd.as_ref()).min_by_key(|etcd| etcd.rank())
 }
 
-fn of_absent(members: &[Member]) -> Option<Finding> {
+/// One case stands for all nodes that are down, because they must be abandoned together.
+fn judge_absent(found: &mut Findings, members: &[Member]) {
     let down = Vec::from_iter(members.iter().filter(|it| it.presence == Presence::Gone).map(|it| &*it.id.0));
+    let Some(case) = found.judge(&list::SERVER_DOWN, down.len() as f64, &[]) else { return };
     let (command, otherwise) = match down.len() == 1 && members.len() > 2 {
         true => ("remove", ", or `hulse node abandon` if that cannot move its ledgers"),
         false => ("abandon", ""),
     };
     let nodes = down.join(" ");
-    let remedy =
-        format!("Start what is down. If its data is lost for good, run `hulse node {command} {nodes}`{otherwise}");
-    (!down.is_empty()).then(|| (format!("down: {}", down.join(", ")), remedy))
+    case.cause = format!("down: {}", down.join(", "));
+    case.cure =
+        format!("Start what is down. If its data is lost for good, run `hulse node {command} {nodes}`{otherwise}.");
 }
 
 /// Lists each value with its nodes, unless there is only one.
@@ -175,7 +155,10 @@ mod tests {
         let report = Report { release: "1".into(), settings: roles("x,y"), ..Report::default() };
         let mut reports: Reports = members.iter().map(|member| (member.id.clone(), report.clone())).collect();
         change(&mut members[2], reports.values_mut().next_back().unwrap());
-        assert_eq!(Vec::from_iter(findings(&members, &reports).into_iter().map(|found| found.0)), expected);
+        assert_eq!(
+            Vec::from_iter(findings(&members, &reports).cases().into_iter().map(|(_, case)| case.cause.clone())),
+            expected
+        );
     }
 
     fn roles(list: &str) -> BTreeMap<String, String> {
@@ -187,13 +170,18 @@ mod tests {
         check(|_, report| report.settings = roles("y, x"), &[]);
         check(|_, report| report.settings = roles("x"), &["superUserRoles differs: `x` on c; `x,y` on a, b"]);
         check(|_, report| report.release = "2".into(), &["the releases differ: `1` on a, b; `2` on c"]);
-        check(|_, report| report.clock_ms = 60_000, &["the clock of c is 60 s ahead of that of a"]);
+        check(|_, report| report.clock_ms = 60_000, &["the clock of c is 60 seconds ahead of that of a"]);
         check(|_, report| report.disk_used_percent = Some(93), &["the disk of c is 93 % full"]);
         let days = |count: u64| Some(count * 86_400);
         check(|_, report| report.disk_seconds_left = days(8), &[]);
         check(
             |_, report| report.disk_seconds_left = days(6),
             &["the disk of c will be full in 6 days at the present rate"],
+        );
+        check(|_, report| report.disk_seconds_left = Some(0), &["the disk of c is full"]);
+        check(
+            |_, report| _ = report.conditions.judge(&list::CERTIFICATE_EXPIRED, 1.0, &[("server", "c"), ("file", "f")]),
+            &["the certificate f of c has expired"],
         );
         let etcd = |seconds_left| {
             Some(Outlook { used_bytes: 1 << 29, quota_bytes: 1 << 31, seconds_left, history_kept: None })

@@ -7,13 +7,13 @@ use std::time::Duration;
 use auto_recovery::fragments::Presence;
 use auto_recovery::{Catalog, GapSearch, Gaps, UnderReplication, is_narrow};
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
+use conditions::{Findings, list, roughly};
 use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
 use runtime::clock;
 
 use super::checks::{self, Expects, Member, Target};
-use super::diagnosis::{self, Finding, Reports};
-use crate::capacity::roughly;
+use super::diagnosis::{self, Reports};
 use crate::process::AnyError;
 use crate::release;
 
@@ -134,7 +134,7 @@ impl Status {
         Some(format!("copying {rate:.1} MB/s; about {} left", roughly(left)))
     }
 
-    async fn diagnose(&self, catalog: &Catalog, members: &[Member]) -> Result<(Reports, Vec<Finding>), AnyError> {
+    async fn diagnose(&self, catalog: &Catalog, members: &[Member]) -> Result<(Reports, Findings), AnyError> {
         let (reports, mut found) = match checks::ask(&*catalog.store, members, &targets(catalog, members).await?).await
         {
             Ok(reports) => {
@@ -142,16 +142,18 @@ impl Status {
                 (reports, found)
             }
             Err(error) => {
-                let remedy = "Check that the metadata store has space, and lets this user write".to_owned();
-                (Reports::new(), vec![(format!("the nodes cannot be asked: {error}"), remedy)])
+                let (mut found, labels) = (Findings::default(), [("server", "this command"), ("check", "the nodes")]);
+                if let Some(case) = found.open(&list::CHECK_FAILED, &labels, &error.to_string()) {
+                    "Check that the metadata store has space, and lets this user write.".clone_into(&mut case.cure);
+                }
+                (Reports::new(), found)
             }
         };
-        if !UnderReplication::new(catalog.store.clone(), &catalog.root).is_enabled().await? {
-            found.push(("no replicas are being restored".to_owned(), "Run `hulse shell autorecovery -e`".to_owned()));
-        } else if self.lacking > 0 {
-            let remedy = "The nodes copy them once the other problems are solved. If the number stays, run `hulse verify --replicas NAMESPACE`";
-            found.push((format!("replicas of {} ledgers are missing", self.lacking), remedy.to_owned()));
-        }
+        let is_recovering = UnderReplication::new(catalog.store.clone(), &catalog.root).is_enabled().await?;
+        found.judge(&list::RECOVERY_OFF, (!is_recovering).into(), &[]);
+        found.judge(&list::UNDER_REPLICATED, self.lacking as f64, &[]);
+        // The status has a line of its own for that.
+        found.remove(&list::NOT_FINALIZED);
         Ok((reports, found))
     }
 
@@ -230,12 +232,12 @@ async fn targets(catalog: &Catalog, members: &[Member]) -> Result<Vec<Target>, A
     Ok(all)
 }
 
-fn print_findings<R>(found: Vec<Finding>, print: fn(&str) -> R) {
-    for (problem, remedy) in found {
+fn print_findings<R>(found: Findings, print: fn(&str) -> R) {
+    for (_, case) in found.cases() {
         print(&format!(
-            "PROBLEM  {}\n         {}.",
-            cli_tools::escape_value(&problem),
-            cli_tools::escape_value(&remedy)
+            "PROBLEM  {}\n         {}",
+            cli_tools::escape_value(&case.cause),
+            cli_tools::escape_value(&case.cure)
         ));
     }
 }

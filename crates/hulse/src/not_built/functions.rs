@@ -48,6 +48,8 @@ impl Worker {
     pub(crate) async fn stop(&self) {}
 }
 
+pub(crate) fn check_instances(_: &conditions::Monitor, _: &Arc<Worker>) {}
+
 pub(crate) fn web_apis(_: Option<&Arc<Worker>>) -> Vec<Extension> {
     Vec::new()
 }

@@ -4,6 +4,7 @@
 mod amqp;
 mod caps;
 mod closed_topics;
+mod conditions;
 mod due_messages;
 mod full_disks;
 mod inactivity;

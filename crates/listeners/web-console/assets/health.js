@@ -1,7 +1,7 @@
-// The open alerts and the health of the nodes. The server judges them; this words them and links each to its cause.
+// The open alerts and the health of the nodes. The server judges and words them; this links each to its cause.
 
 import { shortName } from "./api.js";
-import { LIMITS, bytes, count, duration, plural } from "./format.js";
+import { LIMITS, count, plural } from "./format.js";
 import { diagnoseLag } from "./kafka.js";
 import { BOOKIE_STATES } from "./pages/bookie.js";
 import { badge, card, columns, empty, h, link, muted, number, table, text, topicLink } from "./ui.js";
@@ -10,44 +10,6 @@ import { badge, card, columns, empty, h, link, muted, number, table, text, topic
 
 const MAX_ALERTS = 10;
 const MAX_NODES = 8;
-
-const percent = (/** @type {number} */ share) => `${count(share * 100)} %`;
-
-/** What each alert says about its value. @type {Record<string, (value: number) => string>} */
-const SUMMARIES = {
-  HulseServerDown: () => "Down, or not answering",
-  HulsePublishLatencyP99High: (seconds) => `The p99 of publishes is up to ${count(seconds * 1000)} ms`,
-  HulsePublishLatencyP95High: (seconds) => `The p95 of publishes is up to ${count(seconds * 1000)} ms`,
-  HulseBacklogHigh: (entries) => `At least ${plural(entries, "message")} behind`,
-  HulseKafkaLagHigh: (records) => `${plural(records, "record")} behind`,
-  HulseKafkaGroupStalled: (seconds) => `Stands still at a record that is ${duration(seconds)} old`,
-  HulseBacklogSizeHigh: (size) => `The backlog takes ${bytes(size)}`,
-  HulseBacklogNearTimeQuota: (share) => `The backlog is at ${percent(share)} of its time quota`,
-  HulseBacklogNearSizeQuota: (share) => `The backlog is at ${percent(share)} of its size quota`,
-  HulseTenantNearLimit: (share) => `The tenant is at ${percent(share)} of its limit`,
-  HulseTenantRateLimited: () => "The tenant's clients wait for its rate limit",
-  HulseTenantWaitsForBuffer: () => "The tenant's publishers wait for the publish buffer",
-  HulseUnackedMessagesHigh: (share) => `At ${percent(share)} of the default limit of unacknowledged messages`,
-  HulseSubscriptionBlocked: () => "Blocked by unacknowledged messages",
-  HulseRedeliveryHigh: (share) => `${percent(share)} of the deliveries are redeliveries`,
-  HulseTopicCompactionFailed: () => "The last compaction has failed",
-  HulseMessagesPossiblyLost: () => "Messages that were confirmed from memory may be lost",
-  HulseBookieAddLatencyHigh: (ms) => `1 % of the writes take over ${count(ms)} ms`,
-  HulseBookieReadLatencyHigh: (ms) => `1 % of the reads take over ${count(ms)} ms`,
-  HulseJournalSyncSlow: (ms) => `1 % of the fsyncs take over ${count(ms)} ms`,
-  HulseBookieNotWritable: () => "Accepts no writes",
-  HulseTooFewWritableBookies: (missing) => `A new ledger lacks ${plural(missing, "writable bookie")}`,
-  HulseStandaloneReadOnly: () => "Accepts no messages: the disk is full or failing",
-  HulseBookieDiskFilling: (used) => `A disk is ${count(used)} % full`,
-  HulseDiskFullSoon: (minusSeconds) => `A disk will be full in ${duration(-minusSeconds)} at the present rate`,
-  HulseMetadataStoreFilling: (used) => `etcd has used ${count(used)} % of its quota`,
-  HulseMetadataStoreFullSoon: (minusSeconds) => `etcd will be full in ${duration(-minusSeconds)} at the present rate`,
-  HulseReplicaLagging: (size) => `Lacks ${bytes(size)} of confirmed messages`,
-  HulseLedgersUnderReplicated: (ledgers) => `${plural(ledgers, "ledger")} with too few copies`,
-  HulseReplicationDelayed: (seconds) => `The remote cluster is ${duration(seconds)} behind`,
-  HulseReplicationDisconnected: () => "Cannot send to the remote cluster",
-  HulseUpgradeNotFinalized: () => "The upgrade is not finalized, so its new formats and defaults are off",
-};
 
 /** @param {Json} report The response of `alerts`. */
 export const health = (report) => columns(alertsCard(report.alerts), nodesCard(report));
@@ -60,24 +22,27 @@ function alertsCard(alerts) {
   const total = Object.values(alerts).reduce((sum, one) => sum + one.count, 0);
   return card("Open alerts", [
     table([
-      text("Alert", (one) => [h("div", {}, SUMMARIES[one.name]?.(one.value)), h("small", { class: "muted" }, one.name)]),
+      text("Alert", (one) => [h("div", {}, one.cause), h("details", {}, h("summary", { class: "muted" }, one.name), one.cure)]),
       text("Where", (one) => h("div", { class: "where" }, cause(one))),
       number("Severity", (one) => badge(one.severity, isCritical(one) ? "bad" : "warn")),
-    ], shown, empty("No alert is open", "The rules cover the loaded topics, Kafka's groups, the brokers and the bookies.")),
+    ], shown, empty("No alert is open", "The checks cover topics, groups, functions, servers, certificates and the metadata store.")),
     total > shown.length && muted(`${shown.length} of ${count(total)} are shown, critical ones first.`),
   ]);
 }
 
 /** The link to the page that shows the cause. @param {Json} alert */
-function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, resource, group, stall }) {
+function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, resource, group, stall, fqfn, server, member }) {
+  if (fqfn !== undefined) return link(fqfn, "functions");
+  if ((server ?? member) !== undefined) return server ?? member;
   if (resource !== undefined) return [link(tenant, "tenants", { filter: tenant }), muted(LIMITS[resource] ?? resource)];
   if (group !== undefined) return [link(`${group} on ${shortName(topic)}`, "group", { tenant, group }), stall && muted(diagnoseLag({ stall }).title)];
   if (subscription !== undefined) return link(`${subscription} on ${shortName(topic)}`, "subscription", { topic, name: subscription });
   if (topic) return [topicLink(topic), remoteCluster && ` to ${remoteCluster}`];
+  if (tenant !== undefined) return link(tenant, "tenants", { filter: tenant });
   if (name.startsWith("HulseMetadataStore")) return link("Metadata store", "bookies");
   if (name === "HulseUpgradeNotFinalized") return h("code", {}, "hulse admin cluster-version finalize");
   if (!broker) return link(bookie ?? "Bookies", "bookies");
-  return name === "HulseServerDown" ? link(broker, "brokers") : link("Slow publishes", "traces", { tab: "notable" });
+  return name.startsWith("HulsePublish") ? link("Slow publishes", "traces", { tab: "notable" }) : link(broker, "brokers");
 }
 
 /** @param {{brokers: Record<string, string | null>, bookies: Record<string, string>, unanswered: Record<string, string>}} report */

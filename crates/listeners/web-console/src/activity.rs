@@ -11,6 +11,7 @@ use admin::reply::{self, Answer};
 use admin::{Routes, TopicInPath, get};
 use authorization::{Permission, TopicOperation};
 use broker::api::{Broker, BrokerError, Domain, TopicName};
+use broker_checks::is_internal;
 use network::Question;
 use runtime::clock::since_start;
 use serde_json::{Value, json};
@@ -18,7 +19,6 @@ use serde_json::{Value, json};
 pub(crate) use self::history::History;
 use self::history::{Point, Round};
 use crate::protocols::Asked;
-use crate::topic_list::is_internal;
 use crate::{Console, INSPECTOR};
 
 /// The questions for a broker's part. The broker that asks has checked the permission.

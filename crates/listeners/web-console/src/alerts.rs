@@ -1,29 +1,33 @@
-//! The open alerts and the health of the nodes, for the web console. Pulsar does not have this endpoint.
+//! The open conditions of the cluster and the health of its servers, for the web console and `hulse health`. Pulsar does
+//! not have these endpoints.
 //!
-//! The rules are judged when somebody asks, from present figures. Nothing runs in between.
+//! Each broker contributes the findings of its [`Monitor`]. The one that is asked adds the conditions that are evaluated
+//! [on request](conditions::Evaluation::OnRequest). Every step has a timeout, so it also answers while the metadata
+//! store does not.
 
-mod rules;
-
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use admin::reply::{self, Answer, Refusal};
+use admin::reply::{self, Answer};
 use admin::{Admin, HttpPeerBrokers, Routes, get, in_time};
 use authorization::{Caller, Permission};
 use axum::Extension;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use broker::BrokerError;
-use broker::api::{ClusterVersion, PeerBrokers as _, peer_url};
+use broker::api::{PeerBrokers as _, peer_url};
+use conditions::{BookieFigures, Findings, Monitor, list};
 use futures_util::future::join_all;
-use network::Question;
-use runtime::clock::unix_ms;
+use network::{Answers, Question};
 use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-pub(crate) use self::rules::OpenAlerts;
-use crate::bookie_figures::{self, Figures, StoreFigures};
-use crate::{Console, topic_list};
+use crate::{Console, INSPECTOR, bookie_figures};
+
+/// The question for a broker's findings, and the time for its answer. The broker that asks has checked the permission.
+pub(crate) const VERB: &str = "conditions";
+const PATIENCE: Duration = Duration::from_secs(4);
 
 /// All callers get the same report for this long, so that more of them cause no more work.
 const SHARED_FOR: Duration = Duration::from_secs(4);
@@ -32,7 +36,9 @@ const SHARED_FOR: Duration = Duration::from_secs(4);
 const LONGEST_RATE_PERIOD: Duration = Duration::from_secs(300);
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/admin/v2/alerts", get(Permission::SuperUser, alerts))
+    Routes::new()
+        .route("/admin/v2/alerts", get(Permission::SuperUser, of_cluster))
+        .route("/admin/v2/alerts/{tenant}", get(Permission::TenantAdmin, of_tenant))
 }
 
 /// The last report, and when it was finished. The lock is held while the next is made, so that callers wait for that.
@@ -41,25 +47,49 @@ pub(crate) struct SharedReport(Mutex<Option<(Instant, Report)>>);
 
 #[derive(Default, Serialize)]
 struct Report {
-    alerts: OpenAlerts,
+    alerts: Findings,
     /// Why each registered broker is not healthy, or `None` if it is.
     brokers: BTreeMap<String, Option<String>>,
     /// The state of each bookie.
     bookies: BTreeMap<String, &'static str>,
     /// What could not be judged, and why.
     unanswered: BTreeMap<String, String>,
+    /// Of the bookies that are not part of a node.
     #[serde(skip)]
-    figures: BTreeMap<String, Figures>,
+    figures: BTreeMap<String, BookieFigures>,
 }
 
-async fn alerts(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
+/// Returns the name of this server with its findings. A tenant gets the last ones, so that it causes no work.
+pub(crate) async fn own_findings(monitor: &Monitor, question: &Question) -> (String, Findings) {
+    let found = match question.text("tenant") {
+        Some(tenant) => monitor.latest().filtered(|case| case.tenant() == Some(tenant)),
+        None => monitor.refresh().await,
+    };
+    (monitor.server().to_owned(), found)
+}
+
+async fn of_cluster(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
     let mut last = Console::of(&admin).alerts.0.lock().await;
     if let Some((_, report)) = last.as_ref().filter(|(made_at, _)| made_at.elapsed() < SHARED_FOR) {
         return reply::json(report);
     }
     let earlier = last.as_ref().map(|(made_at, report)| (made_at.elapsed(), &report.figures));
-    let report = Report::collect(&admin, &caller, earlier.filter(|(age, _)| *age <= LONGEST_RATE_PERIOD)).await?;
+    let report = Report::collect(&admin, &caller, earlier.filter(|(age, _)| *age <= LONGEST_RATE_PERIOD)).await;
     reply::json(&last.insert((Instant::now(), report)).1)
+}
+
+async fn of_tenant(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Path(tenant): Path<String>,
+) -> Answer {
+    let mut report = Report::default();
+    report.ask_brokers(Console::of(&admin), &caller, Some(&tenant)).await;
+    let mut alerts = report.alerts.filtered(|case| case.tenant() == Some(tenant.as_str()));
+    // The names and errors of the brokers are not for tenants.
+    let labels = [("server", "the cluster"), ("check", "all topics of the tenant")];
+    alerts.judge(&list::CHECK_FAILED, (!report.unanswered.is_empty()).into(), &labels);
+    reply::json(json!({ "alerts": alerts }))
 }
 
 impl Report {
@@ -67,90 +97,93 @@ impl Report {
     async fn collect(
         admin: &Admin,
         caller: &Caller,
-        earlier: Option<(Duration, &BTreeMap<String, Figures>)>,
-    ) -> Result<Self, Refusal> {
-        let broker = &admin.broker;
-        let (console, question) = (Console::of(admin), Question::new("kafka", "groups", caller));
-        let (has_kafka, question) =
-            (console.settings.protocols.contains(&"Kafka"), question.with("limit", Question::MAX_LIMIT));
-        let (waits, groups, of_topics, own_health, others, states, figures, lacking) = tokio::join!(
-            console.network.buffer_waits(None),
-            console.network.inspect_all::<Vec<serde_json::Value>>(&question, SHARED_FOR),
-            topic_list::alerts(admin, unix_ms().saturating_sub(SHARED_FOR.as_millis() as u64)),
-            in_time(broker.check_metadata()),
+        earlier: Option<(Duration, &BTreeMap<String, BookieFigures>)>,
+    ) -> Self {
+        let (console, mut report) = (Console::of(admin), Self::default());
+        let (servers, own_health, others, states, lacking) = tokio::join!(
+            report.ask_brokers(console, caller, None),
+            in_time(admin.broker.check_metadata()),
             ping_other_brokers(admin),
             in_time(bookie_figures::states_of_all(admin)),
-            bookie_figures::figures_of_running(admin, caller),
             in_time(bookie_figures::under_replicated_ledgers(admin)),
         );
-        let (mut report, own) = (Self { alerts: of_topics?, ..Self::default() }, &broker.config().broker_id);
-        for (tenant, usage) in broker.usage_sharing().usage(None).await {
-            report.alerts.judge_tenant(&tenant, &usage);
-        }
-        for (tenant, of_buffer) in waits.iter().filter(|(tenant, _)| !tenant.is_empty()) {
-            report.alerts.judge(&rules::TENANT_BUFFER, of_buffer.is_reached.into(), &[("tenant", tenant.as_str())]);
-        }
-        groups.given.iter().flatten().for_each(|row| report.alerts.judge_group(row));
-        if has_kafka {
-            let missing = groups.failed.into_iter();
-            report
-                .unanswered
-                .extend(missing.map(|(broker, error)| (format!("The Kafka lag at {broker}"), error.message)));
-        }
         report.brokers = report.answered("The list of brokers", others).unwrap_or_default();
         for (id, problem) in &report.brokers {
-            report.alerts.judge(&rules::SERVER_DOWN, problem.is_some().into(), &[("broker", id)]);
+            report.alerts.judge(&list::SERVER_DOWN, problem.is_some().into(), &[("broker", id)]);
         }
-        report.brokers.insert(own.clone(), own_health.err().map(|error| error.message));
+        report.brokers.insert(admin.broker.config().broker_id.clone(), own_health.err().map(|error| error.message));
 
-        report.figures = report.answered("The list of bookies", figures).unwrap_or_default();
-        if let Some(states) = report.answered("The list of bookies", states) {
-            report.bookies = states;
-            report.judge_bookies(broker.bookie_cluster().default_ensemble_size(), earlier);
-        }
+        report.bookies = report.answered("The list of bookies", states).unwrap_or_default();
+        let registered = report.bookies.iter().filter(|(_, state)| ["writable", "readOnly"].contains(state));
+        let separate = Vec::from_iter(registered.map(|(id, _)| id.clone()).filter(|id| !servers.contains(id)));
+        report.figures = bookie_figures::ask_all(admin, separate).await;
+        report.judge_bookies(earlier);
         let lacking = report.answered("The list of under-replicated ledgers", lacking).unwrap_or(0);
-        report.alerts.judge(&rules::UNDER_REPLICATED, lacking as f64, &[]);
-        if let Some(store) = StoreFigures::of(&admin.samples()) {
-            report.alerts.judge(&rules::STORE, store.usage_percent, &[]);
-            report.alerts.judge_time_left(&rules::STORE_TIME, store.seconds_left, &[]);
+        report.alerts.judge(&list::UNDER_REPLICATED, lacking as f64, &[]);
+
+        for (what, reason) in &report.unanswered {
+            let check = what[..1].to_lowercase() + &what[1..];
+            report.alerts.open(&list::CHECK_FAILED, &[("server", console.monitor.server()), ("check", &check)], reason);
         }
-        let is_open = broker.stored_cluster_version() < ClusterVersion::NEWEST;
-        report.alerts.judge(&rules::NOT_FINALIZED, is_open.into(), &[]);
-        Ok(report)
+        report
+    }
+
+    /// Adds what all brokers know, and returns the names of the servers that have answered.
+    async fn ask_brokers(&mut self, console: &Console, caller: &Caller, tenant: Option<&str>) -> BTreeSet<String> {
+        let for_findings = Question::new(INSPECTOR, VERB, caller).with("tenant", tenant.unwrap_or_default());
+        let for_groups = Question::new("kafka", "groups", caller).with("limit", Question::MAX_LIMIT);
+        let (Answers { given, failed }, groups, waits) = tokio::join!(
+            console.network.inspect_all::<(String, Findings)>(&for_findings, PATIENCE),
+            console.network.inspect_all::<Vec<Value>>(&for_groups, PATIENCE),
+            console.network.buffer_waits(tenant),
+        );
+        let mut servers = BTreeSet::new();
+        for (server, found) in given {
+            servers.insert(server);
+            self.alerts.merge(found);
+        }
+        for (tenant, of_buffer) in waits.iter().filter(|(tenant, _)| !tenant.is_empty()) {
+            self.alerts.judge(&list::TENANT_BUFFER, of_buffer.is_reached.into(), &[("tenant", tenant)]);
+        }
+        groups.given.iter().flatten().for_each(|row| self.judge_group(row));
+        for (broker, error) in groups.failed {
+            if console.settings.protocols.contains(&"Kafka") && !failed.contains_key(&broker) {
+                self.unanswered.insert(format!("The Kafka lag at {broker}"), error.message);
+            }
+        }
+        for (broker, error) in failed {
+            // If the brokers cannot be listed, that takes the place of an address.
+            let what = if broker.starts_with("The ") { broker } else { format!("The broker at {broker}") };
+            self.unanswered.insert(what, error.message);
+        }
+        servers
     }
 
     fn answered<T>(&mut self, what: &str, answer: Result<T, BrokerError>) -> Option<T> {
         answer.map_err(|error| self.unanswered.insert(what.to_owned(), error.message)).ok()
     }
 
-    fn judge_bookies(&mut self, ensemble_size: usize, earlier: Option<(Duration, &BTreeMap<String, Figures>)>) {
-        let alerts = &mut self.alerts;
-        let writable = self.bookies.values().filter(|state| **state == "writable").count();
-        if !self.bookies.values().any(|state| *state == "running") {
-            alerts.judge(&rules::TOO_FEW_WRITABLE, ensemble_size.saturating_sub(writable) as f64, &[]);
+    /// Judges a row of the list of Kafka groups.
+    fn judge_group(&mut self, row: &Value) {
+        let labels =
+            ["tenant", "group", "topic", "stall"].map(|label| (label, row[label].as_str().unwrap_or_default()));
+        self.alerts.judge(&list::KAFKA_LAG, row["lag"].as_f64().unwrap_or(0.0), &labels);
+        if row["stall"].is_string() {
+            self.alerts.judge(&list::KAFKA_STALL, row["lagSeconds"].as_f64().unwrap_or(0.0), &labels);
+        }
+    }
+
+    fn judge_bookies(&mut self, earlier: Option<(Duration, &BTreeMap<String, BookieFigures>)>) {
+        for (id, figures) in &self.figures {
+            self.unanswered.extend(figures.error.clone().map(|error| (format!("Bookie {id}"), error)));
+            self.alerts.merge(figures.reported.clone());
+            figures.judge(&mut self.alerts, id, earlier.and_then(|(age, all)| Some((age, all.get(id)?))));
         }
         for (id, state) in &mut self.bookies {
-            let labels = [("bookie", id.as_str())];
-            alerts.judge(&rules::SERVER_DOWN, (*state == "down").into(), &labels);
-            alerts.judge(&rules::NOT_WRITABLE, (*state == "readOnly").into(), &labels);
-            let Some(now) = self.figures.get(id) else { continue };
-            if *state == "running" && now.is_log_read_only {
+            self.alerts.judge(&list::SERVER_DOWN, (*state == "down").into(), &[("bookie", id)]);
+            self.alerts.judge(&list::NOT_WRITABLE, (*state == "readOnly").into(), &[("bookie", id)]);
+            if *state == "running" && self.alerts.count(&list::STANDALONE_READ_ONLY) > 0 {
                 *state = "readOnly";
-                alerts.judge(&rules::STANDALONE_READ_ONLY, 1.0, &labels);
-            }
-            self.unanswered.extend(now.error.clone().map(|error| (format!("Bookie {id}"), error)));
-            alerts.judge(&rules::DISK, now.disk_usage_percent.unwrap_or(0.0), &labels);
-            alerts.judge_time_left(&rules::DISK_TIME, now.disk_seconds_left, &labels);
-            alerts.judge(&rules::REPLICA_LAG, now.missing_replica_bytes.unwrap_or(0.0), &labels);
-            let Some((age, before)) = earlier.and_then(|(age, all)| Some((age, all.get(id)?))) else { continue };
-            for (rule, p99_ms, requests) in [
-                (rules::JOURNAL_SYNC, now.journal_sync_p99_ms, now.adds.zip(before.adds)),
-                (rules::BOOKIE_ADD, now.add_p99_ms, now.adds.zip(before.adds)),
-                (rules::BOOKIE_READ, now.read_p99_ms, now.reads.zip(before.reads)),
-            ] {
-                if requests.is_some_and(|(now, before)| rules::has_enough_samples((now - before) / age.as_secs_f64())) {
-                    alerts.judge(&rule, p99_ms.unwrap_or(0.0), &labels);
-                }
             }
         }
     }
@@ -171,35 +204,22 @@ async fn ping_other_brokers(admin: &Admin) -> Result<BTreeMap<String, Option<Str
 mod tests {
     use super::*;
 
-    /// The bookies are `a`, `b` and so on. `now` has the figures of `a`, which had served 100 adds 6 seconds earlier.
-    fn check(states: &[&'static str], now: Figures, expected: &[&str]) {
+    /// The bookies are `a`, `b` and so on. `page` has the metrics of `a`.
+    fn check(states: &[&'static str], page: &str, expected: &[&str]) {
         let bookies = ('a'..).map(String::from).zip(states.iter().copied()).collect();
-        let mut report = Report { bookies, figures: [("a".to_owned(), now)].into(), ..Report::default() };
-        let earlier = [("a".to_owned(), Figures { adds: Some(100.0), ..Figures::default() })].into();
-        report.judge_bookies(2, Some((Duration::from_secs(6), &earlier)));
+        let figures = [("a".to_owned(), BookieFigures::of(page))].into();
+        let mut report = Report { bookies, figures, ..Report::default() };
+        report.judge_bookies(None);
         assert_eq!(report.alerts.lines(), expected);
     }
 
     #[test]
-    fn bookies_are_judged_by_their_states_and_figures() {
-        let (idle, two) = (Figures::default, ["writable"; 2]);
-        check(&two, idle(), &[]);
-        check(&["running"], idle(), &[]);
-        check(&["running"], Figures { is_log_read_only: true, ..idle() }, &["StandaloneReadOnly critical a"]);
-        check(
-            &["writable", "readOnly", "down"],
-            idle(),
-            &["BookieNotWritable warning b", "ServerDown critical c", "TooFewWritableBookies critical"],
-        );
-        check(&two, Figures { disk_usage_percent: Some(76.0), ..idle() }, &["BookieDiskFilling warning a"]);
-        check(&two, Figures { missing_replica_bytes: Some(2e6), ..idle() }, &["ReplicaLagging warning a"]);
-        let lasting = |days: f64| Figures { disk_seconds_left: Some(days * 86_400.0), ..idle() };
-        check(&two, lasting(8.0), &[]);
-        check(&two, lasting(6.0), &["DiskFullSoon warning a"]);
-        check(&two, lasting(0.0), &["DiskFullSoon critical a"]);
-        let slow =
-            |adds| Figures { adds: Some(adds), add_p99_ms: Some(501.0), journal_sync_p99_ms: Some(21.0), ..idle() };
-        check(&two, slow(109.0), &[]);
-        check(&two, slow(111.0), &["BookieAddLatencyHigh critical a", "JournalSyncSlow warning a"]);
+    fn separate_bookies_are_judged_by_their_states_and_pages() {
+        check(&["writable"; 2], "", &[]);
+        check(&["running"], "", &[]);
+        check(&["writable", "readOnly", "down"], "", &["BookieNotWritable warning b", "ServerDown critical c"]);
+        check(&["writable"], "bookie_ledger_dir_x_usage 76.0", &["BookieDiskFilling warning a"]);
+        let reported = r#"hulse_condition{condition="HulseCertificateExpired",file="f",server="a"} 1.0"#;
+        check(&["writable"], reported, &["CertificateExpired critical f a"]);
     }
 }

@@ -22,7 +22,7 @@
 //! | the routes for the clients of Kafka and MQTT | `protocols` |
 //! | the history of the charts, and backlogs in messages | `activity` |
 //! | browsing and searching a topic, and dead letters | `messages` |
-//! | an alert | `alerts::rules` |
+//! | how the open conditions of all servers are collected | `alerts` |
 //! | the statements of the query page | `sql` |
 //! | the log lines and audit records that are kept | `recent_log` |
 
@@ -55,6 +55,7 @@ use axum::extract::Request;
 use axum::{Router, middleware};
 use broker::BrokerError;
 use bytes::Bytes;
+use conditions::Monitor;
 use futures_util::future::BoxFuture;
 use gateway::Gateway;
 use network::{Inspector, Network, Question, json_answer};
@@ -74,6 +75,7 @@ pub type Samples = Arc<dyn Fn() -> Vec<telemetry::Sample> + Send + Sync>;
 pub struct Console {
     settings: Settings,
     network: Network,
+    monitor: Arc<Monitor>,
     gateway: Gateway,
     search_turns: search::Turns,
     replay_turns: search::Turns,
@@ -111,10 +113,11 @@ pub fn resume_sessions(router: Router) -> Router {
 }
 
 impl Console {
-    pub fn new(settings: Settings, network: &Network) -> Arc<Self> {
+    pub fn new(settings: Settings, network: &Network, monitor: Arc<Monitor>) -> Arc<Self> {
         let console = Arc::new(Self {
             settings,
             network: network.clone(),
+            monitor,
             gateway: Gateway::new(network.broker().clone()),
             search_turns: Default::default(),
             replay_turns: Default::default(),
@@ -151,6 +154,7 @@ impl Inspector for Console {
                 browsing::READ => return json_answer(&browsing::read(gateway.broker(), question).await?),
                 activity::BACKLOGS => activity::own_backlogs(gateway.broker(), question).await?,
                 activity::HISTORY => return json_answer(&activity::own_history(&self, question).await?),
+                alerts::VERB => return json_answer(&alerts::own_findings(&self.monitor, question).await),
                 bookie_figures::VERB => return json_answer(&bookie_figures::own_page(&self)),
                 topic_list::VERB => return topic_list::answer(&self, question).await,
                 _ => return Err(question.unknown()),

@@ -18,7 +18,9 @@ use axum::http::StatusCode;
 use broker::api::{AuthorizationError, Domain, NamespaceName, Resource, TopicBatch, TopicName, TopicsMode, is_system};
 use broker::stats::TopicSummary;
 use broker::{BrokerError, BrokerErrorKind};
+use broker_checks::is_internal;
 use bytes::Bytes;
+use conditions::Findings;
 use futures_util::{StreamExt as _, stream};
 use network::{Question, json_answer};
 use pulsar_proto::topic_name::decode_form;
@@ -26,7 +28,6 @@ use runtime::{HashMap, clock};
 use serde::{Deserialize, Serialize};
 
 use self::snapshots::{Snapshot, Snapshots};
-use crate::alerts::OpenAlerts;
 use crate::{Console, INSPECTOR};
 
 /// The question for a broker's [`Figures`], and the time for its answer.
@@ -63,13 +64,12 @@ pub(crate) struct SharedSnapshots {
 struct LoadedTopics {
     unix_ms: u64,
     topics: Vec<(TopicName, TopicSummary)>,
-    alerts: OpenAlerts,
     /// Why the figures of a broker are missing, by its address.
     unanswered: BTreeMap<String, String>,
 }
 
-/// What a broker tells the others: its loaded topics, and its alerts.
-pub(crate) type Figures = (Vec<(String, TopicSummary)>, OpenAlerts);
+/// What a broker tells the others: its loaded topics, and their conditions. Only earlier releases use the latter.
+pub(crate) type Figures = (Vec<(String, TopicSummary)>, Findings);
 
 /// All topics of some namespaces, loaded or not.
 struct NamespaceTopics {
@@ -145,19 +145,15 @@ struct PageQuery {
     grouped: bool,
 }
 
-/// Returns the alerts of all brokers, from figures that were read at `accepted_ms` or later if that is cheap.
-pub(crate) async fn alerts(admin: &Admin, accepted_ms: u64) -> Result<OpenAlerts, Refusal> {
-    Ok(LoadedTopics::of_cluster(Console::of(admin), Some(accepted_ms)).await?.alerts.clone())
-}
-
 /// Returns this broker's [`Figures`], unless it is the one that asks.
 pub(crate) async fn answer(console: &Console, question: &Question) -> Result<Bytes, BrokerError> {
     if question.required("asker")? == console.network.broker().config().broker_id {
         return json_answer(&());
     }
     let own = LoadedTopics::of_broker(console, None).await?;
+    let found = console.monitor.latest().filtered(|case| case.labels.contains_key("topic"));
     let encoding = runtime::blocking("topic figures", move || {
-        json_answer(&(Vec::from_iter(own.topics.iter().map(|(name, figures)| (name.as_str(), figures))), &own.alerts))
+        json_answer(&(Vec::from_iter(own.topics.iter().map(|(name, figures)| (name.as_str(), figures))), found))
     });
     encoding.await.map_err(|_| BrokerError::stopping())?
 }
@@ -284,17 +280,16 @@ impl LoadedTopics {
             let question =
                 Question::new(INSPECTOR, VERB, &Caller::default()).with("asker", &network.broker().config().broker_id);
             let others = network.inspect_all::<Figures>(&question, PATIENCE).await;
-            let (mut topics, mut alerts) = (own.topics.clone(), own.alerts.clone());
-            for (more, open) in others.given {
+            let mut topics = own.topics.clone();
+            for (more, _) in others.given {
                 topics.extend(more.into_iter().filter_map(|(name, mut figures)| {
                     // Brokers of 0.4.0 count only entries.
                     figures.backlog_messages = figures.backlog_messages.max(figures.msg_backlog);
                     Some((TopicName::parse(&name).ok()?, figures))
                 }));
-                alerts.merge(open);
             }
             let unanswered = others.failed.into_iter().map(|(broker, error)| (broker, error.message)).collect();
-            Ok(Self { unix_ms: own.unix_ms, topics, alerts, unanswered })
+            Ok(Self { unix_ms: own.unix_ms, topics, unanswered })
         };
         console.topic_snapshots.loaded.get("cluster", accepted_ms, collect).await
     }
@@ -302,21 +297,13 @@ impl LoadedTopics {
     async fn of_broker(console: &Console, accepted_ms: Option<u64>) -> Result<Arc<Self>, BrokerError> {
         let broker = console.network.broker();
         let collect = async {
-            let closed = broker.closed_topics().backlog_metrics().await.into_iter();
-            let mut closed = BTreeMap::from_iter(closed.map(|metrics| (metrics.topic.clone(), metrics)));
             let (unix_ms, batches) = (clock::unix_ms(), broker.stats_collector().open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
-            let asking = stream::iter(interleaved(batches)).map(|batch| broker.stats_collector().summaries_of(batch));
+            let asking = stream::iter(interleaved(batches)).map(|batch| broker.stats_collector().figures_of(batch));
             let mut answers = asking.buffer_unordered(BATCHES_IN_FLIGHT);
-            let mut alerts = OpenAlerts::default();
             while let Some(batch) = answers.next().await {
-                for (figures, behind) in batch.into_iter().filter(|(figures, _)| !is_internal(&figures.topic)) {
-                    closed.remove(figures.topic.as_str());
-                    behind.iter().for_each(|metrics| alerts.judge_topic(metrics));
-                    topics.push(figures);
-                }
+                topics.extend(batch.into_iter().filter(|figures| !is_internal(&figures.topic)));
             }
-            closed.values().for_each(|metrics| alerts.judge_topic(metrics));
             broker.stats_collector().count_backlogs(&mut topics).await;
             let question = Question::new("kafka", "reader-counts", &Caller::default());
             let readers: BTreeMap<String, u64> = console.network.inspect_here(&question).await?.unwrap_or_default();
@@ -329,9 +316,7 @@ impl LoadedTopics {
                 }
                 (one.topic, one.summary)
             }));
-            let publishes = broker.stats_collector().publishes().await.recent;
-            alerts.judge_publishes(&broker.config().broker_id, &publishes, broker.config().stats_window);
-            Ok(Self { unix_ms, topics, alerts, unanswered: BTreeMap::new() })
+            Ok(Self { unix_ms, topics, unanswered: BTreeMap::new() })
         };
         console.topic_snapshots.loaded.get("", accepted_ms, collect).await
     }
@@ -411,11 +396,6 @@ fn interleaved(batches: Vec<TopicBatch>) -> Vec<TopicBatch> {
     let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
     numbered.sort_by_key(|(index, _)| index % part);
     numbered.into_iter().map(|(_, batch)| batch).collect()
-}
-
-/// Whether the broker keeps the topic for itself: a system topic, or the topic of its health check.
-pub(crate) fn is_internal(topic: &TopicName) -> bool {
-    is_system(topic) || (topic.tenant() == "pulsar" && topic.local_name() == "healthcheck")
 }
 
 /// Returns one page of the rows that match, their number and their totals.

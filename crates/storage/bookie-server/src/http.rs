@@ -37,7 +37,7 @@ use tokio::sync::watch;
 
 use self::autorecovery::AutoRecoveryState;
 pub use self::autorecovery::{BookieRemoval, RemovalRefused};
-pub use self::metrics::{Family, Kind, Metric, Summary};
+pub use self::metrics::{Family, Kind, Metric, Summary, metrics_source, write_families};
 use crate::garbage::GarbageTask;
 use crate::health::Health;
 use crate::registration::Status;

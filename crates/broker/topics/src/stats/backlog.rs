@@ -30,6 +30,11 @@ pub struct BacklogStart {
 }
 
 impl Backlog {
+    /// Returns the most that [`Self::count_from`] can find.
+    pub fn most_messages(&self) -> u64 {
+        self.start.as_ref().map_or(0, |start| start.next_index).max(self.messages)
+    }
+
     /// Counts the messages, given the indexes of the first entry. If some later entries are acknowledged, those are
     /// taken to have the average size.
     pub fn count_from(&mut self, first: &Range<u64>) {

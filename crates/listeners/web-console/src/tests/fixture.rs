@@ -56,8 +56,10 @@ pub(super) fn with_brokers<const COUNT: usize>(
                 tiered: None,
             };
             let broker = Broker::start(config, context).await.unwrap();
+            let monitor = conditions::Monitor::new(&address.to_string());
+            broker_checks::add_to(&monitor, &broker);
             let network = network::Network::new(broker, Default::default());
-            let console = Console::new(settings.clone(), &network);
+            let console = Console::new(settings.clone(), &network, monitor);
             let admin = Admin::new(&network, of_admin.clone(), Vec::new).with_extension(Some(console));
             let listeners =
                 vec![Listener { socket: socket.into(), tls: None, origins: Default::default(), threads: Vec::new() }];

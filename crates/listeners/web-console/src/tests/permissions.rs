@@ -24,6 +24,7 @@ fn every_route_is_allowed_only_with_its_permission_and_a_role_can_ask_which() {
             };
             let path = path
                 .replace("{tenant}/{namespace}", "public/default")
+                .replace("{tenant}", "public")
                 .replace("{role}", "other")
                 .replace("{topic}", "t");
             for role in [None, Some("nobody"), Some("consumer"), Some("root")] {

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use telemetry::{Number, Page};
 
 use super::responses::text;
+use super::summaries::Window;
 use super::{AutoRecoveryHttpContext, BookieHttpContext, RouterState};
 
 /// A metric family: all samples of one metric name.
@@ -89,13 +90,20 @@ fn quantile_label(share: f64) -> String {
 }
 
 pub(super) async fn get_metrics(State(state): State<RouterState>, method: Method) -> Response {
-    let context = &state.context;
-    answer(&method, || {
-        let mut families = bookie_families(context);
-        families.extend(state.window.families(&context.wire, &context.storage));
-        families.extend((context.more_metrics)());
-        families
-    })
+    answer(&method, || all_families(&state.context, &state.window))
+}
+
+/// Returns a function that reads what a bookie serves at `/metrics`, for a process that needs it without the port.
+pub fn metrics_source(context: BookieHttpContext) -> impl Fn() -> Vec<Family> + Send + Sync {
+    let window = Window::default();
+    move || all_families(&context, &window)
+}
+
+fn all_families(context: &BookieHttpContext, window: &Window) -> Vec<Family> {
+    let mut families = bookie_families(context);
+    families.extend(window.families(&context.wire, &context.storage));
+    families.extend((context.more_metrics)());
+    families
 }
 
 pub(super) async fn get_auto_recovery_metrics(
@@ -116,6 +124,11 @@ fn answer(method: &Method, families: impl FnOnce() -> Vec<Family>) -> Response {
 
 fn write(families: &[Family]) -> Page {
     let mut page = Page::default();
+    write_families(&mut page, families);
+    page
+}
+
+pub fn write_families(page: &mut Page, families: &[Family]) {
     for Family { name, kind, metrics } in families {
         let kind = match kind {
             Kind::Counter => "counter",
@@ -128,7 +141,6 @@ fn write(families: &[Family]) -> Page {
             page.value(&format!("{name}{suffix}"), &labels, Number::Decimal(*value));
         }
     }
-    page
 }
 
 /// Collects the metrics of the storage, the registration and garbage collection.

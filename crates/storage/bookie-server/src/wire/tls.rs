@@ -29,7 +29,7 @@ pub struct TlsConfig {
 }
 
 impl TlsConfig {
-    pub(super) fn open(&self) -> Result<ServerTls, TlsError> {
+    pub fn open(&self) -> Result<ServerTls, TlsError> {
         let requires = self.require_client_certificate;
         ServerTls::new(ServerSettings {
             identity: Identity { certificates: self.certificates.clone(), key: self.key.clone() },

@@ -1,0 +1,83 @@
+//! `hulse health`: asks one broker for the open conditions of its cluster.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use admin_cli::ReadOnlyClient;
+use cli_tools::connection_args::ConnectionArgs;
+use cli_tools::{Output, chain, escape_value, print_error, print_line};
+use conditions::{Findings, Severity};
+
+use crate::process::AnyError;
+
+/// The exit code if the state is not known. The codes are those of Nagios's plug-ins.
+const UNKNOWN: u8 = 3;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Any node, broker or standalone server answers for its whole cluster, also while the metadata store is down.
+The exit code is 0 if no condition is open, 1 for warnings, 2 if one is critical, and 3 if there is no answer.
+
+Examples:
+  hulse health --admin-url http://node1:8080
+  hulse health --tenant shop       only the topics, groups and functions of a tenant, for its admins
+  hulse health -o json | jq '.alerts | keys'")]
+pub(crate) struct Args {
+    /// Only the conditions of this tenant; without this, the role must be a super-user
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", value_enum, default_value_t)]
+    output: Output,
+    /// HTTP address of a broker or proxy [default: that of the context, else http://localhost:8080]
+    #[arg(long, value_name = "URL", help_heading = "Connection")]
+    admin_url: Option<String>,
+    /// How long the request may take
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, help_heading = "Connection")]
+    request_timeout: u32,
+    #[command(flatten, next_help_heading = "Connection")]
+    access: ConnectionArgs,
+}
+
+pub(crate) fn run(args: &Args) -> ExitCode {
+    ExitCode::from(match ask_and_print(args) {
+        Ok(None) => 0,
+        Ok(Some(Severity::Warning)) => 1,
+        Ok(Some(Severity::Critical)) => 2,
+        Err(error) => {
+            print_error(&format!("hulse health: {}", chain(&*error)));
+            UNKNOWN
+        }
+    })
+}
+
+/// Returns the highest severity.
+fn ask_and_print(args: &Args) -> Result<Option<Severity>, AnyError> {
+    let mut conf = args.access.conf(None, &["PULSAR_CLIENT_CONF"])?;
+    conf.set("webServiceUrl", args.admin_url.clone());
+    let mut server = ReadOnlyClient::new(&conf, Duration::from_secs(args.request_timeout.into()))?;
+    let below = args.tenant.as_ref().map(|tenant| format!("/{tenant}")).unwrap_or_default();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let report = runtime.block_on(server.get(&format!("/admin/v2/alerts{below}")))?;
+    let found: Findings = serde_json::from_value(report["alerts"].clone())?;
+    print_line(&match args.output {
+        Output::Json => report.to_string(),
+        Output::Table => text(&found),
+    });
+    Ok(found.cases().iter().map(|(_, case)| case.severity).max())
+}
+
+/// Lists the cases of each condition, and their cure once.
+fn text(found: &Findings) -> String {
+    let mut lines = Vec::new();
+    for same in found.cases().chunk_by(|one, next| one.0 == next.0 && one.1.severity == next.1.severity) {
+        let (name, first) = same[0];
+        lines.push(format!("{:8}  {}", first.severity.name().to_uppercase(), escape_value(name)));
+        lines.extend(same.iter().map(|(_, case)| format!("          {}", escape_value(&case.cause))));
+        lines.push(format!("          Cure: {}", escape_value(&first.cure)));
+    }
+    if let count @ 1.. = found.unlisted() {
+        lines.push(format!("{count} more subjects are not listed."));
+    }
+    if lines.is_empty() { "No condition is open.".to_owned() } else { lines.join("\n") }
+}

@@ -1,0 +1,209 @@
+//! Each test causes conditions, and then applies the cure of their runbooks.
+
+use client::{ConsumerOptions, ProducerOptions, SubscriptionType};
+use conditions::Findings;
+use tokio::time::timeout;
+
+use crate::simulation::node::shrink_logs;
+use crate::simulation::script::*;
+
+const MB: u64 = 1 << 20;
+const NONE: [&str; 0] = [];
+
+/// Asks as `hulse health` does, once the last report is no longer shared.
+async fn findings(server: &Server) -> Findings {
+    wait(5 * SECOND).await;
+    serde_json::from_value(server.get("alerts").await["alerts"].take()).unwrap()
+}
+
+/// Returns the names of the open conditions without `Hulse`, the critical ones first.
+async fn open(server: &Server) -> Vec<String> {
+    let found = findings(server).await;
+    let mut names = Vec::from_iter(found.cases().into_iter().map(|(name, _)| name["Hulse".len()..].to_owned()));
+    names.dedup();
+    names
+}
+
+async fn figure(server: &Server, name: &str) -> f64 {
+    server.metric("hulse_condition", &[&format!("condition=\"Hulse{name}\"")]).await
+}
+
+async fn critical_conditions(server: &Server) -> f64 {
+    server.metric("hulse_open_conditions", &["critical"]).await
+}
+
+fn is_logged_as(message: &str, name: &str) -> bool {
+    is_logged(&format!("message=a condition {message} condition=\"Hulse{name}\""))
+}
+
+#[test]
+fn an_outage_of_the_metadata_store_is_told_in_every_way() {
+    script(async || {
+        let all: [Server; 3] = nodes("").await;
+        assert_eq!(open(&all[0]).await, NONE);
+        announce_the_final_stop();
+        all.iter().for_each(Server::cut_from_store);
+        // Nobody has asked so far.
+        wait(80 * SECOND).await;
+        assert!(is_logged_as("is open", "MetadataStoreUnreachable"));
+        assert_eq!(figure(&all[1], "MetadataStoreUnreachable").await, 1.0);
+        assert_eq!(critical_conditions(&all[1]).await, 1.0);
+        assert_eq!(open(&all[2]).await, ["MetadataStoreUnreachable", "CheckFailed"]);
+
+        all.iter().for_each(Server::resume);
+        until_equal(async || open(&all[2]).await, NONE).await;
+        assert!(is_logged_as("has closed", "MetadataStoreUnreachable"));
+        assert_eq!(critical_conditions(&all[1]).await, 0.0);
+    });
+}
+
+#[test]
+fn writable_bookies_are_lacking_only_when_a_second_node_is_down() {
+    script(async || {
+        let [first, second, third] = nodes("").await;
+        first.publish("t", ["a"]).await;
+        announce_the_final_stop();
+        third.kill();
+        wait(20 * SECOND).await;
+        let found = findings(&first).await;
+        let critical = Vec::from_iter(found.lines().into_iter().filter(|line| line.contains("critical")));
+        assert_eq!(critical, [format!("ServerDown critical {}:3181", third.host())], "{found:?}");
+        assert_eq!(found.count(&conditions::list::CHECK_FAILED), 0, "{found:?}");
+        // The alerts need these on the ordinary port.
+        assert_eq!(first.metric("bookie_SERVER_STATUS", &["cluster="]).await, 1.0);
+        for name in
+            ["auditor_NUM_UNDER_REPLICATED_LEDGERS", "hulse_garbage_stopped", "replication_worker_NUM_BYTES_READ"]
+        {
+            first.metric(name, &["cluster="]).await;
+        }
+
+        second.kill();
+        wait(20 * SECOND).await;
+        assert_eq!(figure(&first, "TooFewWritableBookies").await, 1.0);
+        tokio::join!(second.start(), third.start());
+        until_equal(async || open(&first).await, NONE).await;
+    });
+}
+
+#[test]
+fn a_node_that_is_cut_off_from_the_bookies_says_so() {
+    script(async || {
+        let [first, second, third] = nodes("").await;
+        announce_the_final_stop();
+        first.partition(&second);
+        first.partition(&third);
+        wait(20 * SECOND).await;
+        assert_eq!(figure(&first, "BookiesUnreachable").await, 1.0);
+        assert_eq!(critical_conditions(&second).await, 0.0);
+        heal();
+        until_equal(async || open(&first).await, NONE).await;
+    });
+}
+
+#[test]
+fn a_full_standalone_is_full_and_not_soon_full() {
+    script(async || {
+        // The embedded metadata store needs 8 MB for itself.
+        shrink_logs(4 * MB, 20 * MB);
+        check_full(&[standalone("").await], 30 * MB, ["DiskFull", "StandaloneReadOnly"]).await;
+    });
+}
+
+#[test]
+fn full_nodes_are_not_called_standalone() {
+    script(async || {
+        shrink_logs(4 * MB, 4 * MB);
+        check_full(&nodes::<3>("").await, 16 * MB, ["DiskFull", "TooFewWritableBookies", "BookieNotWritable"]).await;
+    });
+}
+
+async fn check_full<const COUNT: usize>(servers: &[Server], free_bytes: u64, expected: [&str; COUNT]) {
+    announce_the_final_stop();
+    runtime::simulation::speed_up_network();
+    let (server, text) = (&servers[0], "x".repeat(64 << 10));
+    server.subscribe("t", "s").await.close().await;
+    server.publish("t", vec![&text; 200]).await;
+    servers.iter().for_each(|one| one.disk().set_capacity_bytes(Some(one.disk().used_bytes() + free_bytes)));
+    let producer = server.producer("t").await;
+    while let Ok(Ok(_)) = timeout(20 * SECOND, producer.send(message(&text))).await {}
+    drop(producer);
+    Server::close_pulsar_clients().await;
+    assert_eq!(open(server).await, expected);
+    assert_eq!(server.metric("hulse_disk_seconds_until_full", &[]).await, 0.0);
+
+    server.delete(&topic("t?force=true")).await;
+    // The forecast remembers the growth for a while.
+    let is_left = |name: &String| expected.contains(&name.as_str());
+    until(async || !open(server).await.iter().any(is_left)).await;
+}
+
+#[test]
+fn a_backlog_counts_the_messages_of_batches_and_only_its_tenant_sees_it() {
+    script(async || {
+        let server = standalone("").await;
+        server.put("tenants/other", json!({"allowedClusters": ["standalone"]})).await;
+        server.subscribe("t", "s").await.close().await;
+        let producer = server.pulsar().producer("t", ProducerOptions::default()).await.unwrap();
+        let receipts = join_all(numbers(0..6000).iter().map(|text| producer.send(message(text)))).await;
+        assert!(receipts.iter().all(Result::is_ok));
+        assert!(server.metric("pulsar_subscription_back_log", &[]).await < 600.0);
+        // The topic that is opened again has not seen the batches.
+        server.put(&topic("t/unload"), ()).await;
+        server.get(&topic("t/stats")).await;
+        wait(MINUTE + SECOND).await;
+        assert_eq!(figure(&server, "BacklogHigh").await, 6000.0);
+        let own = server.get("alerts/public").await;
+        let cause = &own["alerts"]["HulseBacklogHigh"]["worst"][0]["cause"];
+        assert_eq!(cause, "s on persistent://public/default/t is 6000 messages behind");
+        assert_eq!(server.get("alerts/other").await, json!({"alerts": {}}));
+
+        server.delete(&topic("t/subscription/s")).await;
+        assert_eq!(open(&server).await, NONE);
+    });
+}
+
+#[test]
+fn a_certificate_expires_until_its_file_is_replaced() {
+    script(async || {
+        let (folder, key) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+        let (certificate, key_file) = (folder.path().join("certificate.pem"), folder.path().join("key.pem"));
+        // The comment changes the length of the file, by which it is seen to have changed.
+        let issue = |comment: &str| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::unix();
+            params.not_after = params.not_before + 90 * DAY;
+            std::fs::write(&certificate, format!("{comment}\n{}", params.self_signed(&key).unwrap().pem())).unwrap();
+        };
+        issue("first");
+        std::fs::write(&key_file, key.serialize_pem()).unwrap();
+        let files = format!("tlsCertificateFilePath={} tlsKeyFilePath={}", certificate.display(), key_file.display());
+        let server = standalone(&format!("brokerServicePortTls=6651 {files}")).await;
+        let expiry = server.metric("hulse_certificate_expiry_timestamp_seconds", &["certificate.pem"]).await;
+        assert!((expiry - (runtime::clock::unix() + 90 * DAY).as_secs_f64()).abs() < 60.0, "{expiry}");
+        leap(70 * DAY).await;
+        assert_eq!(open(&server).await, NONE);
+        leap(10 * DAY).await;
+        assert_eq!(open(&server).await, ["CertificateExpiring"]);
+        leap(11 * DAY).await;
+        assert_eq!(open(&server).await, ["CertificateExpired"]);
+        announce("HulseCertificateExpired");
+        wait(2 * MINUTE).await;
+        assert!(is_logged("WARN message=a condition is open condition=\"HulseCertificateExpired\""));
+
+        issue("the certificate that is renewed");
+        until_equal(async || open(&server).await, NONE).await;
+    });
+}
+
+#[test]
+fn a_blocked_subscription_goes_on_when_its_consumer_acknowledges() {
+    script(async || {
+        let server = standalone("maxUnackedMessagesPerSubscription=2").await;
+        let options = ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() };
+        let consumer = server.subscribe_with("t", "s", options).await;
+        server.publish("t", numbers(0..10)).await;
+        assert_eq!(open(&server).await, ["SubscriptionBlocked"]);
+        consumer.take(10).await;
+        assert_eq!(open(&server).await, NONE);
+    });
+}

@@ -1,0 +1,39 @@
+//! The conditions of functions, sources and sinks.
+
+use super::*;
+
+conditions! {
+    FUNCTION_FAILING = Condition {
+        name: "HulseFunctionFailing",
+        summary: "{value} instances of the {kind} {fqfn} do not work",
+        warning: after(5 * MINUTE),
+        effect: "They cannot start, keep ending, or cannot reach their target, so their input waits.",
+        cure: "`hulse admin functions status`, `sources status` or `sinks status` gives the error. Remove its cause; \
+            the instances try again by themselves.",
+        details: Some("processing/functions.md"),
+        ..SERVER
+    };
+
+    FUNCTION_STOPPED = Condition {
+        name: "HulseFunctionStopped",
+        summary: "{value} instances of the {kind} {fqfn} have been stopped",
+        warning: after(HOUR),
+        effect: "Their input waits. A subscription keeps its backlog, and a source's database may keep its log.",
+        cure: "Run `hulse admin functions start`, `sources start` or `sinks start`, or delete it if nobody needs it.",
+        details: Some("processing/functions.md"),
+        ..SERVER
+    };
+
+    FUNCTION_ERRORS = Condition {
+        name: "HulseFunctionErrors",
+        summary: "the function {fqfn} fails {value} times a second",
+        warning: above(10.0, MINUTE),
+        effect: "Its input is not processed.",
+        cure: "Read the latest exceptions with `hulse admin functions status`, then fix the function or its input.",
+        query: Some(
+            "sum by (cluster, fqfn)
+            (rate(pulsar_function_user_exceptions_total[5m]) + rate(pulsar_function_system_exceptions_total[5m])) > LIMIT",
+        ),
+        ..PROMETHEUS
+    };
+}

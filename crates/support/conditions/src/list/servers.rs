@@ -1,0 +1,83 @@
+//! The conditions of any process.
+
+use super::*;
+
+conditions! {
+    SERVER_DOWN = Condition {
+        name: "HulseServerDown",
+        summary: "{broker}{bookie} is down, or does not answer",
+        critical: after(5 * MINUTE),
+        effect: "Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have \
+            fewer replicas.",
+        cure: "Start it, or read the last lines of its log. If it runs, check the network, and the error on the \
+            targets page of Prometheus.",
+        details: Some("operating/troubleshooting.md#a-node-is-down"),
+        query: Some(
+            "up == 0 and on (job, instance)
+            (last_over_time(pulsar_version_info[1d]) or last_over_time(bookie_SERVER_STATUS[1d]))",
+        ),
+        query_summary: Some("Prometheus cannot scrape the broker or bookie {instance}"),
+        ..ON_REQUEST
+    };
+
+    CHECK_FAILED = Condition {
+        name: "HulseCheckFailed",
+        summary: "{server} cannot check {check}",
+        warning: after(10 * MINUTE),
+        effect: "The conditions of that check are unknown, so their absence proves nothing.",
+        cure: "Cure the other open conditions first. If this one stays, `hulse health` gives its reason.",
+        ..SERVER
+    };
+
+    CERTIFICATE_EXPIRING = Condition {
+        name: "HulseCertificateExpiring",
+        summary: "the certificate {file} of {server} expires in {value}",
+        unit: Unit::SecondsLeft,
+        warning: within(30 * DAY, 5 * MINUTE),
+        critical: within(3 * DAY, 5 * MINUTE),
+        effect: "New connections that need it will then fail. A certificate counts only in the last fifth of its \
+            lifetime, so one that is renewed automatically raises no alert.",
+        cure: "Replace the file and its key. The server reloads them within five minutes by default, and logs why if \
+            it cannot.",
+        details: Some("security/tls.md"),
+        warns_in_log: true,
+        ..SERVER
+    };
+
+    CERTIFICATE_EXPIRED = Condition {
+        name: "HulseCertificateExpired",
+        summary: "the certificate {file} of {server} has expired",
+        critical: after(MINUTE),
+        effect: "New connections that need it fail. If it is that of a bookie, brokers cannot store messages there.",
+        cure: "Replace the file and its key. The server reloads them within five minutes by default, and at once if \
+            you restart it.",
+        details: Some("security/tls.md"),
+        warns_in_log: true,
+        ..SERVER
+    };
+
+    AUTHENTICATION = Condition {
+        name: "HulseAuthenticationFailures",
+        summary: "{value} authentications a second fail with the method {auth_method}",
+        warning: above(1.0, 5 * MINUTE),
+        effect: "A client retries with wrong or expired credentials, or somebody guesses them.",
+        cure: "The log lines `authentication failed` name the peer and the reason. Renew the credentials, or block the \
+            peer.",
+        details: Some("operating/troubleshooting.md#authentication-and-authorization-failures"),
+        query: Some("sum by (cluster, auth_method) (rate(pulsar_authentication_failures_total[5m])) > LIMIT"),
+        ..PROMETHEUS
+    };
+
+    NOT_FINALIZED = Condition {
+        name: "HulseUpgradeNotFinalized",
+        summary: "the upgrade is not finalized",
+        warning: after(6 * HOUR),
+        effect: "The new release's formats and defaults are off, so you can still go back.",
+        cure: "When you no longer need that, run `hulse admin cluster-version finalize`. Until then, silence this \
+            alert.",
+        details: Some("operating/upgrading.md#finalize"),
+        query: Some("max by (cluster, cluster_version) (hulse_upgrade_not_finalized) > 0"),
+        query_summary: Some("the servers are upgraded, but the cluster version is still {cluster_version}"),
+        ..SERVER
+    };
+}
