@@ -104,6 +104,11 @@ impl Subscription {
         self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
 
+    /// Whether delayed delivery is enabled.
+    pub(crate) fn can_delay(&self) -> bool {
+        self.limits.delays.is_some()
+    }
+
     /// A work queue delivers nothing early, and has a short tick because the entries of one round go by position.
     fn delay_limits(&self) -> Option<DelayLimits> {
         self.limits.delays.map(|limits| {

@@ -46,6 +46,7 @@ mod throttling;
 mod tokens;
 mod traced;
 mod unacked_limit;
+mod unread_delays;
 mod unused_subscriptions;
 mod work_queues;
 
@@ -242,6 +243,7 @@ struct Maintenance {
     quota: QuotaChecking,
     ages: backlog_ages::BacklogAges,
     longest_delay: long_delays::LongestDelay,
+    unread_delays: unread_delays::UnreadDelays,
     unacked: Option<Box<unacked_limit::UnackedShare>>,
     /// Times the checks for expired messages.
     expiry_window: rates::Window,
@@ -326,6 +328,7 @@ impl Topic {
                 quota: QuotaChecking::default(),
                 ages: Default::default(),
                 longest_delay: Default::default(),
+                unread_delays: Default::default(),
                 expiry_window: rates::Window::new(ctx.now.monotonic_ms),
                 unused_window: rates::Window::new(ctx.now.monotonic_ms),
             },

@@ -375,6 +375,8 @@ impl Topic {
         }
         if publish.deliver_at_ms > 0 {
             self.maintenance.longest_delay.note(publish.deliver_at_ms, self.policies.message_ttl, ctx.now.unix_ms);
+            let (unread, stored) = (&mut self.maintenance.unread_delays, self.meters.counters.entries_in);
+            unread.note(publish.deliver_at_ms, &self.consuming, &self.ledger, stored, ctx.now.unix_ms);
         }
         self.publishing.pending.push_back(PendingPublish {
             token,

@@ -267,7 +267,8 @@ impl Topic {
         now: Now,
     ) -> SubscriptionStats {
         let backlog = self.backlogs().entries(subscription);
-        let delayed = subscription.delayed_count(backlog, now.unix_ms);
+        let delayed =
+            self.maintenance.unread_delays.count(subscription, backlog, self.meters.counters.entries_in, now.unix_ms);
         let counters = subscription.counters;
         let assignment = subscription.key_assignment();
         let mut consumers: Vec<ConsumerStats> =
@@ -450,7 +451,12 @@ impl Topic {
             subscription: subscription.name.to_string(),
             transactions: subscription.pending_acks.as_ref().map(|pending_acks| pending_acks.outcome_counts()),
             backlog,
-            delayed: subscription.delayed_count(backlog, now.unix_ms),
+            delayed: self.maintenance.unread_delays.count(
+                subscription,
+                backlog,
+                self.meters.counters.entries_in,
+                now.unix_ms,
+            ),
             unacked: subscription.unacked(),
             consumers: subscription.consumers().len() as u64,
             msg_out: counters.messages_out,

@@ -207,3 +207,44 @@ fn a_blocked_subscription_goes_on_when_its_consumer_acknowledges() {
         assert_eq!(open(&server).await, NONE);
     });
 }
+
+#[test]
+fn delayed_messages_that_arrive_without_a_consumer_are_not_due() {
+    script(async || {
+        let server = standalone("").await;
+        let shared = || ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() };
+        let counts = async || {
+            let stats = server.get(&topic("t/stats")).await;
+            ["msgBacklogNoDelayed", "msgDelayed"].map(|key| stats["subscriptions"]["s"][key].as_u64().unwrap())
+        };
+        server.subscribe_with("t", "s", shared()).await.close().await;
+        let producer = server.producer("t").await;
+        let delay = async |count: usize, seconds: u64| {
+            for _ in 0..count {
+                let deliver_at_ms = Some(unix_ms() + seconds * 1000);
+                producer.send(client::OutgoingMessage { deliver_at_ms, ..message("later") }).await.unwrap();
+            }
+        };
+        producer.publish(numbers(0..3)).await;
+        delay(50, 3600).await;
+        delay(5, 20).await;
+        assert_eq!(counts().await, [3, 55]);
+        wait(21 * SECOND).await;
+        assert_eq!(counts().await, [8, 50]);
+
+        // What a consumer has read is counted once.
+        let consumer = server.subscribe_with("t", "s", shared()).await;
+        wait(SECOND).await;
+        assert_eq!(counts().await, [8, 50]);
+        consumer.close().await;
+        delay(10, 3600).await;
+        assert_eq!(counts().await, [8, 60]);
+
+        // What was skipped hides nothing that is due.
+        server.subscribe_with("t", "other", shared()).await.close().await;
+        delay(10, 3600).await;
+        server.post(&topic("t/subscription/other/skip_all"), ()).await;
+        producer.publish(numbers(0..4)).await;
+        assert_eq!(server.get(&topic("t/stats")).await["subscriptions"]["other"]["msgBacklogNoDelayed"], 4);
+    });
+}
