@@ -440,7 +440,8 @@ def selectors(query):
     grouping = r"\b(?:by|on|without|group_left) \(([^)]*)\)"
     labels = set(re.findall(r"\w+", " ".join(re.findall(grouping, query))))
     words = re.findall(r"\b[a-zA-Z_]\w*\b(?!\()(?:\{[^}]*\})?|\{[^}]*\}", re.sub(grouping, "()", query))
-    return [word for word in words if word not in ("and", "or", "unless", "bool", "sum", "min", "max", "avg", "count")], labels
+    keywords = ("and", "or", "unless", "bool", "sum", "min", "max", "avg", "count")
+    return [word for word in words if word not in keywords], labels
 
 
 def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(

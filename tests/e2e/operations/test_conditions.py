@@ -45,7 +45,11 @@ def test_an_expired_certificate_fails_the_strict_check_and_the_health_command(co
     certificate, key = authority.sign("server", days=-1)
     settings = {"brokerServicePortTls": 0, "tlsCertificateFilePath": certificate, "tlsKeyFilePath": key}
     of_bookie = {"tlsProviderFactoryClass": "org.apache.bookkeeper.tls.TLSContextFactory", "tlsKeyStoreType": "PEM"}
-    of_bookie |= {"tlsCertificatePath": certificate, "tlsKeyStore": key, "metadataServiceUri": "metadata-store:memory:local"}
+    of_bookie |= {
+        "tlsCertificatePath": certificate,
+        "tlsKeyStore": key,
+        "metadataServiceUri": "metadata-store:memory:local",
+    }
 
     def check(process, keys, *options):
         return run(BINARY, "config", "check", process, *options, *(f"--set={key}={each}" for key, each in keys.items()))
@@ -59,14 +63,20 @@ def test_an_expired_certificate_fails_the_strict_check_and_the_health_command(co
     server.announce("HulseCertificateExpired|changed TLS files are unusable")
     done = health(server)
     assert done.returncode == 2, done.stderr
-    assert re.search(f"CRITICAL  HulseCertificateExpired\n +the certificate {certificate} of .*\n +Cure: Repl", done.stdout)
-    assert f'hulse_certificate_expiry_timestamp_seconds{{cluster="standalone",file="{certificate}"}}' in server.get("/metrics/", raw=True)
+    assert re.search(
+        f"CRITICAL  HulseCertificateExpired\n +the certificate {certificate} of .*\n +Cure: Repl", done.stdout
+    )
+    assert f'hulse_certificate_expiry_timestamp_seconds{{cluster="standalone",file="{certificate}"}}' in server.get(
+        "/metrics/", raw=True
+    )
     own = health(server, "--tenant", "public")
     assert (own.returncode, own.stdout) == (0, "No condition is open.\n")
 
     authority.sign("server")
     until_open(server, [])
-    assert check("standalone", settings, "--strict").returncode == check("bookie", of_bookie, "--strict").returncode == 0
+    assert (
+        check("standalone", settings, "--strict").returncode == check("bookie", of_bookie, "--strict").returncode == 0
+    )
     assert run(BINARY, "health", "--admin-url", f"{server.web}/nothing").returncode == 3
 
 
@@ -85,7 +95,9 @@ def test_a_missing_member_and_an_outage_of_etcd(tmp_path):
         until_open(node, ["MetadataStoreUnreachable", "CheckFailed"])
         done = health(node)
         assert done.returncode == 2 and "has no contact with the metadata store" in done.stdout, done.stderr
-        assert 'hulse_condition{cluster="hulse",condition="HulseMetadataStoreUnreachable"' in node.get("/metrics/", raw=True)
+        assert 'hulse_condition{cluster="hulse",condition="HulseMetadataStoreUnreachable"' in node.get(
+            "/metrics/", raw=True
+        )
         etcd.start()
         until_open(node, [])
 
