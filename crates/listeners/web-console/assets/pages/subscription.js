@@ -110,7 +110,7 @@ export async function subscription(view) {
     muted("The oldest messages of the backlog are acknowledged without being delivered. The rest of their batch stays."),
     input("Messages", "messages", { type: "number", min: 1, value: 1, required: true }),
   ], async ({ messages }) => {
-    const skipped = await request("POST", `${path}/skipMessages/${Number(messages)}`);
+    const skipped = await (await request("POST", `${path}/skipMessages/${Number(messages)}`)).json();
     return `Skipped ${plural(skipped.messages, "message")}.`;
   });
   const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
