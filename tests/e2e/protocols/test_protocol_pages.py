@@ -35,7 +35,8 @@ def test_a_page_in_python(name, tmp_path):
 def test_kafka(tmp_path):
     languages.need("mvn")
     programs = {name: [*kafka_clients.java(), main] for name, main in KAFKA_TOOLS.items()}
-    follow(steps("kafka") + sh("hulse standalone") + blocks("docs/protocols/kafka-log.md"), tmp_path, programs)
+    pages = steps("kafka") + sh("hulse standalone") + blocks("docs/protocols/kafka-log.md")
+    follow(pages, tmp_path, programs, seconds=480)  # The pages start Java a dozen times.
 
 
 @pytest.mark.long
