@@ -35,6 +35,7 @@ class Guide:
     """Runs a page section by section. Its variables and functions stay, as in one terminal.
 
     `variables` replace the example values of the page's first block. `programs` has further commands by name.
+    `mask` removes what differs between runs, from the output and from the page's example of it.
     """
 
     def __init__(
@@ -44,8 +45,10 @@ class Guide:
         variables: Mapping[str, object],
         programs: Mapping[str, Sequence[object]] | None = None,
         environment: Mapping[str, str] = os.environ,
+        mask: Callable[[str], str] = str,
     ) -> None:
         self.page, self.folder, self.groups = page, folder, list[int]()
+        self.mask = mask
         self.headings = re.findall(r"^##+ .*", (ROOT / page).read_text(), re.MULTILINE)
         (folder / "bin").mkdir(parents=True)
         for name, command in {"hulse": [pathlib.Path(BINARY).resolve()], **(programs or {})}.items():
@@ -87,7 +90,7 @@ class Guide:
         print(f"{heading}\n{printed}")
         assert shell.returncode == 0, f"{title} has ended with {shell.returncode}:\n{printed[-3000:]}"
         for line in (line for language, text in found if language == "text" for line in text.splitlines()):
-            assert line in printed, f"expected {line!r} in {printed!r}"
+            assert self.mask(line) in self.mask(printed), f"expected {line!r} in {printed!r}"
         self.unrun = [other for other in self.unrun if other != heading]
         return printed
 
