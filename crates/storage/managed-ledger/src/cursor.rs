@@ -675,7 +675,7 @@ impl Cursor {
                         store.reset = None;
                         store.needs_snapshot = false;
                     }
-                    // The state cannot be stored anywhere. Messages acknowledged without a receipt will be redelivered.
+                    // A close does not wait for a ledger that has failed. Messages acknowledged without a receipt will be redelivered.
                     None if store.lacks_ledger => {
                         self.waiting = tokens;
                         return true;

@@ -40,6 +40,14 @@ const READ_ENTRIES: i64 = 256;
 /// Pulsar's property for the index of the last message.
 const PULSAR_LAST_INDEX: &str = "index";
 
+/// What to do if the bookies do not tell the LAC of an open ledger.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WithoutLac {
+    /// The entries that can be read count, which may be too few.
+    Estimate,
+    Fail,
+}
+
 /// The acknowledgements and the properties of a cursor.
 type CursorState = (Acks, Vec<LongProperty>);
 
@@ -187,7 +195,8 @@ impl UnloadedLog {
     /// The bookies of such a ledger cannot be read.
     pub async fn measure(&mut self, context: &Context) -> Result<(), OpenError> {
         for ledger in self.unclosed.clone() {
-            let (entries, bytes) = written_size(context, ledger).await.map_err(|source| self.failure(source))?;
+            let size = written_size(context, ledger, WithoutLac::Estimate).await;
+            let (entries, bytes) = size.map_err(|source| self.failure(source))?;
             self.ledgers.insert(ledger, LedgerSummary { entries, bytes, ..LedgerSummary::default() });
         }
         let listed = |(ledger, part): (LedgerId, &LedgerSummary)| Some((ledger, part.remainder.as_ref()?.to_info()));
@@ -272,7 +281,7 @@ impl UnloadedLog {
         context: &Context,
         cursor: &UnloadedCursor,
     ) -> Result<Option<UnloadedBacklog>, OpenError> {
-        let (acks, _) = self.state_of(context, cursor).await?;
+        let (acks, _) = self.state_of(context, cursor, WithoutLac::Estimate).await?;
         let Some(first) = acks.nth_unacked(1, &self.ledgers) else { return Ok(None) };
         let published_ms = self.entry(context, first).await.and_then(|entry| entry.facts.publish_time_ms);
         let closed_ms = self.ledgers.get(first.ledger).and_then(|part| part.closed_ms);
@@ -284,7 +293,7 @@ impl UnloadedLog {
     }
 
     /// Returns a cursor's properties, and passes the entries after its mark-delete position to `visit`, in order.
-    /// Ledgers that have left the bookies are skipped. To be called after [`Self::measure`].
+    /// Ledgers that have left the bookies are skipped. Unlike the counts, this is no estimate.
     ///
     /// # Errors
     /// The cursor's ledger or an entry cannot be read.
@@ -294,15 +303,20 @@ impl UnloadedLog {
         cursor: &UnloadedCursor,
         visit: &mut (dyn FnMut(&Entry) + Send),
     ) -> Result<Vec<LongProperty>, OpenError> {
-        let (acks, properties) = self.state_of(context, cursor).await?;
+        let (acks, properties) = self.state_of(context, cursor, WithoutLac::Fail).await?;
         let mark_delete = acks.mark_delete();
         let backlog = Vec::from_iter(self.ledgers().filter(|one| one.ledger >= mark_delete.ledger));
-        for LedgerStats { ledger, entries, .. } in backlog {
-            let mut next = if ledger == mark_delete.ledger { mark_delete.entry.next() } else { EntryId(0) };
+        for LedgerStats { ledger, mut entries, .. } in backlog {
+            if self.unclosed.contains(&ledger) {
+                entries =
+                    written_size(context, ledger, WithoutLac::Fail).await.map_err(|source| self.failure(source))?.0;
+            }
+            let first = if ledger == mark_delete.ledger { mark_delete.entry.next() } else { EntryId(0) };
             let last = EntryId(entries as i64 - 1);
+            let mut next = first;
             while next <= last {
                 let read = match task::read(context, ledger, next, last, READ_BYTES).await {
-                    Err(LedgerError::NotFound { .. }) => break,
+                    Err(LedgerError::NotFound { .. }) if next == first => break,
                     read => read.map_err(|source| self.failure(source))?,
                 };
                 read.iter().for_each(&mut *visit);
@@ -393,8 +407,13 @@ impl UnloadedLog {
         LedgerLocations { name, config, offloaded: Vec::new(), thinned: thinned.collect() }
     }
 
-    async fn state_of(&self, context: &Context, cursor: &UnloadedCursor) -> Result<CursorState, OpenError> {
-        let replayed = match self.replay(context, cursor).await {
+    async fn state_of(
+        &self,
+        context: &Context,
+        cursor: &UnloadedCursor,
+        doubt: WithoutLac,
+    ) -> Result<CursorState, OpenError> {
+        let replayed = match self.replay(context, cursor, doubt).await {
             // An opening falls back to the node too.
             Err(error) if effect::lost(&error).is_some() => None,
             replayed => replayed.map_err(|source| self.failure(source))?,
@@ -403,9 +422,14 @@ impl UnloadedLog {
     }
 
     /// Returns the state in the cursor's ledger, or `None` if its node has it.
-    async fn replay(&self, context: &Context, cursor: &UnloadedCursor) -> Result<Option<CursorState>, LedgerError> {
+    async fn replay(
+        &self,
+        context: &Context,
+        cursor: &UnloadedCursor,
+        doubt: WithoutLac,
+    ) -> Result<Option<CursorState>, LedgerError> {
         let ledger = LedgerId(cursor.node.cursors_ledger_id);
-        let count = if cursor.has_ledger() { written_size(context, ledger).await?.0 } else { 0 };
+        let count = if cursor.has_ledger() { written_size(context, ledger, doubt).await?.0 } else { 0 };
         let Some(last) = count.checked_sub(1).map(|last| EntryId(last as i64)) else { return Ok(None) };
         let read = task::read(context, ledger, last, last, 0).await?;
         let Ok(mut replay) = Replay::new(last.0, &read[0].data, &self.ledgers) else { return Ok(None) };
@@ -429,14 +453,17 @@ impl UnloadedLog {
 
 /// Returns the entries and the bytes that a ledger has on its bookies. The LAC of a crashed writer lacks its last
 /// confirmed entries, so this reads on from there as a recovery would, but without fencing.
-async fn written_size(context: &Context, ledger: LedgerId) -> Result<(u64, u64), LedgerError> {
+async fn written_size(context: &Context, ledger: LedgerId, doubt: WithoutLac) -> Result<(u64, u64), LedgerError> {
     let Some(metadata) = context.ledgers.metadata(ledger).await? else { return Ok((0, 0)) };
     if let LedgerState::Closed { last_entry, length } = metadata.state {
         return Ok(((last_entry.0 + 1) as u64, length));
     }
     // This fails if one bookie is down and the others know no LAC. They may still have entries.
-    let confirmed = context.ledgers.open_read_only(ledger).await.map(|handle| handle.last_confirmed);
-    let confirmed = confirmed.unwrap_or(metadata.last_segment().first_entry.previous());
+    let confirmed = match context.ledgers.open_read_only(ledger).await {
+        Ok(handle) => handle.last_confirmed,
+        Err(_) if doubt == WithoutLac::Estimate => metadata.last_segment().first_entry.previous(),
+        Err(error) => return Err(error),
+    };
     let (mut next, mut size) = (confirmed.max(EntryId(0)), (0, 0));
     loop {
         match context.ledgers.read(ledger, next, EntryId(next.0 + READ_ENTRIES - 1), READ_BYTES).await {

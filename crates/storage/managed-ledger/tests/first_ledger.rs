@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use bookkeeper_proto::LedgersRoot;
+use bookkeeper_proto::{BookieError, LedgersRoot};
 use managed_ledger::formats::{LedgerInfo, ManagedLedgerInfo};
+use managed_ledger::unloaded::UnloadedLog;
 use managed_ledger::{
     Ack, Effect, Effects, InitialPosition, MAX_MESSAGES_PER_LEDGER, ManagedLedger, ManagedLedgerConfig, NewCursor,
     NewEntry, Now, Position, READ_BY_OFFSET, TrimKeeps, is_settled,
@@ -277,6 +278,20 @@ fn a_cursor_that_is_too_large_for_its_node_takes_little_of_the_reserve() {
     assert!(written < 100 * ENTRIES as u64 && used.len() as u64 > written / (256 << 10), "{written} bytes in {used:?}");
     assert!(used.len() > 1 && ledgers(&fixture) == 2, "{used:?}");
     assert_eq!(Owner::open(&fixture).backlog(), 1);
+}
+
+#[test]
+fn the_backlog_of_an_open_ledger_is_read_whole_or_not_at_all() {
+    let (fixture, owner) = with_backlog(ManagedLedgerConfig::default());
+    let log = block_on(UnloadedLog::read(&fixture.context, NAME)).unwrap().unwrap();
+    let count = || {
+        let mut count = 0;
+        let read = block_on(log.read_backlog(&fixture.context, &log.cursors[0], &mut |_| count += 1));
+        read.ok().map(|_| count)
+    };
+    assert_eq!(count(), Some(3));
+    fixture.bookie.fail_all(BookieError::Gone { ledger: owner.ml.last_confirmed().ledger });
+    assert_eq!(count(), None);
 }
 
 #[test]

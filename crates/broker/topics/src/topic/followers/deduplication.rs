@@ -190,8 +190,7 @@ pub async fn stored_sequence_ids(
     producer: &str,
     max_message_bytes: usize,
 ) -> Result<Option<StoredIds>, OpenError> {
-    let Some(mut log) = UnloadedLog::read(context, name).await? else { return Ok(None) };
-    log.measure(context).await?;
+    let Some(log) = UnloadedLog::read(context, name).await? else { return Ok(None) };
     let Some(cursor) = log.cursors.iter().find(|cursor| cursor.name == CURSOR) else { return Ok(None) };
     let mut entries = Vec::new();
     let mut visit = |entry: &Entry| {
