@@ -64,10 +64,13 @@ fn an_mqtt_client_returns_while_its_wills_cannot_be_stored_and_its_messages_foll
         site.leave_mqtt_session("watcher", "status").await;
         site.leave_mqtt_backlog().await;
         site.fill("ballast", Restart::None).await;
-        for (will, server) in ["first", "second", "second"].into_iter().zip(site.servers.iter().cycle()) {
+        for (will, server) in ["first", "first", "replaced", "latest"].into_iter().zip(site.servers.iter().cycle()) {
             drop(server.mqtt(absent_with_will(will)).await);
             wait(SECOND).await;
         }
+        // This makes the last will overdue too.
+        drop(site.first().mqtt(Login { will: None, ..absent_with_will("") }).await);
+        wait(SECOND).await;
         site.restart(restart).await;
 
         let mut returned = site.last().mqtt(Login::lasting("absent")).await;
@@ -76,7 +79,7 @@ fn an_mqtt_client_returns_while_its_wills_cannot_be_stored_and_its_messages_foll
         returned.send(&Message::new("status", "back")).await;
         assert!(returned.take(BACKLOG - 1).await.into_iter().eq(backlog().skip(1)));
         assert_eq!(returned.answer(PUBACK, 1).await, 0);
-        assert_eq!(site.first().mqtt(Login::lasting("watcher")).await.take(3).await, ["first", "second", "back"]);
+        assert_eq!(site.first().mqtt(Login::lasting("watcher")).await.take(3).await, ["first", "latest", "back"]);
     });
 }
 
@@ -237,14 +240,16 @@ fn a_pulsar_transaction_ends_in_a_topic_whose_writes_have_failed() {
 
 #[test]
 fn an_orphaned_pulsar_transaction_is_aborted_in_a_topic_whose_writes_have_failed() {
-    on_both_sites(async |site, restart| {
+    // Without a further transaction, only the topics of a coordinator's own broker learn what it has ended.
+    script(async || {
+        let site = Site::start(Kind::Standalone, "").await;
         site.first().subscribe("t", "s").await.close().await;
         let producer = site.first().producer("t").await;
         let transaction = site.first().pulsar().transaction(HOUR).await.unwrap();
         // The coordinator is not told of this topic.
         producer.send(OutgoingMessage { transaction: Some(transaction.id()), ..message("orphaned") }).await.unwrap();
         producer.publish(["after it"]).await;
-        site.fill("t", restart).await;
+        site.fill("t", Restart::None).await;
 
         patiently("the abort", transaction.abort()).await.unwrap();
         assert_eq!(site.last().subscribe("t", "s").await.take(1).await, ["after it"]);

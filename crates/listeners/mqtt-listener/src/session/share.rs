@@ -32,7 +32,8 @@ const FLIGHT_STEP: usize = 256;
 /// A stored session may have a will of this size without room, so that its client can return for its messages.
 const SMALL_WILL_BYTES: usize = 1024;
 
-/// The limit of a session's overdue wills together with its new one. They share a record.
+/// The limits of a session's overdue wills together with its new one. They share a record.
+const MAX_WILLS: usize = 16;
 const MAX_WILLS_BYTES: usize = 256 << 10;
 
 /// The most tenants in [`Accounts`].
@@ -153,6 +154,9 @@ impl Session {
 
     /// Returns the tenant that the session has with a new will, or `None` if the will does not fit.
     pub(super) fn tenant_with(&mut self, will: &Will, is_persistent: bool) -> Option<Arc<str>> {
+        if self.overdue_wills().len() >= MAX_WILLS {
+            return None;
+        }
         let overdue = self.overdue_bytes();
         if overdue > 0
             && overdue + will.bytes() > MAX_WILLS_BYTES.min(self.shared.broker.config().max_message_bytes / 2)

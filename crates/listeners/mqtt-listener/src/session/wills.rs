@@ -93,10 +93,11 @@ impl Session {
         if !self.will_due_ms().is_some_and(|due_ms| ends_session || is_begun || due_ms <= now_ms()) {
             return Ok(());
         }
-        if !self.has_overdue_wills() {
-            if !self.may_defer_will() {
-                return poll_fn(|cx| self.poll_will(cx)).await;
+        if !self.may_defer_will() {
+            while self.oldest_will().is_some() {
+                poll_fn(|cx| self.poll_will(cx)).await?;
             }
+        } else if !self.has_overdue_wills() {
             // An attempt that takes longer goes on in the session.
             let _ = timeout(RETURN_PATIENCE, poll_fn(|cx| self.poll_will(cx))).await;
         }
@@ -109,12 +110,17 @@ impl Session {
         self.shared.broker.cluster_version() >= ClusterVersion::V0_7
     }
 
-    /// Makes the will of the last connection overdue, if there is one. A repetition of the one before it is dropped,
-    /// because the client has published nothing between them.
+    /// Makes the will of the last connection overdue, if there is one. Of the wills with one name, the first and the
+    /// latest are kept. The others end connections that have published nothing, and a client that keeps reconnecting would
+    /// fill the reserve with them.
     pub(super) fn defer_will(&mut self) {
         let Some(will) = self.header.as_mut().and_then(|header| header.will.take()) else { return };
         self.change_overdue_wills(|wills| {
-            if wills.last().is_none_or(|last| last.publish != will.publish) {
+            let has_name = |index: &usize| wills[*index].publish.topic == will.publish.topic;
+            if let Some(second) = (0..wills.len()).filter(has_name).nth(1) {
+                wills.remove(second);
+            }
+            if wills.iter().all(|other| other.publish != will.publish) {
                 wills.push(*will);
             }
         });
