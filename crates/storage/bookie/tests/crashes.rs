@@ -409,8 +409,8 @@ fn play(seed: u64, steps: usize, mut history: History) -> Result<History, String
 }
 
 /// Kills the process when a merge has named its output and not yet made that durable. The machine crashes soon after the
-/// next start, which frees the sources. Random histories rarely have this order.
-fn interrupt_merge(seed: u64, skipped: Option<SyncPoint>) -> Outcome {
+/// next start, which frees the sources. Random histories rarely have this order. Returns whether the kill has happened.
+fn interrupt_merge(seed: u64, skipped: Option<SyncPoint>) -> Result<bool, String> {
     let mut history = History::begin(seed, skipped, false)?;
     history.process.kill_before(SYNC_SORTED_NAME);
     for _ in 0..200 {
@@ -420,20 +420,20 @@ fn interrupt_merge(seed: u64, skipped: Option<SyncPoint>) -> Outcome {
             break;
         }
     }
+    let is_killed = history.process.is_dead();
     history.reopen()?;
     for _ in 0..2 {
         history.work()?;
         history.bookie.tick();
         history.compact();
     }
-    history.crash()
+    history.crash().map(|()| is_killed)
 }
 
 #[test]
 fn an_interrupted_merge_loses_nothing_unless_the_next_start_skips_its_sync() {
-    for seed in 0..10 {
-        interrupt_merge(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    }
+    let is_killed = |seed: &u64| interrupt_merge(*seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    assert!((0..10).filter(is_killed).count() >= 5);
     let found = (0..30).find_map(|seed| Some((seed, interrupt_merge(seed, Some(SYNC_FOUND_SORTED_NAMES)).err()?)));
     println!("{found:?}");
     assert!(found.is_some());
