@@ -22,7 +22,8 @@ async fn configure(server: &Server) {
     }
     server.post(&topic("granted/permissions/app"), ["produce"]).await;
     server.post(&topic("limited/maxProducers"), 9).await;
-    server.post("schemas/public/default/typed/schema", json!({"type": "STRING", "schema": "", "properties": {}})).await;
+    let schema = json!({"type": "STRING", "schema": "", "properties": {}});
+    assert_eq!(server.call("POST", "schemas/public/default/typed/schema", schema).await.0, 200);
     for name in CONFIGURED.into_iter().chain(["plain"]) {
         server.publish(name, ["any"]).await;
     }
@@ -98,7 +99,7 @@ fn unread_dead_letters_stay_for_a_week_also_across_a_restart() {
 /// Returns the topic for which a condition is open.
 async fn reported(server: &Server, condition: &str) -> Value {
     wait(5 * SECOND).await;
-    server.get("alerts").await["alerts"][condition]["worst"][0]["topic"].take()
+    server.get("alerts").await["alerts"][condition]["worst"][0]["topic"].clone()
 }
 
 #[test]
