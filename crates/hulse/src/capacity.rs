@@ -62,9 +62,7 @@ impl DiskForecast {
     /// Returns the time until the first disk is full, or `None` if none is known to grow. It is zero exactly while a
     /// disk refuses entries for lack of space, which the log's reserve can cause before the limit is reached.
     pub(crate) fn time_left(&self) -> Option<Duration> {
-        // The storage tells the kind of a refusal only in its reason: "its disk is full", or "its disk is 96 % full".
-        let state = self.storage.upgrade()?.state();
-        if state.folders.iter().any(|folder| folder.reason.starts_with("its disk is ")) {
+        if self.storage.upgrade()?.has_full_disk() {
             return Some(Duration::ZERO);
         }
         self.time_left.lock().filter(|left| left.as_secs() > 0)

@@ -96,7 +96,9 @@ pub(crate) fn check_bookie(
     // A check must not keep the directories locked after the server has stopped.
     let (storage, bookie) = (Arc::downgrade(storage), id.to_owned());
     monitor.add("the storage", SHORT_PERIOD, move |found: &mut Findings| {
-        if let Some(reason) = storage.upgrade().and_then(|storage| storage.state().read_only.clone()) {
+        if let Some(storage) = storage.upgrade().filter(|storage| storage.is_read_only()) {
+            // The storage of a standalone server keeps no reason.
+            let reason = storage.state().read_only.clone().unwrap_or_else(|| "its disk is full or failing".into());
             found.open(read_only, &[("bookie", &bookie)], &reason);
         }
     });

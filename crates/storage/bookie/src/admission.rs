@@ -8,6 +8,9 @@ use parking_lot::Mutex;
 
 use crate::Priority;
 
+/// The refusal of a log that has no space left.
+pub(crate) const DISK_FULL: &str = "its disk is full";
+
 /// Which adds a log directory accepts. Fences, LACs, deletions and entries of [`Priority::Reserve`] are always accepted,
 /// as long as they fit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -441,6 +441,13 @@ impl Storage {
         !self.shared.folders.iter().any(|folder| folder.admits(Priority::Normal))
     }
 
+    /// Whether a directory refuses entries for lack of space: by the reserve of its log, or by the threshold of its disk.
+    pub fn has_full_disk(&self) -> bool {
+        let mut refusals = self.shared.folders.iter().filter_map(|folder| folder.reader.shared.gate.log_refusal());
+        refusals.any(|reason| &*reason == crate::admission::DISK_FULL)
+            || self.state().folders.iter().any(|folder| folder.level == DiskLevel::Full)
+    }
+
     /// A handle for reads that outlives this one.
     pub fn reader(&self) -> StorageReader {
         StorageReader { shared: self.shared.clone() }

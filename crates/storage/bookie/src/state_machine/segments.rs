@@ -146,7 +146,7 @@ impl BookieStateMachine {
         Counters::set(&self.shared.counters.read_only, u64::from(mode != Mode::Writable));
         self.shared.gate.set_log_refusal(match &mode {
             Mode::Writable => None,
-            Mode::Full => Some("its disk is full".into()),
+            Mode::Full => Some(crate::admission::DISK_FULL.into()),
             Mode::Failed(reason) => Some(reason.clone()),
         });
         self.mode = mode;
