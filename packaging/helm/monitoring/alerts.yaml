@@ -104,7 +104,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'etcd does not let {{ $labels.server }} compact its history.'
-          description: 'From 3.6 on, only the role `root` may compact. Unless etcd does it by itself, the history grows until the store is full. Run etcd with `--auto-compaction-retention=15m` and set `etcdCompactionEnabled=false`, or run `etcdctl user grant-role USER root`.'
+          description: 'A recent etcd lets only the role `root` compact. Unless etcd does it by itself, the history grows until the store is full. Run etcd with `--auto-compaction-retention=15m` and set `etcdCompactionEnabled=false`, or run `etcdctl user grant-role USER root`.'
           runbook_url: docs/operating/runbooks.md#hulseetcdcompactionrefused
 
       - alert: HulseMetadataStoreFilling

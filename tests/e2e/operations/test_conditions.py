@@ -107,10 +107,12 @@ def test_the_reference_deployment_tells_of_a_refused_compaction_and_has_roles(tm
     with running_reference(tmp_path, etcdCompactionEnabled="true") as reference:
         node = reference.all[0]
         reference.announce("HulseEtcdCompactionRefused")
-        # Earlier releases of etcd let every user compact.
-        is_refused = not re.search(r"Version: 3\.[45]\.", run("etcd", "--version").stdout)
+        # etcd 3.6.18 refuses this, and 3.6.5 lets every user compact.
+        etcd = reference.server
+        login = [f"--endpoints={etcd.url}", f"--cacert={etcd.trusted}", "--user=hulse:of-hulse"]
+        is_refused = "permission denied" in run("etcdctl", *login, "--command-timeout=60s", "compact", "1").stderr
         until_open(node, ["EtcdCompactionRefused"] * is_refused)
-        reference.server.etcdctl("user", "grant-role", "hulse", "root")
+        etcd.etcdctl("user", "grant-role", "hulse", "root")
         until_open(node, [])
 
         assert run(*reference.tool("health", role=OWNER)).returncode == 3

@@ -149,7 +149,7 @@ impl Outlook {
             }
             Some(why) => format!(
                 "Hulse does not compact its history, because {why}. Run etcd with --auto-compaction-retention=15m, or \
-                 set etcdCompactionEnabled=true. With authentication, etcd 3.6 lets only the role `root` compact."
+                 set etcdCompactionEnabled=true. With authentication, a recent etcd lets only the role `root` compact."
             ),
             None => "Raise etcd's --quota-backend-bytes, or delete topics and shorten their retention.".to_owned(),
         }

@@ -37,7 +37,7 @@ conditions! {
         name: "HulseEtcdCompactionRefused",
         summary: "etcd does not let {server} compact its history",
         warning: after(5 * MINUTE),
-        effect: "From 3.6 on, only the role `root` may compact. Unless etcd does it by itself, the history grows until \
+        effect: "A recent etcd lets only the role `root` compact. Unless etcd does it by itself, the history grows until \
             the store is full.",
         cure: "Run etcd with `--auto-compaction-retention=15m` and set `etcdCompactionEnabled=false`, or run `etcdctl \
             user grant-role USER root`.",
