@@ -481,11 +481,12 @@ fn check_syncs_are_needed(is_chosen: fn(&str) -> bool) {
     for point in SYNC_POINTS.into_iter().filter(|point| is_chosen(point.0)) {
         // The search for a rare history begins where it last succeeded.
         let first = match point.0 {
-            "log-folder" | "sorted-name" => 1,
+            "log-folder" => 1,
+            "sorted-name" => 2,
             "log-found-commits" | "sorted-folder" => 7,
             "log-freed-name" => 30,
             "log-found-names" => 55,
-            "sorted-gone" => 77,
+            "sorted-gone" => 123,
             _ => 0,
         };
         let found = (first..first + 300).find_map(|seed| run(seed, 150, Some(point)).err());
