@@ -151,9 +151,9 @@ impl ClosedTopics {
         self.memory.evicted.note_changed(topic);
     }
 
-    pub(crate) async fn has_subscription(&self, topic: &TopicName) -> Result<bool, OpenError> {
+    pub(crate) async fn may_have_backlog(&self, topic: &TopicName) -> Result<bool, OpenError> {
         let names = UnloadedLog::cursor_names(&self.storage, &topic.managed_ledger_name()).await?;
-        Ok(names.iter().any(|name| !is_reserved(name)))
+        Ok(topics::has_dead_letter_name(topic) || names.iter().any(|name| !is_reserved(name)))
     }
 
     /// Reads a topic that this broker owns in `tenure`, and keeps its record. Returns `None` if it does not exist, is not
@@ -173,7 +173,7 @@ impl ClosedTopics {
             return Ok(None);
         }
         let has_record = evicted.tenure_of(topic).is_some();
-        if purpose == Purpose::Backlog && !has_record && !self.has_subscription(topic).await.inspect_err(failed)? {
+        if purpose == Purpose::Backlog && !has_record && !self.may_have_backlog(topic).await.inspect_err(failed)? {
             return Ok(None);
         }
         let read = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await;

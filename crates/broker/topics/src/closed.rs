@@ -20,6 +20,7 @@ use crate::fetching::LogOffsets;
 use crate::formats::cleaning::{CompactionRecord, LOG_START};
 use crate::formats::properties::OPEN_FROM;
 use crate::is_reserved;
+use crate::options::TopicFlag;
 use crate::stats::{BacklogQuotaMetrics, SubscriptionMetrics, TopicMetrics};
 use crate::topic::bytes_after;
 
@@ -58,6 +59,8 @@ struct OldestLedger {
 /// The backlogs of a closed topic.
 #[derive(Debug)]
 pub struct ClosedBacklog {
+    /// See [`TopicMetrics::unread_dead_letters`].
+    pub(crate) dead_letters: u64,
     /// The bytes after the slowest subscription.
     pub(crate) bytes: u64,
     pub(crate) quota_bytes: i64,
@@ -153,7 +156,7 @@ impl ClosedOffsets {
 }
 
 impl ClosedBacklog {
-    /// Returns `None` if no subscription has a backlog. To be called after [`UnloadedLog::measure`].
+    /// Returns `None` if it has neither a backlog nor dead letters. To be called after [`UnloadedLog::measure`].
     pub async fn read(log: &UnloadedLog, policies: &Effective, storage: &Context) -> Result<Option<Self>, OpenError> {
         let (mut subscriptions, mut slowest) = (Vec::new(), Position::LATEST);
         for cursor in log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name)) {
@@ -163,12 +166,26 @@ impl ClosedBacklog {
                 subscriptions.push(SubscriptionBacklog { name, entries: found.entries, since_ms: found.since_ms });
             }
         }
-        Ok(Self::new(subscriptions, bytes_after(&Vec::from_iter(log.ledgers()), slowest), policies))
+        let readers = log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name)).count();
+        let unread = match subscriptions.iter().map(|one| one.entries).min() {
+            _ if log.property(TopicFlag::DeadLetters.key()).is_none() || subscriptions.len() < readers => 0,
+            Some(least) => least,
+            None => log.ledgers().map(|ledger| ledger.entries).sum(),
+        };
+        let backlog = Self::new(subscriptions, bytes_after(&Vec::from_iter(log.ledgers()), slowest), policies);
+        Ok(Self::with_dead_letters(backlog, unread))
+    }
+
+    /// Adds the unread dead letters, which a topic can have without a subscription.
+    pub(crate) fn with_dead_letters(backlog: Option<Self>, dead_letters: u64) -> Option<Self> {
+        let empty = Self { dead_letters, bytes: 0, quota_bytes: -1, quota_seconds: -1, subscriptions: Vec::new() };
+        backlog.map(|backlog| Self { dead_letters, ..backlog }).or((dead_letters > 0).then_some(empty))
     }
 
     pub(crate) fn new(mut subscriptions: Vec<SubscriptionBacklog>, bytes: u64, policies: &Effective) -> Option<Self> {
         subscriptions.shrink_to_fit();
         (!subscriptions.is_empty()).then_some(Self {
+            dead_letters: 0,
             bytes,
             quota_bytes: policies.backlog_size.limit_bytes,
             quota_seconds: policies.backlog_age.limit_seconds,
@@ -187,6 +204,7 @@ impl ClosedBacklog {
         };
         TopicMetrics {
             topic: topic.to_string(),
+            unread_dead_letters: self.dead_letters,
             backlog: self.entries(),
             backlog_size: self.bytes,
             backlog_quota: BacklogQuotaMetrics {

@@ -476,7 +476,7 @@ mod tests {
 
     fn backlog(entries: u64) -> Figures {
         let subscriptions = vec![SubscriptionBacklog { name: "s".into(), entries, since_ms: 0 }];
-        let backlog = ClosedBacklog { bytes: 0, quota_bytes: -1, quota_seconds: -1, subscriptions };
+        let backlog = ClosedBacklog { dead_letters: 0, bytes: 0, quota_bytes: -1, quota_seconds: -1, subscriptions };
         Figures { tenure: 1, backlog: Some(Arc::new(backlog)), offsets: None }
     }
 

@@ -71,7 +71,7 @@ enum Wanted<'a> {
     All,
     /// Those with a retention or a TTL among these policies.
     SurveyedBy(&'a EffectivePolicies),
-    /// Those with a subscription, which may have a backlog.
+    /// Those with a subscription or the name of a dead letter topic, which may have a backlog.
     Subscribed,
 }
 
@@ -247,7 +247,7 @@ impl Upkeep {
             Wanted::SurveyedBy(policies) => Ok(self.is_surveyed(&policies.for_topic(topic))),
             Wanted::Subscribed => {
                 sleep(LISTING_PAUSE).await;
-                let found = self.closed.has_subscription(topic).await;
+                let found = self.closed.may_have_backlog(topic).await;
                 found.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))
             }
         }

@@ -78,7 +78,7 @@ pub(super) fn with_least_retention(config: &ManagedLedgerConfig, least: Duration
 }
 
 /// Whether the topic is named as Pulsar's or RocketMQ's clients name one for dead letters.
-fn has_dead_letter_name(topic: &TopicName) -> bool {
+pub fn has_dead_letter_name(topic: &TopicName) -> bool {
     let name = topic.local_name();
     name.ends_with("-DLQ") || name.contains("-DLQ-partition-") || name.starts_with("%DLQ%")
 }

@@ -8,8 +8,10 @@ use managed_ledger::discarding::ReasonKind;
 use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
 use super::backlog_quota::closed_ms_after;
+use super::dead_letters::DeadLetters;
 use super::followers::compaction::exceeds_threshold;
 use super::{ShardContext, Topic};
+use crate::closed::ClosedBacklog;
 use crate::evicted::{EvictedTopic, Figures, digest};
 use crate::mailbox::CompactionStatus;
 use crate::memory::Charge;
@@ -78,13 +80,16 @@ impl Topic {
             is_opened_for_upkeep: false,
             is_surveyed: self.is_for_survey,
         };
-        let backlog = self.backlogs().when_closed(&storage, &self.policies, now.unix_ms).map(Arc::new);
+        let backlog = self.backlogs().when_closed(&storage, &self.policies, now.unix_ms);
+        let backlog = ClosedBacklog::with_dead_letters(backlog, DeadLetters::of(self).unread()).map(Arc::new);
         Some((record, Figures { tenure: self.tenure, backlog, offsets: None }))
     }
 
     /// Whether the metrics need a backlog of this topic, which has just been closed.
     pub(crate) fn leaves_backlog(&self) -> bool {
-        self.name.is_persistent() && !is_system(&self.name) && self.backlog_entries() > 0
+        self.name.is_persistent()
+            && !is_system(&self.name)
+            && (self.backlog_entries() > 0 || DeadLetters::of(self).unread() > 0)
     }
 
     /// How long a compaction by the threshold waits if the topic is evicted now; `None` if none is needed.

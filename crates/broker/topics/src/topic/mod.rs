@@ -95,6 +95,7 @@ use crate::outbound::{OutboundBudget, Outboxes};
 use crate::placement::{ShardPin, ShardPlacement};
 
 pub(crate) use self::backlog_quota::bytes_after;
+pub use self::dead_letters::has_dead_letter_name;
 pub(crate) use self::followers::compaction::{CompactedReader, Compaction, CountedQuery, TrimmedBacklog};
 pub use self::followers::deduplication::{StoredIds, stored_sequence_ids};
 pub use self::followers::is_reserved;

@@ -163,6 +163,11 @@ impl Publishing {
         self.producers.values().map(Box::as_ref).filter(|producer| !producer.is_replicator)
     }
 
+    /// Has each producer's next message looked at like its first, because dead letters may have lost their subscription.
+    pub(super) fn forget_first_messages(&mut self) {
+        self.producers.values_mut().for_each(|producer| producer.has_published = false);
+    }
+
     /// Whether the publish is another cluster's marker, or its copy of a message that may have had at most `max` bytes.
     #[cold]
     fn is_copy_within(&self, key: u64, publish: &Publish, max: usize) -> bool {

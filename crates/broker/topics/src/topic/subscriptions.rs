@@ -501,6 +501,9 @@ impl Topic {
 
     pub(super) fn remove_subscription(&mut self, name: &Arc<str>) {
         if let Some(gone) = self.consuming.subscriptions.remove(name) {
+            if gone.durable {
+                self.publishing.forget_first_messages();
+            }
             self.ledger.forget_reader(gone.reader);
             self.consuming.readers.remove(&gone.reader);
             self.meters.counters.messages_out_before += gone.counters.messages_out;

@@ -106,15 +106,24 @@ async fn reported(server: &Server, condition: &str) -> Value {
 fn dead_letters_are_a_condition_until_they_are_consumed() {
     script(async || {
         let (server, condition) = (standalone("").await, "HulseDeadLettersUnread");
-        for name in ["t-s-DLQ", "plain"] {
-            server.publish(name, ["dead"]).await;
-        }
+        server.publish("plain", ["any"]).await;
+        // The producer outlasts the subscription that has kept its first dead letter.
+        let (first, producer) = (server.subscribe("t-s-DLQ", "first").await, server.producer("t-s-DLQ").await);
+        producer.publish(["dead"]).await;
+        first.close().await;
+        server.delete(&topic("t-s-DLQ/subscription/first")).await;
+        producer.publish(["dead"]).await;
+        drop(producer);
+        Server::close_pulsar_clients().await;
+        assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
+        server.crash().await;
+        wait(60 * SECOND).await;
         assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
         let options = ConsumerOptions { initial_position: InitialPosition::Earliest, ..ConsumerOptions::default() };
         server.subscribe_with("t-s-DLQ", "s", options).await.close().await;
         assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
         let consumer = server.subscribe("t-s-DLQ", "s").await;
-        assert_eq!(consumer.take(1).await, ["dead"]);
+        assert_eq!(consumer.take(2).await, ["dead"; 2]);
         consumer.close().await;
         assert_eq!(reported(&server, condition).await, Value::Null);
     });
