@@ -225,7 +225,7 @@ def test_nodes_on_a_snapshot_delete_nothing_while_they_wait_for_a_lost_one(site)
     for node in (first, second):
         with open(node.log_path, "ab") as log:
             node.process = subprocess.Popen([*node.command(), "--accept-older-store"], stdout=log, stderr=log)
-    for node in (first, second):
+        # The next node accepts the store while this one waits.
         until(lambda at=node: "waiting to reconcile" in at.log_text(), 120, "the warning")
     command = "reconcile", "--metadata-store", site.server.store, "--without-bookie", lost.id
     assert "CREATE    topic persistent://public/default/late" in metadata(*command, "--yes")

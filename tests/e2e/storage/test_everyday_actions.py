@@ -1,5 +1,7 @@
 """Ordinary steps of real clients and operators take nothing that their author did not mean."""
 
+import json
+
 import pulsar
 import pytest
 from console_support import admin
@@ -56,15 +58,19 @@ def test_a_skip_says_how_many_messages_went_and_can_take_exactly_one(server):
         for start in (0, 500, 1000):
             send_all(producer, [b"%d" % number for number in range(start, start + 500)])
         producer.close()
-        assert admin(server, "topics skip t -s s -n 1 --messages") == {"messages": 1}
-        assert admin(server, "topics skip t -s s -n 1") == {"messages": 499}
-        assert admin(server, "topics skip t -s s -n 570 --messages") == {"messages": 570}
+        status, answer = server.call("POST", f"{TOPICS}/t/subscription/s/skipMessages/1?split=false")
+        assert (status, json.loads(answer)) == (200, {"messages": 0, "endsInBatchOf": 500})
+        assert admin(server, "topics skip t -s s -n 1 --messages") == {"messages": 1, "splitBatch": True}
+        assert admin(server, "topics skip t -s s -n 1") == {"messages": 499, "splitBatch": False}
+        assert admin(server, "topics skip t -s s -n 570 --messages") == {"messages": 570, "splitBatch": True}
     server.kill9()
     with connected(server.start()) as client:
-        consumer = client.subscribe("t", "s")
-        assert [int(consumer.receive(30_000).data()) for _ in range(430)] == list(range(1070, 1500))
-        consumer.close()
-    assert admin(server, "topics skip t -s s -n 1000 --messages") == {"messages": 430}
+        consumer = client.subscribe("t", "s", batch_index_ack_enabled=True)
+        rest = [consumer.receive(30_000) for _ in range(430)]
+        assert [int(message.data()) for message in rest] == list(range(1070, 1500))
+        for message in rest:
+            consumer.acknowledge(message)
+        until(lambda: server.get(f"{TOPICS}/t/stats")["subscriptions"]["s"]["msgBacklog"] == 0)
 
 
 def test_a_chunked_message_is_skipped_whole(configured):
@@ -72,5 +78,5 @@ def test_a_chunked_message_is_skipped_whole(configured):
     with connected(server) as client:
         client.subscribe("t", "s").close()
         send_each(client, "t", [bytes(200_000), b"next"], chunking_enabled=True)
-    assert admin(server, "topics skip t -s s -n 1 --messages") == {"messages": 1}
+    assert admin(server, "topics skip t -s s -n 1 --messages") == {"messages": 1, "splitBatch": False}
     assert server.get(f"{TOPICS}/t/stats")["subscriptions"]["s"]["msgBacklog"] == 1

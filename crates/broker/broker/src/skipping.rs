@@ -19,6 +19,24 @@ const MAX_READ_ENTRIES: u64 = 10_000;
 /// How long a count may delay a skip, which is also the way past entries that cannot be read.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What [`skip_messages`] does if the count ends inside a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum InsideBatch {
+    /// Skips a part of it. Only a consumer with batch index acknowledgement can acknowledge the rest.
+    #[default]
+    Split,
+    /// Skips only what is before it.
+    Stop,
+}
+
+/// The result of [`skip_messages`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Skipped {
+    pub messages: u64,
+    /// The unacknowledged messages that the batch had inside which the count has ended, if there is one.
+    pub ends_in_batch_of: Option<u64>,
+}
+
 /// Chooses the oldest messages from the entries of a backlog.
 #[derive(Default)]
 struct Choice {
@@ -28,6 +46,8 @@ struct Choice {
     incomplete: BTreeSet<u64>,
     /// The entries that were passed since the last chosen message began.
     passed: u64,
+    inside_batch: InsideBatch,
+    ends_in_batch_of: Option<u64>,
 }
 
 /// Returns how many unacknowledged messages the oldest entries of a backlog have, if that is quickly known.
@@ -53,23 +73,26 @@ pub async fn count_oldest(broker: &Broker, topic: &TopicName, subscription: &str
     timeout(COUNT_TIMEOUT, counting).await.ok()?
 }
 
-/// Acknowledges the oldest `count` messages, also if they are part of a batch, and returns how many there were.
+/// Acknowledges the oldest `count` messages, and returns how many there were.
 /// Durable on return. Fails with `NotAllowed` on a partitioned topic; after another failure, some may be skipped.
 pub async fn skip_messages(
     broker: &Broker,
     topic: &TopicName,
     subscription: &str,
     count: u64,
-) -> Result<u64, BrokerError> {
+    inside_batch: InsideBatch,
+) -> Result<Skipped, BrokerError> {
     broker.check_not_partitioned(topic, "Skip messages on a partitioned topic is not allowed").await?;
-    let (mut choice, mut from) = (Choice::of(count), Position::EARLIEST);
+    let (mut choice, mut from) = (Choice { inside_batch, ..Choice::of(count) }, Position::EARLIEST);
     loop {
         let page = read_page(broker, topic, subscription, from).await?;
         let acks = page.iter().filter_map(|unacked| Some((unacked.entry.position, choice.take(unacked)?))).collect();
         skip_chosen(broker, topic, subscription, acks).await?;
         match page.last() {
             Some(last) if !choice.is_complete() => from = last.entry.position.next_entry(),
-            Some(_) | None => return Ok(count - choice.wanted),
+            Some(_) | None => {
+                return Ok(Skipped { messages: count - choice.wanted, ends_in_batch_of: choice.ends_in_batch_of });
+            }
         }
     }
 }
@@ -98,8 +121,12 @@ impl Choice {
         Choice { wanted, ..Choice::default() }
     }
 
+    fn wants_more(&self) -> bool {
+        self.wanted > 0 && self.ends_in_batch_of.is_none()
+    }
+
     fn is_complete(&self) -> bool {
-        self.wanted == 0 && (self.incomplete.is_empty() || self.passed > MAX_READ_ENTRIES)
+        !self.wants_more() && (self.incomplete.is_empty() || self.passed > MAX_READ_ENTRIES)
     }
 
     /// Returns `None` if the entry stays as it is, and otherwise the bit set of its messages that stay.
@@ -109,7 +136,7 @@ impl Choice {
             self.incomplete.retain(|message| !chunk.is_last || *message != chunk.message);
             return Some(Vec::new());
         }
-        if self.wanted == 0 || entry.facts.is_marker {
+        if !self.wants_more() || entry.facts.is_marker {
             return None;
         }
         self.passed = 0;
@@ -117,6 +144,13 @@ impl Choice {
         // The count is whatever the producer claimed.
         let all = || bit_set(0, entry.facts.messages.min(MAX_BATCH_MESSAGES)).into_vec();
         let mut words = remaining.clone().unwrap_or_else(all);
+        let waiting: u64 = words.iter().map(|word| u64::from(word.count_ones())).sum();
+        if waiting > self.wanted {
+            self.ends_in_batch_of = Some(waiting);
+            if self.inside_batch == InsideBatch::Stop {
+                return None;
+            }
+        }
         for word in &mut words {
             while *word != 0 && self.wanted > 0 {
                 *word &= word.wrapping_sub(1);

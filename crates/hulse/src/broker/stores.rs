@@ -108,7 +108,11 @@ impl Stores {
         let (checking, root) = (Starting::default(), LedgersRoot::default());
         let checked = loop {
             let store = of(&cluster_settings.bookkeeper.store);
-            let checked = CheckedStore::for_client(checking.wrap(store.clone()), root.clone()).await?;
+            let checked = match CheckedStore::for_client(checking.wrap(store.clone()), root.clone()).await {
+                // A bookie has accepted the store during the check, before this process has used it.
+                Err(ContinuityError::Accepted) => continue,
+                checked => checked?,
+            };
             if !checked.is_unreconciled().await.map_err(ContinuityError::from)? {
                 break checked;
             }

@@ -12,8 +12,9 @@ use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{Expiry, LastMessageId, Position, ResetTo, Resource, SubscriptionStart, TopicName};
+use broker::skipping::{self, InsideBatch};
 use broker::stats::{LedgerStats, StatsDetail, SubscriptionStats, TopicInternalStats};
-use broker::{BrokerError, BrokerErrorKind, skipping};
+use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -230,12 +231,20 @@ async fn skip(
     Ok(answer)
 }
 
+#[derive(Deserialize)]
+struct SkipQuery {
+    split: Option<bool>,
+}
+
 async fn skip_messages(
     State(admin): State<Admin>,
     Subscription { topic, name }: Subscription,
     Path(Number { number: count }): Path<Number<u64>>,
+    Query(query): Query<SkipQuery>,
 ) -> Answer {
-    reply::json(json!({ "messages": Box::pin(skipping::skip_messages(&admin.broker, &topic, &name, count)).await? }))
+    let inside_batch = if query.split == Some(false) { InsideBatch::Stop } else { InsideBatch::Split };
+    let skipped = Box::pin(skipping::skip_messages(&admin.broker, &topic, &name, count, inside_batch)).await?;
+    reply::json(json!({ "messages": skipped.messages, "endsInBatchOf": skipped.ends_in_batch_of }))
 }
 
 async fn skip_all(

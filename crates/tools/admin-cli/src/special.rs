@@ -119,7 +119,17 @@ impl<S: Server> VerbContext<'_, S> {
             Some(count) => format!("Skipped {count} messages"),
             None => "Skipped the entries. Their messages were not counted, and each can be a batch".to_owned(),
         };
-        self.show(&json!({ "messages": messages }), |out| line(out, &text));
+        let is_split = is_exact && reply.json()?["endsInBatchOf"].is_u64();
+        self.show(&json!({ "messages": messages, "splitBatch": is_split }), |out| {
+            line(out, &text);
+            if is_split {
+                line(
+                    out,
+                    "A batch was split. A consumer without batch index acknowledgement cannot acknowledge its rest,",
+                );
+                line(out, "and gets it again after each reconnection. Once it is processed, skip it with -n 1 alone");
+            }
+        });
         Ok(())
     }
 

@@ -107,11 +107,16 @@ export async function subscription(view) {
     });
   };
   const skip = () => ask("Skip messages", "Skip", [
-    muted("The oldest messages of the backlog are acknowledged without being delivered. The rest of their batch stays."),
+    muted("The oldest messages of the backlog are acknowledged without being delivered."),
     input("Messages", "messages", { type: "number", min: 1, value: 1, required: true }),
-  ], async ({ messages }) => {
-    const skipped = await (await request("POST", `${path}/skipMessages/${Number(messages)}`)).json();
-    return `Skipped ${plural(skipped.messages, "message")}.`;
+    checkbox("Split a batch. Only consumers with batch index acknowledgement can acknowledge its rest", "split"),
+  ], async (values) => {
+    const splits = "split" in values;
+    const skipped = await (await request("POST", `${path}/skipMessages/${Number(values.messages)}?split=${splits}`)).json();
+    const done = `Skipped ${plural(skipped.messages, "message")}.`;
+    if (!skipped.endsInBatchOf) return done;
+    return splits ? `${done} If the rest of the batch stays in the backlog after it is processed, skip it too.`
+      : `${done} A batch of ${plural(skipped.endsInBatchOf, "message")} is next: skip all of them, or split it.`;
   });
   const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
     input("Older than, in seconds", "seconds", { type: "number", min: 1, max: 2 ** 31 - 1, value: 3600, required: true }),

@@ -44,6 +44,8 @@ pub struct Mark {
     cookie: Option<String>,
     /// What this process last wrote about its disks. `None` until it has compared them with the store.
     progress: Option<Progress>,
+    /// An older store is about to be accepted. It is not reported, which would stop the bookies that have accepted it.
+    is_accepting: bool,
 }
 
 /// The contents of the file, in JSON.
@@ -80,6 +82,7 @@ impl Mark {
             ledger_count: None,
             cookie: None,
             progress: None,
+            is_accepting: false,
         };
         found.retain(|stored| stored.node == mark.path("marks"));
         mark.stored = found.into_iter().max_by_key(|stored| stored.serial);
@@ -88,7 +91,10 @@ impl Mark {
 
     /// If the store is older, makes it the current one. Ledger ids continue in a counter above all local ledgers.
     pub async fn accept_older(&mut self, store: &dyn MetadataStore) -> Result<(), ContinuityError> {
-        let evidence = match self.check_session(store).await {
+        self.is_accepting = true;
+        let checked = self.check_session(store).await;
+        self.is_accepting = false;
+        let evidence = match checked {
             Err(ContinuityError::Older { evidence }) => evidence,
             other => return other,
         };
@@ -195,7 +201,9 @@ impl Mark {
         // The store may have been replaced between the reads.
         check_cluster(store, &self.cluster).await?;
         let evidence = format!("bookie {} {finding}", self.bookie);
-        store.put(&node_path(&self.cluster, "older"), evidence.clone().into(), Expected::Any).await?;
+        if !self.is_accepting {
+            store.put(&node_path(&self.cluster, "older"), evidence.clone().into(), Expected::Any).await?;
+        }
         Err(ContinuityError::Older { evidence })
     }
 
