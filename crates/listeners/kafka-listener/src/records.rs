@@ -18,6 +18,7 @@
 mod appending;
 mod background;
 mod cache;
+mod failed_batches;
 mod fetch;
 mod fetch_response;
 mod fetch_session;

@@ -19,6 +19,7 @@ use runtime::clock::since_start;
 use rustc_hash::FxHashMap;
 
 use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
+use super::failed_batches::{FOLLOWERS_ARRIVE_WITHIN, FailedBatches, MAX_FAILURES};
 use super::partition::{Failure, PartitionKey, TopicKey};
 use super::produce_response;
 use super::requests::{ProduceRequest, first_produced};
@@ -36,15 +37,6 @@ const MAX_THROTTLE: Duration = Duration::from_secs(5);
 /// The pause between the attempts of a producer that a backlog quota holds.
 const QUOTA_PAUSE: Duration = Duration::from_secs(1);
 
-/// An idempotent producer has at most this many batches in flight behind its oldest.
-const MAX_FOLLOWERS: u8 = 4;
-
-/// The time after which the batches that were in flight behind a failed one have arrived.
-const FOLLOWERS_ARRIVE_WITHIN: Duration = Duration::from_secs(30);
-
-/// The most failed batches of each kind that a connection remembers.
-const MAX_FAILURES: usize = 1 << 12;
-
 /// The producers and the unanswered requests of one connection.
 pub(super) struct Producing {
     outbox: Arc<Outbox>,
@@ -59,7 +51,7 @@ pub(super) struct Producing {
     /// What topics have said about the producers that `preparing` is opening.
     early: Vec<Outgoing>,
     next_ticket: u64,
-    failed_starts: HashMap<PartitionKey, FailedStart>,
+    failed: FailedBatches,
     retries: Retries,
     /// The ids of the producers that a batch with acks=0 has left with a debt above [`MAX_THROTTLE`].
     in_debt: Vec<u64>,
@@ -75,16 +67,6 @@ struct Request {
     /// The parts that the topics have not answered yet.
     unanswered: usize,
     throttle: Duration,
-}
-
-/// An idempotent producer whose first batch for a partition has failed.
-///
-/// A topic accepts any sequence number from a producer that it does not know. If it stored the batches that are in
-/// flight behind the failed one, it would refuse that one when it comes again. They are therefore refused here.
-struct FailedStart {
-    producer: (i64, i16),
-    followers: u8,
-    at: Duration,
 }
 
 /// When each partition last refused a batch that its idempotent producer will send again.
@@ -163,7 +145,7 @@ impl Producing {
             preparing: None,
             early: Vec::new(),
             next_ticket: 0,
-            failed_starts: HashMap::default(),
+            failed: FailedBatches::default(),
             retries: Retries::default(),
             in_debt: Vec::new(),
         }
@@ -276,9 +258,10 @@ impl Producing {
             }
             part.stage = match (std::mem::replace(&mut part.stage, Stage::Sent), &part.target) {
                 (Stage::Ready(_), Some(target)) if target.is_closed.load(Relaxed) => Stage::failed(Failure::moved()),
-                (Stage::Ready(_), _) if follows_failed_start(&mut self.failed_starts, part) => Stage::failed(
-                    Failure::new(Code::NotLeaderOrFollower, "the first batch of this producer was not stored"),
-                ),
+                (Stage::Ready(_), _) if follows_failure(&mut self.failed, part) => Stage::failed(Failure::new(
+                    Code::NotLeaderOrFollower,
+                    "an earlier batch of this producer was not stored",
+                )),
                 (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > MAX_THROTTLE => {
                     request.throttle = request.throttle.max(MAX_THROTTLE);
                     Stage::failed(Failure::new(
@@ -306,7 +289,7 @@ impl Producing {
                 if failure.refusal.code == HELD_BY_QUOTA {
                     request.throttle = request.throttle.max(QUOTA_PAUSE);
                 }
-                note_failure(&mut self.failed_starts, part);
+                note_failure(&mut self.failed, part);
                 self.retries.on_failure(part);
             }
         }
@@ -382,7 +365,7 @@ impl Producing {
             target.partition.counters.bytes_in.fetch_add(part.bytes as u64, Relaxed);
             target.partition.counters.messages_in.fetch_add(header.count.into(), Relaxed);
         } else {
-            note_failure(&mut self.failed_starts, part);
+            note_failure(&mut self.failed, part);
             self.retries.on_failure(part);
         }
     }
@@ -446,31 +429,18 @@ fn send_refusal(kind: BrokerErrorKind, message: &str) -> Refusal {
     Refusal::new(code, message)
 }
 
+/// Remembers a failed batch that begins its producer's sequence, or that its producer will send again.
 #[cold]
-fn note_failure(failed_starts: &mut HashMap<PartitionKey, FailedStart>, part: &Part) {
-    let Some(producer) = part.header.and_then(|header| header.producer).filter(|one| one.sequence == 0) else { return };
-    if failed_starts.len() >= MAX_FAILURES {
-        failed_starts.clear();
+fn note_failure(failed: &mut FailedBatches, part: &Part) {
+    let Some(batch) = part.header.and_then(|header| header.producer) else { return };
+    if batch.sequence == 0 || matches!(&part.stage, Stage::Failed(failure) if failure.refusal.code.is_retriable()) {
+        failed.note(&part.key, batch, since_start());
     }
-    let start = FailedStart { producer: (producer.id, producer.epoch), followers: MAX_FOLLOWERS, at: since_start() };
-    failed_starts.insert(part.key.detached(), start);
 }
 
-/// Returns whether a batch was in flight behind a [`FailedStart`].
-fn follows_failed_start(failed_starts: &mut HashMap<PartitionKey, FailedStart>, part: &Part) -> bool {
-    let Some(start) = failed_starts.get_mut(&part.key) else { return false };
-    let Some(producer) = part.header.and_then(|header| header.producer) else { return false };
-    // The first batch may have been stored by another broker meanwhile, so the refusals must come to an end.
-    let follows = (producer.id, producer.epoch) == start.producer
-        && producer.sequence != 0
-        && start.followers > 0
-        && since_start() < start.at + FOLLOWERS_ARRIVE_WITHIN;
-    if follows {
-        start.followers -= 1;
-    } else {
-        failed_starts.remove(&part.key);
-    }
-    follows
+fn follows_failure(failed: &mut FailedBatches, part: &Part) -> bool {
+    let batch = part.header.and_then(|header| header.producer);
+    batch.is_some_and(|batch| failed.refuses(&part.key, batch, since_start))
 }
 
 /// Answers each partition of a request of version 0 to 2 with UNSUPPORTED_VERSION.
