@@ -49,8 +49,22 @@ impl<'a> DeadLetters<'a> {
             && self.policies.log.is_none()
             && !self.log.has(TopicFlag::DeadLetters)
             && !self.consuming.subscriptions.values().any(|subscription| subscription.durable);
-        let log = self.log.managed().filter(|_| is_exposed && is_dead_letter(self.name, producer, first))?;
+        let log = self.log.managed().filter(|_| is_exposed && self.is_dead_letter(producer, first))?;
         Some(with_least_retention(log.config(), least))
+    }
+
+    fn is_dead_letter(&self, producer: &Producer, publish: &Publish) -> bool {
+        // A replay copies the properties of a dead letter, so they alone do not override a chosen retention.
+        let may_tell_by_origin = self.policies.retention.is_none();
+        has_dead_letter_name(self.name)
+            || producer.name.ends_with("-DLQ")
+            || may_tell_by_origin && names_origin(publish)
+    }
+
+    /// Whether the topic is named for dead letters and was restored without its flag. A restore recovers the messages of
+    /// a topic that is newer than its backup, but not the properties.
+    pub(super) fn has_lost_flag(&self) -> bool {
+        self.consuming.is_held() && has_dead_letter_name(self.name) && !self.log.has(TopicFlag::DeadLetters)
     }
 
     /// Returns the entries of a dead letter topic that no subscription has acknowledged, while it has no consumer.
@@ -83,11 +97,10 @@ pub fn has_dead_letter_name(topic: &TopicName) -> bool {
     name.ends_with("-DLQ") || name.contains("-DLQ-partition-") || name.starts_with("%DLQ%")
 }
 
-fn is_dead_letter(topic: &TopicName, producer: &Producer, publish: &Publish) -> bool {
+fn names_origin(publish: &Publish) -> bool {
     let block = PayloadBlock::parse(publish.payload.clone()).ok();
-    let metadata = || MessageMetadata::decode(block.as_ref()?.metadata().ok()?).ok();
-    let names_origin = |metadata: MessageMetadata| {
+    let metadata = block.as_ref().and_then(|block| MessageMetadata::decode(block.metadata().ok()?).ok());
+    metadata.is_some_and(|metadata| {
         ORIGIN_PROPERTIES.iter().all(|name| metadata.properties.iter().any(|property| property.key.starts_with(name)))
-    };
-    has_dead_letter_name(topic) || producer.name.ends_with("-DLQ") || metadata().is_some_and(names_origin)
+    })
 }

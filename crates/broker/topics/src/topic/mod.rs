@@ -374,8 +374,14 @@ impl Topic {
             // The result is ignored. If the write fails, the topic is opened again.
             self.change_properties(fact.to_changes(), oneshot::channel().0, ctx);
         }
-        if self.ledger.has(TopicFlag::DeadLetters) && !ctx.env.config.dead_letter_retention.is_zero() {
-            config = dead_letters::with_least_retention(&config, ctx.env.config.dead_letter_retention);
+        let least = ctx.env.config.dead_letter_retention;
+        let has_lost_flag = !least.is_zero() && dead_letters::DeadLetters::of(self).has_lost_flag();
+        if has_lost_flag && matches!(self.state, State::Open) {
+            // The result is ignored, as above.
+            self.change_properties(TopicFlag::DeadLetters.to_changes(), oneshot::channel().0, ctx);
+        }
+        if has_lost_flag || !least.is_zero() && self.ledger.has(TopicFlag::DeadLetters) {
+            config = dead_letters::with_least_retention(&config, least);
         }
         self.ledger.set_config(config);
         self.policies = policies;

@@ -96,6 +96,38 @@ fn unread_dead_letters_stay_for_a_week_also_across_a_restart() {
     });
 }
 
+#[test]
+fn restored_dead_letters_stay_when_the_restore_is_accepted() {
+    script(async || {
+        let (server, restored) = (standalone("").await, topic("t-s-DLQ/subscription/hulse-restored"));
+        server.put(&restored, ()).await;
+        server.publish("t-s-DLQ", ["dead"]).await;
+        Server::close_pulsar_clients().await;
+        server.put(&topic("t-s-DLQ/unload"), ()).await;
+        server.delete(&restored).await;
+        server.put(&topic("t-s-DLQ/unload"), ()).await;
+        server.trim("t-s-DLQ").await;
+        assert_eq!(server.read("t-s-DLQ").await, ["dead"]);
+    });
+}
+
+#[test]
+fn a_replayed_dead_letter_does_not_override_a_retention_policy() {
+    script(async || {
+        let server = standalone("").await;
+        let retention = json!({"retentionTimeInMinutes": 1, "retentionSizeInMB": -1});
+        server.post("namespaces/public/default/retention", retention).await;
+        let properties = ["REAL_TOPIC", "ORIGIN_MESSAGE_ID"].map(|key| (key.to_owned(), "any".to_owned())).to_vec();
+        let unbatched = ProducerOptions { batching: None, ..ProducerOptions::default() };
+        let producer = server.pulsar().producer("t", unbatched).await.unwrap();
+        producer.send(OutgoingMessage { properties, ..message("replayed") }).await.unwrap();
+        drop(producer);
+        Server::close_pulsar_clients().await;
+        skip(DAY).await;
+        assert_eq!(listed(&server).await, [""; 0]);
+    });
+}
+
 /// Returns the topic for which a condition is open.
 async fn reported(server: &Server, condition: &str) -> Value {
     wait(5 * SECOND).await;
