@@ -1,7 +1,8 @@
 //! One connection of a session: the loop that reads packets, performs the effects of the session's flights, and writes.
 //!
 //! Packets are handled in order. One that needs a slow step starts a [`Request`], and the next one that depends on it is
-//! *parked*, which pauses reading. Acknowledgements and pings depend on nothing.
+//! *parked*, and so are those behind it. Acknowledgements and pings depend on nothing, so a subscriber's are read past a
+//! limited number of parked packets.
 
 mod delivering;
 mod feeds;
@@ -11,6 +12,7 @@ mod rerouting;
 mod routed;
 mod subscribing;
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -54,6 +56,10 @@ const MAX_ALIASES: u16 = 64;
 /// Reading pauses after this many packets whose answers the client does not read.
 const MAX_UNREAD_ANSWERS: u32 = 65_536;
 
+/// Reading pauses when this many packets, or packets of this size, are parked.
+const MAX_PARKED: usize = 64;
+const MAX_PARKED_BYTES: usize = 16 << 10;
+
 /// A publisher that was silent for this long counts as quiet when its thread is chosen.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -87,12 +93,20 @@ pub(crate) struct Connection {
     expects_ack: bool,
     unread_answers: u32,
     request: Option<Request>,
-    parked: Option<Box<Packet>>,
+    parked: Option<Box<Parked>>,
     publishing: Publishing,
     feeds: Feeds,
     delivering: Delivering,
     effects: Vec<Effect<Incoming, Publish>>,
     ending: Option<Ending>,
+}
+
+/// The packets that wait for their turn, in order. There is at least one.
+#[derive(Default)]
+struct Parked {
+    packets: VecDeque<Packet>,
+    /// The size of all that have been added.
+    bytes: usize,
 }
 
 /// What the client has said about itself.
@@ -460,7 +474,7 @@ impl Connection {
             return has_news;
         }
         let is_checking = self.transport.is_in_long_frame() && self.poll_packet_checks(cx).is_pending();
-        let is_held_up = is_checking || self.parked.is_some() || self.publishing.is_full(session);
+        let is_held_up = is_checking || self.is_stopped_by_parked() || self.publishing.is_full(session);
         let intake = match self.publishing.has_published() {
             _ if is_held_up || self.unread_answers > MAX_UNREAD_ANSWERS => Intake::Paused,
             true => Intake::Publishes,
@@ -495,23 +509,54 @@ impl Connection {
     fn read_packets(&mut self, session: &mut Session) -> Result<(), Violation> {
         self.publish_queued(session)?;
         while self.ending.as_ref().is_none_or(|ending| ending.handles_input) {
-            let packet = match self.parked.take() {
-                Some(packet) => *packet,
-                None => {
-                    let too_large = Violation { reason: Reason::PACKET_TOO_LARGE, why: "a packet is too large" };
-                    let frame = self.transport.next_frame(self.shared.settings.max_packet_bytes);
-                    let Some(frame) = frame.map_err(|_| too_large)? else { break };
-                    self.unread_answers += 1;
-                    mqtt_proto::decode(frame, self.client.version)?
-                }
-            };
-            if self.must_wait(&packet, session) {
-                self.parked = Some(Box::new(packet));
+            if let Some(packet) = self.unpark(session) {
+                self.handle(session, packet)?;
+                continue;
+            }
+            if self.is_stopped_by_parked() {
                 break;
             }
-            self.handle(session, packet)?;
+            let too_large = Violation { reason: Reason::PACKET_TOO_LARGE, why: "a packet is too large" };
+            let frame = self.transport.next_frame(self.shared.settings.max_packet_bytes);
+            let Some(frame) = frame.map_err(|_| too_large)? else { break };
+            self.unread_answers += 1;
+            let bytes = frame.len();
+            let packet = mqtt_proto::decode(frame, self.client.version)?;
+            let overtakes =
+                matches!(packet, Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq);
+            if (self.parked.is_some() && !overtakes) || self.must_wait(&packet, session) {
+                let parked = self.parked.get_or_insert_default();
+                parked.packets.push_back(packet);
+                parked.bytes += bytes;
+            } else {
+                self.handle(session, packet)?;
+            }
         }
         Ok(())
+    }
+
+    /// Takes the first parked packet if its turn has come.
+    #[inline]
+    fn unpark(&mut self, session: &Session) -> Option<Packet> {
+        if self.must_wait(self.parked.as_ref()?.packets.front()?, session) {
+            return None;
+        }
+        let packet = self.parked.as_mut()?.packets.pop_front();
+        self.parked.take_if(|parked| parked.packets.is_empty());
+        packet
+    }
+
+    /// Whether reading pauses for the parked packets. For a subscriber it goes on, because the acknowledgements behind
+    /// them may be what frees the disk for the message that they wait for.
+    #[inline]
+    fn is_stopped_by_parked(&self) -> bool {
+        self.parked.as_ref().is_some_and(|parked| {
+            parked.packets.len() >= MAX_PARKED
+                || parked.bytes >= MAX_PARKED_BYTES
+                || matches!(parked.packets.back(), Some(Packet::Disconnect { .. }))
+                || self.ending.is_some()
+                || (self.feeds.is_unused() && self.routed.is_none())
+        })
     }
 
     /// Whether every feed has been tried, and the keeper has answered.

@@ -77,6 +77,8 @@ fn an_mqtt_client_returns_while_its_wills_cannot_be_stored_and_its_messages_foll
         assert!(returned.has_resumed);
         assert!(returned.take(1).await.into_iter().eq(backlog().take(1)));
         returned.send(&Message::new("status", "back")).await;
+        // This SUBSCRIBE to `t` waits for that message. The acknowledgements behind it must not.
+        returned.write(&[0x82, 7, 0, 2, 0, 0, 1, b't', 1]).await;
         assert!(returned.take(BACKLOG - 1).await.into_iter().eq(backlog().skip(1)));
         assert_eq!(returned.answer(PUBACK, 1).await, 0);
         assert_eq!(site.first().mqtt(Login::lasting("watcher")).await.take(3).await, ["first", "latest", "back"]);
