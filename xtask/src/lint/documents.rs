@@ -1,4 +1,5 @@
-//! Checks that the files which Markdown documents name, in backticks or in links, exist.
+//! Checks that the files which Markdown documents name, in backticks or in links, exist, and that the documents
+//! describe the current release.
 
 use std::path::Path;
 
@@ -7,21 +8,30 @@ use xtask::run::{Failed, output};
 /// Text in backticks is checked as a path if it begins with one of these.
 const FOLDERS: [&str; 5] = ["crates/", "tests/", "xtask/", "docs/", "../"];
 
+const CHANGELOG: &str = "CHANGELOG.md";
+
+/// The only documents that may name an old release.
+const HISTORIES: [&str; 3] = [CHANGELOG, "docs/formats.md", "docs/operating/upgrading.md"];
+
+/// After one of these words, two numbers such as `0.4` name a release too. Elsewhere they are usually a measurement.
+const BEFORE_A_RELEASE: [&str; 4] = ["hulse", "release", "releases", "version"];
+
 pub(super) fn check() -> Result<(), Failed> {
     let listed = output("git", &["ls-files", "*.md"])?;
-    let mut missing = Vec::new();
+    let changelog =
+        std::fs::read_to_string(CHANGELOG).map_err(|error| Failed(format!("cannot read {CHANGELOG}: {error}")))?;
+    let releases = old_releases(&changelog, env!("CARGO_PKG_VERSION"));
+    let mut problems = Vec::new();
     for document in String::from_utf8_lossy(&listed).lines() {
         // A file that was just deleted is still listed.
         let Ok(text) = std::fs::read_to_string(document) else { continue };
         let folder = Path::new(document).parent().unwrap_or(Path::new(""));
         let is_there = |path: &&str| Path::new(path).exists() || folder.join(path).exists();
-        missing
-            .extend(paths(&text).into_iter().filter(|path| !is_there(path)).map(|path| format!("{document}: {path}")));
+        let missing = paths(&text).into_iter().filter(|path| !is_there(path));
+        problems.extend(missing.map(|path| format!("{document}: there is no file {path}")));
+        problems.extend(mentions_of_releases(document, &text, &releases));
     }
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(Failed(format!("documents name files that do not exist:\n{}", missing.join("\n")))),
-    }
+    if problems.is_empty() { Ok(()) } else { Err(Failed(problems.join("\n"))) }
 }
 
 /// Returns the paths in backticks that begin with a directory of the project, and the targets of links to files.
@@ -33,9 +43,75 @@ fn paths(text: &str) -> Vec<&str> {
     named.chain(linked.map(|target| target.split('#').next().unwrap_or(target))).collect()
 }
 
+/// Returns the releases that have a heading in the changelog, except the `current` one.
+fn old_releases<'a>(changelog: &'a str, current: &str) -> Vec<&'a str> {
+    let headings = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
+    headings.filter(|name| name.starts_with(|first: char| first.is_ascii_digit()) && *name != current).collect()
+}
+
+/// Describes each place where a document names one of the `releases` although it may not.
+fn mentions_of_releases(document: &str, text: &str, releases: &[&str]) -> Vec<String> {
+    if HISTORIES.contains(&document) {
+        return Vec::new();
+    }
+    let mut mentions = Vec::new();
+    let mut previous = "";
+    for (line_number, line) in (1..).zip(text.lines()) {
+        // The bar between two cells of a table stays, as a word of its own.
+        let words = line.split(|character: char| !character.is_alphanumeric() && !['.', '|'].contains(&character));
+        for word in words.filter(|word| !word.is_empty()) {
+            let number = word.trim_end_matches('.');
+            if releases.iter().any(|release| names_release(previous, number, release)) {
+                let remedy =
+                    format!("describe the current one, or move the sentence to one of {}", HISTORIES.join(", "));
+                mentions.push(format!("{document}:{line_number}: {number} is an old release: {remedy}"));
+            }
+            previous = word;
+        }
+    }
+    mentions
+}
+
+fn names_release(previous_word: &str, word: &str, release: &str) -> bool {
+    let is_short_name = release.rsplit_once('.').is_some_and(|(major_and_minor, _)| major_and_minor == word);
+    word == release || is_short_name && BEFORE_A_RELEASE.iter().any(|known| known.eq_ignore_ascii_case(previous_word))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Checks whether `text` is reported in `document`, when 0.7.0 is current and 0.4.0 is old.
+    #[track_caller]
+    fn check_reported(document: &str, text: &str, expected: bool) {
+        let releases = old_releases("# Changelog\n## Unreleased\n## 0.7.0\n### Fixes\n## 0.4.0\n", "0.7.0");
+        assert_eq!(!mentions_of_releases(document, text, &releases).is_empty(), expected, "{text}");
+    }
+
+    #[test]
+    fn an_old_release_is_reported_outside_the_histories() {
+        for text in ["A broker of 0.4.0.", "`hulse-0.4.0`", "Hulse 0.4 did", "cluster version\n0.4, and"] {
+            check_reported("docs/guide.md", text, true);
+            for history in HISTORIES {
+                check_reported(history, text, false);
+            }
+        }
+    }
+
+    #[test]
+    fn the_current_release_and_other_numbers_are_not_reported() {
+        for text in
+            ["Hulse 0.7.0", "version 0.7", "Unreleased", "| Hulse | 0.4 ms |", "10.0.4.0", "Go 0.19.0", "0.4.01"]
+        {
+            check_reported("docs/guide.md", text, false);
+        }
+    }
+
+    #[test]
+    fn a_mention_has_its_line() {
+        let mentions = mentions_of_releases("a.md", "# Title\n\nup to 0.4.0, it", &["0.4.0"]);
+        assert!(mentions[0].starts_with("a.md:3: 0.4.0 is an old release"), "{mentions:?}");
+    }
 
     #[test]
     fn files_are_found_in_code_and_links() {
