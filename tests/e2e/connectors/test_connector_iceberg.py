@@ -1,5 +1,7 @@
 """The sink `iceberg`, read back by pyiceberg and DuckDB. `iceberg_run.py` adds Iceberg's own catalog, and Spark."""
 
+import contextlib
+import http.client
 import io
 import json
 import os
@@ -21,7 +23,7 @@ from connector_suite import ADMIN, PATIENCE, details_of, hulse_io
 from harness import ROOT
 from hulse import until
 from lake import Catalog, Files, record
-from object_stores import Moto, Seaweed
+from object_stores import Bucket, Moto, Seaweed
 from pulsar.schema import AvroSchema, BytesSchema
 from test_connector_records import reasons
 from test_connector_typed_sinks import event
@@ -307,6 +309,66 @@ def test_plain_json_fills_the_columns_of_the_owner_or_is_a_dead_letter(bench):
     assert found == {"s": 60, "a": [lake.utc(1767225600000000)]}
     assert {row["__text__"] for row in bench.target.rows()} == {None, '{"amount": 10, "new": 1}'}
     assert [reason.split(":")[0] for reason in reasons(bench)] == ["field `amount`"]
+
+
+def test_the_dead_letter_of_a_time_with_nanoseconds_names_the_setting_that_lets_it_land(bench):
+    bench = bench(Catalog)
+    create_table(bench.target, {"at": "timestamptz", "wall": "timestamp", "clock": "time"})
+    times = {"at": "1970-01-01T02:00:00.000001999+02:00", "wall": "1970-01-01T00:00:00.000000001Z"}
+    rows = [{name: text} for name, text in (times | {"clock": "00:00:00.000000001"}).items()]
+    instance = bench.start()
+    send_json(bench, *rows, {"at": "never"})
+    assert ["truncateNanos=true" in reason for reason in reasons(bench)] == [True, True, True, False]
+    instance.stop()
+    bench.start({"truncateNanos": True})
+    send_json(bench, *rows)
+    assert [row["at"] for row in bench.target.rows()] == [lake.utc(1), None, None]
+
+
+def test_files_have_the_codec_of_their_table(bench):
+    import pyarrow.parquet
+
+    bench, codecs = bench(Catalog), ["zstd", "gzip", "snappy", "lz4", "brotli", "uncompressed"]
+    create_table(bench.target, {"n": "int"})
+    bench.start()
+    for n, codec in enumerate(codecs):
+        if n:
+            with bench.target.table().transaction() as change:
+                change.set_properties({"write.parquet.compression-codec": codec})
+        send_json(bench, {"n": n})
+    files = map(pyarrow.parquet.ParquetFile, bench.target.folder.rglob("*.parquet"))
+    found = {file.read()["n"][0].as_py(): file.metadata.row_group(0).column(0).compression for file in files}
+    assert [found[n].lower().removesuffix("_raw") for n in sorted(found)] == codecs
+    assert numbers(bench.target.query()) == list(range(len(codecs)))
+
+
+def test_a_bucket_with_object_lock_takes_files_that_are_encrypted_as_the_catalog_says(bench, tmp_path, request):
+    if not Moto.PYTHON:
+        languages.missing("moto")
+    store, bench = Moto(tmp_path / "s3"), bench(Catalog)
+    request.addfinalizer(store.stop)
+    catalog, bucket = bench.target, Bucket(store.port, "locked")
+    bucket.call("PUT", headers={"x-amz-bucket-object-lock-enabled": "true"})
+    rule = "<Rule><DefaultRetention><Mode>GOVERNANCE</Mode><Days>1</Days></DefaultRetention></Rule>"
+    lock = f"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
+    bucket.call("PUT", query="object-lock=", body=lock)
+
+    def loaded(name):
+        status, answer = Catalog.loaded(catalog, name)
+        return status, answer | {"config": {"s3.sse.type": "kms", "s3.sse.key": "key-of-the-table"}}
+
+    catalog.bucket, catalog.loaded = bucket, loaded
+    instance = bench.start()
+    send(bench, [1])
+    instance.until(lambda: bench.backlog() == 0 or "has answered" in instance.error(), "the commit")
+    assert not instance.error()
+    names = re.findall(r"<Key>([^<]*)", bucket.call("GET").decode())
+    assert len(names) == 3
+    for name in names:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", store.port)) as connection:
+            headers = bucket.request(connection, "HEAD", name).headers
+        found = [headers[f"x-amz-server-side-encryption{suffix}"] for suffix in ("", "-aws-kms-key-id")]
+        assert found == ["aws:kms", "key-of-the-table"]
 
 
 def test_a_rollback_is_repaired_by_a_replay_and_a_renamed_table_keeps_its_location_for_itself(bench):

@@ -3,6 +3,8 @@
 The variables of every test name them, also as the instance's metadata service, so that no request goes elsewhere.
 """
 
+import base64
+import hashlib
 import http.server
 import json
 import os
@@ -32,6 +34,7 @@ ASSUMED_ROLE = f"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentity
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         body, objects = self.rfile.read(int(self.headers.get("Content-Length", 0))), self.server.objects
+        self.body = body
         if self.path.startswith("/b"):
             self.server.keys.append(re.search(r"Credential=(\w+)/", self.headers["Authorization"])[1])
             if self.command == "PUT":
@@ -134,6 +137,30 @@ def test_the_catalog_is_signed_for_and_errors_have_a_reason_but_no_token(bench, 
     aws.refusal = lambda _: None
     bench.settle()
     assert signatures == {("instance", "us-east-1/glue")} and TOKEN not in instance.log_text()
+
+
+@pytest.mark.parametrize("kind", ["s3", "custom"])
+def test_each_request_has_the_signed_headers_of_its_encryption_and_checksum(bench, aws, kind):
+    def md5(content):
+        return base64.b64encode(hashlib.md5(content).digest()).decode()
+
+    bench, requests, key = bench(Files), [], base64.b64encode(b"k" * 32).decode()
+    aws.refusal = lambda request: requests.append(request) if request.path.startswith("/b") else None
+    instance = bench.start(aws.configs | {"sseType": kind} | ({"sseKey": key} if kind == "custom" else {}))
+    bench.send(plain(b"row"))
+    bench.settle()
+    custom = {"algorithm": "AES256", "key": key, "key-md5": md5(b"k" * 32)}
+    for request in requests:
+        prefixes = ["x-amz-"] * (request.command != "DELETE")
+        prefixes += ["x-amz-copy-source-"] * ("x-amz-copy-source" in request.headers)
+        expected = {"x-amz-server-side-encryption": "AES256"} if request.command == "PUT" else {}
+        if kind == "custom":
+            expected = {f"{one}server-side-encryption-customer-{n}": custom[n] for one in prefixes for n in custom}
+        expected |= {"content-md5": md5(request.body)} if request.body else {}
+        assert {name: value for name, value in request.headers.items() if re.search("encrypt|md5", name)} == expected
+        assert set(expected) <= set(re.search(r"SignedHeaders=([^,]*)", request.headers["Authorization"])[1].split(";"))
+    assert {request.command for request in requests} == {"GET", "HEAD", "PUT", "DELETE"}
+    assert key not in instance.log_text()
 
 
 def test_a_worker_lends_its_credentials_only_to_the_tenants_that_it_names(configured, aws, monkeypatch, tmp_path):

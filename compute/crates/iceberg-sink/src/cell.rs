@@ -75,6 +75,13 @@ impl Conversion {
         }))
     }
 
+    /// Says why a value has no [cell](Self::cell), and names the setting that would give it one.
+    pub(crate) fn refusal(self, value: &Value<'_>, column: Primitive) -> String {
+        let is_only_too_fine = Conversion { truncates_nanos: true, ..self }.cell(value, column).is_some();
+        let way_out = if is_only_too_fine { ": truncateNanos=true cuts it to microseconds" } else { "" };
+        format!("the type {} cannot hold the value exactly{way_out}", String::from(column))
+    }
+
     fn number(self, value: &Value<'_>, column: Primitive) -> Option<i64> {
         if let Cell::Number(number) = self.cell(value, column)? { Some(number) } else { None }
     }

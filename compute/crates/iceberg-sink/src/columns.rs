@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use connector::Bytes;
 use connector::values::{Fields, Value};
-use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical, ZstdLevel};
+use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical};
 use parquet::column::writer::{ColumnWriter, ColumnWriterImpl};
 use parquet::data_type::{ByteArray, DataType};
 use parquet::errors::ParquetError;
@@ -285,7 +285,7 @@ impl Rows {
                         column.bytes.extend_from_slice(&bytes);
                         column.numbers.push(column.bytes.len() as i64);
                     }
-                    None => return Err(format!("the type {} cannot hold the value exactly", String::from(*of))),
+                    None => return Err(conversion.refusal(value, *of)),
                 }
                 self.push_levels(node, levels);
             }
@@ -341,9 +341,9 @@ impl Rows {
         all
     }
 
-    pub(crate) fn into_file(self, layout: &Layout) -> Result<Vec<u8>, ParquetError> {
+    pub(crate) fn into_file(self, layout: &Layout, compression: Compression) -> Result<Vec<u8>, ParquetError> {
         let schema = Type::group_type_builder("table").with_fields(types(&layout.fields)).build()?;
-        let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::default())).build();
+        let properties = WriterProperties::builder().set_compression(compression).build();
         let mut file = SerializedFileWriter::new(Vec::new(), schema.into(), properties.into())?;
         let mut group = file.next_row_group()?;
         for mut column in self.columns {

@@ -3,6 +3,7 @@
 use connector::values::{Shape, Value, avro, json};
 
 use crate::cell::Conversion;
+use crate::codec;
 use crate::columns::{Layout, Rows};
 use crate::manifest::{Append, Listed};
 use crate::schema::Schema;
@@ -28,5 +29,5 @@ pub fn parquet_rows(input: &[u8]) {
             drop(rows.push(&layout, &row, Conversion::default()));
         }
     }
-    rows.into_file(&layout).expect("all columns have the same rows");
+    rows.into_file(&layout, codec::default()).expect("all columns have the same rows");
 }

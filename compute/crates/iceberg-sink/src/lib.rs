@@ -13,7 +13,9 @@
 
 mod avro;
 mod cell;
+mod codec;
 mod columns;
+mod encryption;
 #[doc(hidden)]
 pub mod fuzz;
 mod manifest;

@@ -11,6 +11,7 @@ use connector::{Error, async_trait};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::codec;
 use crate::metrics::Modes;
 use crate::partition::Partitioning;
 use crate::schema::Schema;
@@ -91,7 +92,15 @@ impl Catalog for PlainFiles {
         }
         let Commit { uuid, schema, partitioning, mut positions, .. } = self.latest.clone();
         let (partitioning, positions) = (Vec::from_iter(partitioning), positions.remove(&self.sink));
-        Ok(Some(Table { uuid, schema, partitioning, metrics: Modes::none(), positions, unverified: None }))
+        Ok(Some(Table {
+            uuid,
+            schema,
+            partitioning,
+            metrics: Modes::none(),
+            compression: codec::default(),
+            positions,
+            unverified: None,
+        }))
     }
 
     async fn create(

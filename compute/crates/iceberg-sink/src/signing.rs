@@ -60,7 +60,7 @@ impl Signer {
         transport: &Transport,
         method: Method,
         url: Url,
-        header: Option<(&str, &str)>,
+        headers: &[(String, String)],
         body: Vec<u8>,
     ) -> Result<RequestBuilder, Error> {
         let failed = |error: &dyn std::error::Error| Error::unavailable("cannot sign the request", error);
@@ -73,23 +73,27 @@ impl Signer {
         let identity = credentials.clone().into();
         let params = SigningParams::builder().identity(&identity).region(&self.region).name(&self.service);
         let params = params.time(crate::now()).settings(settings).build().map_err(|error| failed(&error))?;
-        let signable =
-            SignableRequest::new(method.as_str(), url.as_str(), header.into_iter(), SignableBody::Bytes(&body));
+        let pairs = headers.iter().map(borrowed);
+        let signable = SignableRequest::new(method.as_str(), url.as_str(), pairs, SignableBody::Bytes(&body));
         let signed = sign(signable.map_err(|error| failed(&error))?, &params.into()).map_err(|error| failed(&error))?;
         let mut request = transport.request(method, url).header(reqwest::header::CONTENT_LENGTH, body.len());
-        for (name, value) in header.into_iter().chain(signed.output().headers()) {
+        for (name, value) in headers.iter().map(borrowed).chain(signed.output().headers()) {
             request = request.header(name, value);
         }
         Ok(request.body(body))
     }
 }
 
-/// Masks the session token in an error that quotes its request. The status masks only the secrets of the configuration.
-pub(crate) fn without_token(mut reply: Reply, credentials: &Credentials) -> Reply {
-    if let Some(token) = credentials.session_token().filter(|token| !token.is_empty())
+fn borrowed((name, value): &(String, String)) -> (&str, &str) {
+    (name, value)
+}
+
+/// Masks a secret in an error that quotes its request. The status masks only the secrets of the configuration.
+pub(crate) fn without_secret(mut reply: Reply, secret: Option<&str>) -> Reply {
+    if let Some(secret) = secret.filter(|secret| !secret.is_empty())
         && !reply.status.is_success()
     {
-        reply.body = String::from_utf8_lossy(&reply.body).replace(token, "********").into_bytes();
+        reply.body = String::from_utf8_lossy(&reply.body).replace(secret, "********").into_bytes();
     }
     reply
 }

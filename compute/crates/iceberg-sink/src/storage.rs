@@ -36,9 +36,9 @@ impl Storage {
         self.bucket.as_ref().is_some_and(|bucket| bucket.is_vended)
     }
 
-    /// Takes the credentials for the table that has just been loaded, if there are none in the configuration.
+    /// Takes the credentials and the encryption of a table, as far as the configuration has none.
     pub(crate) fn accept(&self, vended: &Vended) -> Result<(), Error> {
-        self.bucket.as_ref().filter(|bucket| bucket.is_vended).map_or(Ok(()), |bucket| bucket.accept(vended))
+        self.bucket.as_ref().map_or(Ok(()), |bucket| bucket.accept(vended))
     }
 
     /// Returns the path of a file, or the key of an object.
@@ -59,7 +59,7 @@ impl Storage {
         let Some(bucket) = &self.bucket else {
             return on_disk("read", path, |path| unless(ErrorKind::NotFound, fs::read(path))).await;
         };
-        let reply = bucket.send(Method::GET, path, None, Vec::new()).await?;
+        let reply = bucket.read(Method::GET, path).await?;
         if reply.status == StatusCode::NOT_FOUND && !reply.contains("NoSuchBucket") {
             return Ok(None);
         }
@@ -97,7 +97,7 @@ impl Storage {
     pub(crate) async fn write(&self, location: &str, bytes: Vec<u8>) -> Result<(), Error> {
         let path = self.path(location)?;
         match &self.bucket {
-            Some(bucket) => bucket.send(Method::PUT, path, None, bytes).await?.successful().map(drop),
+            Some(bucket) => bucket.put(path, Vec::new(), bytes).await?.successful().map(drop),
             None => on_disk("write", path, move |path| write_file(path, &bytes).and_then(|()| sync_parent(path))).await,
         }
     }
@@ -106,7 +106,7 @@ impl Storage {
     pub(crate) async fn create(&self, location: &str, bytes: Vec<u8>) -> Result<bool, Error> {
         let path = self.path(location)?;
         if let Some(bucket) = &self.bucket {
-            let reply = bucket.send(Method::PUT, path, Some(("if-none-match", "*")), bytes).await?;
+            let reply = bucket.put(path, vec![("if-none-match".into(), "*".into())], bytes).await?;
             return if matches!(reply.status.as_u16(), 409 | 412) {
                 Ok(false)
             } else {

@@ -1,6 +1,7 @@
 //! What the sink needs of a table, whether a catalog or a log of files keeps it.
 
 use connector::{Error, async_trait};
+use parquet::basic::Compression;
 
 use crate::metrics::{Metrics, Modes};
 use crate::partition::{Partition, Partitioning};
@@ -13,6 +14,7 @@ pub(crate) struct Table {
     pub schema: Schema,
     pub partitioning: Vec<Partitioning>,
     pub metrics: Modes,
+    pub compression: Compression,
     /// The positions of this sink, as far as the table has their rows.
     pub positions: Option<String>,
     pub unverified: Option<Unverified>,
@@ -42,7 +44,8 @@ pub(crate) struct DataFile {
 pub(crate) trait Catalog {
     async fn load(&mut self, storage: &Storage) -> Result<Option<Table>, Error>;
 
-    /// Gives the storage fresh credentials for this table, if the catalog vends them. It does not load the table anew.
+    /// Gives the storage this table's encryption, and fresh credentials if the catalog vends them. It does not load the
+    /// table anew.
     async fn renew_credentials(&self, _storage: &Storage) -> Result<(), Error> {
         Ok(())
     }

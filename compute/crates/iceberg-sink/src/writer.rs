@@ -145,8 +145,9 @@ impl Writer {
             let name = format!("{}{}.parquet", spec.directory(&partition), Uuid::new_v4());
             let (location, count) = (self.catalog.location_of(&name), rows.count);
             let metrics = rows.metrics(layout, &table.metrics);
-            let content =
-                rows.into_file(layout).map_err(|error| Error::unavailable("cannot make a Parquet file", &error))?;
+            let content = rows
+                .into_file(layout, table.compression)
+                .map_err(|error| Error::unavailable("cannot make a Parquet file", &error))?;
             let bytes = content.len();
             shared.storage.write(&location, content).await?;
             self.batch.files.push(DataFile { name, location, partition, rows: count, bytes, metrics });

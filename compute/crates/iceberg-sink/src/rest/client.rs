@@ -9,7 +9,8 @@ use url::{Url, form_urlencoded};
 use web_connectors::transport::{self, MAX_REPLY_BYTES, Reply, Transport};
 
 use crate::REQUEST_TIME;
-use crate::signing::{Signer, without_token};
+use crate::s3::{ENCRYPTION_PREFIX, Vended};
+use crate::signing::{Signer, without_secret};
 
 pub(crate) const KEYS: &[Key] = &[
     Key::text(
@@ -43,6 +44,8 @@ pub(crate) struct Client {
     wants_credentials: bool,
     /// The URL with the catalog's prefix, once that is known.
     base: RefCell<Option<Url>>,
+    /// What the catalog's configuration says about the encryption of all tables.
+    encryption: RefCell<Vended>,
 }
 
 impl Client {
@@ -88,6 +91,7 @@ impl Client {
             signer,
             wants_credentials,
             base: RefCell::default(),
+            encryption: RefCell::default(),
         }))
     }
 
@@ -112,6 +116,11 @@ impl Client {
         self.send(&self.url_of(path).await?, Some(body), UPDATE_REPLY_BYTES).await
     }
 
+    /// Adds the catalog's own settings for files to those of a table, which win.
+    pub(super) fn with_defaults(&self, of_table: Vended) -> Vended {
+        self.encryption.borrow().clone().into_iter().chain(of_table).collect()
+    }
+
     async fn url_of(&self, path: &[&str]) -> Result<Url, Error> {
         let base = match self.base.take() {
             Some(base) => base,
@@ -127,6 +136,10 @@ impl Client {
         }
         let config: Value = self.send(&url, None, MAX_REPLY_BYTES).await?.successful()?.json()?;
         let prefix = ["overrides", "defaults"].iter().find_map(|part| config[part]["prefix"].as_str());
+        let settings = ["defaults", "overrides"].into_iter().filter_map(|part| config[part].as_object()).flatten();
+        let settings = settings.filter(|(name, _)| name.starts_with(ENCRYPTION_PREFIX));
+        self.encryption
+            .replace(settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.into()))).collect());
         // The prefix is escaped already.
         let mut base = self.url.clone();
         base.set_path(&format!("{}/{}", self.url.path(), prefix.unwrap_or_default()));
@@ -148,8 +161,8 @@ impl Client {
             return send(if body.is_empty() { request } else { request.body(body) }).await;
         };
         let credentials = signer.credentials().await?;
-        let request = signer.request(&credentials, &self.transport.borrow(), method, url, None, body)?;
-        Ok(without_token(send(request).await?, &credentials))
+        let request = signer.request(&credentials, &self.transport.borrow(), method, url, &[], body)?;
+        Ok(without_secret(send(request).await?, credentials.session_token()))
     }
 
     async fn send(&self, url: &Url, body: Option<&Value>, max_bytes: usize) -> Result<Reply, Error> {

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::partition::Partitioning;
-use crate::s3::Vended;
+use crate::s3::{ENCRYPTION_PREFIX, Vended};
 use crate::schema::Field;
 
 #[derive(Deserialize)]
@@ -69,7 +69,9 @@ impl Loaded {
         let best = offered.filter(|one| length(one).is_some()).max_by_key(|one| length(one));
         let all = [Some(&self.config), best.map(|one| &one["config"])];
         let all = all.into_iter().flatten().filter_map(Value::as_object).flatten();
-        all.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
+        let all = all.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+        let own = self.metadata.properties.iter().filter(|(name, _)| name.starts_with(ENCRYPTION_PREFIX));
+        own.map(|(name, value)| (name.clone(), value.clone())).chain(all).collect()
     }
 }
 

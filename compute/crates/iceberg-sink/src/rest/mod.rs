@@ -26,12 +26,13 @@ use self::expired::Expired;
 use self::history::{Latest, Verdict};
 use self::metadata::{Loaded, Metadata};
 use self::snapshot::{Parts, Prepared};
-use crate::manifest;
 use crate::metrics::Modes;
 use crate::partition::Partitioning;
+use crate::s3::Vended;
 use crate::schema::Schema;
 use crate::storage::Storage;
 use crate::table::{Catalog, DataFile, Table, Unverified};
+use crate::{codec, manifest};
 
 /// What joins the levels of a namespace in a URL.
 const LEVEL_SEPARATOR: &str = "\x1f";
@@ -47,6 +48,8 @@ pub(crate) struct RestCatalog {
     positions_property: String,
     commit_property: String,
     loaded: Metadata,
+    /// The settings for the files that came with it.
+    vended: Vended,
     /// The catalog has refused to send only the current snapshots. It is asked again when the table has fewer statistics.
     needs_all_snapshots: Cell<bool>,
     expired: Expired,
@@ -69,6 +72,7 @@ impl RestCatalog {
             positions_property: format!("hulse.positions.{sink}"),
             commit_property: format!("hulse.commit.{sink}"),
             loaded: Metadata::default(),
+            vended: Vended::new(),
             needs_all_snapshots: Cell::new(false),
             expired: Expired::default(),
             prepared: None,
@@ -99,7 +103,8 @@ impl RestCatalog {
             return Err(Error::Unavailable("the table is encrypted, and the sink writes only plain files".into()));
         }
         storage.path(&table.location_of("data", ""))?;
-        storage.accept(&loaded.vended())?;
+        self.vended = self.client.with_defaults(loaded.vended());
+        storage.accept(&self.vended)?;
         if table.statistics_count() < self.loaded.statistics_count() {
             self.needs_all_snapshots.set(false);
         }
@@ -228,6 +233,7 @@ impl Catalog for RestCatalog {
             schema: Schema { fields: table.columns()?, last_column_id: table.last_column_id },
             partitioning: table.partitioning()?,
             metrics: Modes::new(&table.properties),
+            compression: codec::of(&table.properties),
             positions,
             unverified,
         }))
@@ -235,10 +241,10 @@ impl Catalog for RestCatalog {
 
     async fn renew_credentials(&self, storage: &Storage) -> Result<(), Error> {
         if !storage.is_vended() {
-            return Ok(());
+            return storage.accept(&self.vended);
         }
         let reply = self.get_current().await?.successful()?;
-        storage.accept(&reply.json::<Loaded>()?.vended())
+        storage.accept(&self.client.with_defaults(reply.json::<Loaded>()?.vended()))
     }
 
     async fn create(
