@@ -460,3 +460,84 @@ def test_sequences_follow_those_of_the_source(bench, db):
     db.sql("INSERT INTO t DEFAULT VALUES")
     copy.wait("t")
     assert "correct the copy" not in copy.sink.log_text()
+
+
+def convert(db, **types):
+    """The statement that gives columns of `t` other types."""
+    form = "ALTER {0} TYPE {1} USING {0}::{1}" if isinstance(db, Postgres) else "MODIFY {0} {1}"
+    return "ALTER TABLE t " + ", ".join(form.format(*pair) for pair in types.items())
+
+
+@on(*ALL)
+@pytest.mark.parametrize("target", [Postgres, Mariadb])
+def test_a_replacing_snapshot_gives_converted_columns_their_types(bench, db, databases, target):
+    copy, moment = Copy(bench, databases(target)), "timestamp" if isinstance(db, Postgres) else "datetime"
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, n int, day date, word varchar(9), chosen int)")
+    copy.target.sql("CREATE TABLE t (id int PRIMARY KEY, n int DEFAULT 0, day date, word text, chosen decimal(12, 2))")
+    db.sql("INSERT INTO t VALUES (1, 1, '2020-01-02', 'one', 1)")
+    start(copy, ["t"], REPLACE)
+    choices = """name LIKE 'choices %t_' AND value = '["column chosen: int(32) as {}"]'"""
+    golden = choices.format("numeric" if target is Postgres else "decimal")
+    copy.source.stop()
+    db.sql(convert(db, n="text", day=moment), "INSERT INTO t VALUES (2, '007', '2020-01-02 03:04:05', 'two', 2)")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    wait_for_the_stream(copy)
+    copy.source.stop()
+    db.sql("UPDATE t SET word = '5'", convert(db, word="int", id="varchar(9)"), "UPDATE t SET id = concat('k', id)")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    assert str(copy.target.sql("SELECT min(chosen) FROM t")[0][0]) == "1.00"
+    assert copy.target.sql(f"SELECT 1 FROM hulse_copies WHERE {golden}")
+
+
+@on(*ALL)
+def test_a_table_is_swapped_twice_for_one_with_other_types_and_another_key(bench, db):
+    def swap(columns, rows):
+        """As gh-ost does."""
+        db.sql("DROP TABLE IF EXISTS _t_del", f"CREATE TABLE _t_gho ({columns})", f"INSERT INTO _t_gho VALUES {rows}")
+        postgres = "ALTER TABLE t RENAME TO _t_del; ALTER TABLE _t_gho RENAME TO t"
+        db.sql(postgres if isinstance(db, Postgres) else "RENAME TABLE t TO _t_del, _t_gho TO t")
+
+    copy = Copy(bench)
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, a text)", "INSERT INTO t VALUES (1, 'one')")
+    start(copy, ["t"], REPLACE)
+    # The source is behind in the first round. The rows of the copy fit neither the new types nor the new keys.
+    copy.source.stop()
+    swap("id int PRIMARY KEY, a text", "(1, 'two')")
+    swap("id int PRIMARY KEY, a int", "(1, 3)")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    swap("id int, a varchar(9), PRIMARY KEY (id, a)", "(1, 'x'), (1, 'y')")
+    copy.wait("t")
+    swap("id varchar(9) PRIMARY KEY, a text", "('k', 'z')")
+    copy.wait("t")
+    db.sql("UPDATE t SET a = 'later'")
+    copy.wait("t")
+
+
+@on(*MYSQLS)
+def test_a_table_that_is_created_and_dropped_twice_does_not_stop_the_copy(bench, db):
+    copy = Copy(bench)
+    db.sql("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1)")
+    start(copy, ["t"], REPLACE)
+    copy.source.stop()
+    db.sql(*["CREATE TABLE scratch (id int PRIMARY KEY)", "INSERT INTO scratch VALUES (1)", "DROP TABLE scratch"] * 2)
+    db.sql("INSERT INTO t VALUES (2)")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+
+
+@on(Postgres)
+def test_the_partitions_of_a_table_get_a_converted_column_together(bench, db):
+    copy = Copy(bench)
+    copy.both(
+        "CREATE TABLE t (id int PRIMARY KEY, n int NOT NULL) PARTITION BY LIST (id)",
+        "CREATE TABLE one PARTITION OF t FOR VALUES IN (1); CREATE TABLE rest PARTITION OF t DEFAULT",
+    )
+    db.sql("INSERT INTO t VALUES (1, 1), (2, 2)")
+    start(copy, ["t"], REPLACE)
+    copy.source.stop()
+    db.sql("ALTER TABLE t ALTER n TYPE text USING 'n' || n")
+    copy.start_source(REPLACE)
+    copy.wait("t")

@@ -107,9 +107,6 @@ def test_a_column_that_is_dropped_and_added_again_is_reported_and_repaired(bench
 def test_a_table_without_a_key_and_a_swapped_one_are_replaced(bench, db):
     db.sql("CREATE TABLE t (id int, a text)", "INSERT INTO t VALUES (1, 'a')")
     copy = Copy(bench)
-    if isinstance(db, Postgres):
-        # The copy is in the publication too, so the server would refuse to delete its rows.
-        db.sql("ALTER TABLE items REPLICA IDENTITY FULL")
     copy.restart(SNAPSHOT, "ALTER TABLE t ADD b int DEFAULT 7")
     assert copy.advice() == "replace"
     copy.wait()
@@ -117,6 +114,22 @@ def test_a_table_without_a_key_and_a_swapped_one_are_replaced(bench, db):
     copy.wait("id, a, b")
     copy.restart(REPLACE, "CREATE TABLE u AS SELECT * FROM t WHERE id > 1", "DROP TABLE t", "ALTER TABLE u RENAME TO t")
     copy.wait("id, a, b")
+
+
+@on(*ALL)
+def test_a_swapped_table_gives_the_copy_the_types_that_its_rows_need(bench, db):
+    moment = "timestamp" if isinstance(db, Postgres) else "datetime"
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, a int, b date, c date)")
+    db.sql("INSERT INTO t VALUES (1, 1, '2020-01-02', '2020-01-02')")
+    copy = Copy(bench)
+    # The second round has a column whose values cannot be converted.
+    for types, values in [("c date", "NULL"), ("c boolean", "true")]:
+        table = f"CREATE TABLE u (id int PRIMARY KEY, a text, b {moment}, {types})"
+        row = f"INSERT INTO u VALUES (1, '007', '2020-01-02 03:04:05', {values}), (2, 'x', NULL, NULL)"
+        db.sql("UPDATE items SET c = '2020-01-02'")
+        copy.restart(REPLACE, table, row, "DROP TABLE t", "ALTER TABLE u RENAME TO t")
+        copy.wait("id, a, b, c")
+    assert bench.dead_letters() == []
 
 
 @on(Postgres)

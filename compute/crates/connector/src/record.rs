@@ -133,7 +133,12 @@ impl Record {
 
     /// Returns whether the record is a truncation that [lacks the types](Table::lacks_types) of its table.
     pub fn lacks_types(&self) -> bool {
-        self.source_table().zip(self.value.bytes()).is_some_and(|(table, payload)| table.lacks_types(payload))
+        // PostgreSQL logs the types, and a snapshot of MySQL, whose server has the id 0, reads them.
+        let has_types =
+            |envelope: Value| envelope["source"]["connector"] == "postgresql" || envelope["source"]["server_id"] == 0;
+        self.source_table().zip(self.value.bytes()).is_some_and(|(table, payload)| {
+            table.lacks_types(payload) && !serde_json::from_slice(payload).is_ok_and(has_types)
+        })
     }
 
     /// Returns the change if the record is a change event that carries its types. It is decoded at each call.

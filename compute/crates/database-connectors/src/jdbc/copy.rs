@@ -6,8 +6,10 @@
 //! |---|---|
 //! | `topic TOPIC` | The [`Position`] as JSON, or `null` |
 //! | `table TABLE` | The topic, the schema and the name of the table that this one is a copy of, as a JSON array |
+//! | `choices TABLE` | A JSON array that says where the table differs from its source on purpose, or `null` |
 //!
-//! The modules below do what no log has: `partitions`, `cascades` of foreign keys, dropped `constraints`, and `sequences`.
+//! The modules below do what no log has: `partitions`, `cascades` of foreign keys, dropped `constraints`,
+//! `sequences`, and the `shapes` of tables that are replaced.
 //!
 //! **Invariant:** a table is written only if it was empty when the copy took it.
 
@@ -15,10 +17,12 @@ mod cascades;
 mod constraints;
 mod partitions;
 mod sequences;
+mod shapes;
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use connector::changes::TRANSACTION;
 use connector::values::change::{EXACT_BEFORE, Operation, TYPES};
 use connector::values::{Times, Value};
 use connector::{Error, Record, TransactionalSink, async_trait, json};
@@ -37,6 +41,8 @@ use crate::change::transaction::{Number, Stamp, Step, VERSION};
 use crate::change::unlogged::{self, CASCADES, MAY_REPEAT, PARTITIONS, Partitioning, SEQUENCES};
 
 const STATE_TABLE: &str = "hulse_copies";
+/// The most bytes of a value in that table, which MariaDB's definition of it sets.
+const MAX_STATE_BYTES: usize = 3000;
 const WAY_OUT: &str = "correct the copy, or give the source another topic.prefix for a new snapshot";
 const BEGINS_AGAIN: &str = "the transaction begins again, because one of its tables was altered";
 /// What PostgreSQL says of a row that fits no partition. Its code is that of any check constraint.
@@ -138,7 +144,21 @@ impl TransactionalSink for DatabaseCopy {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<usize, Error> {
-        self.apply(records).await.map_err(|error| explained(error, |reason| format!("{reason}; {WAY_OUT}")))
+        // A snapshot may alter its tables outside its transaction, so all earlier changes are committed first.
+        let may_be_snapshot = |stamp: Stamp| stamp.index == 0 && stamp.step == Step::Truncate;
+        let stays_together = |_: &Record, next: &Record| {
+            // The test for the word spares all other records the parser.
+            !(next.property(TRANSACTION).is_some_and(|stamp| stamp.contains("truncate"))
+                && Stamp::of(next).is_ok_and(may_be_snapshot))
+        };
+        let (mut start, mut finished) = (0, 0);
+        for part in records.chunk_by(stays_together) {
+            let outcome = self.apply(part).await;
+            let count = outcome.map_err(|error| explained(error, |reason| format!("{reason}; {WAY_OUT}")))?;
+            finished = if count > 0 { start + count } else { finished };
+            start += part.len();
+        }
+        Ok(finished)
     }
 
     fn look_ahead(&mut self, records: &[Record]) -> bool {
@@ -329,7 +349,8 @@ impl Target {
         let shape = Shape::of(record).filter(|_| has_types);
         let (types, partitions) = (shape.and(record.property(TYPES)).unwrap_or_default(), record.property(PARTITIONS));
         let known = self.tables.get(source).filter(|known| known.partitions.as_deref() == partitions);
-        if known.is_some_and(|known| known.types == types) {
+        let may_reshape = stamp.step == Step::Truncate && self.options.evolves;
+        if known.is_some_and(|known| known.types == types) && !may_reshape {
             return Ok(true);
         }
         let options = self.options.clone();
@@ -352,7 +373,18 @@ impl Target {
             tracing::info!(table = name, "table created");
         }
         let layout = match shape {
-            Some(shape) => self.fitted(&name, shape, Some(source)).await?,
+            Some(shape) => {
+                let layout = self.fitted(&name, shape, Some(source)).await?;
+                let choices = self.choices(&layout.table, shape).await?.filter(|_| may_reshape);
+                match choices {
+                    Some(choices) if self.reshape(source, &layout.table, shape, &choices).await? => {
+                        // The partitions of a table change together.
+                        self.refresh_layouts(&layout.table.root).await?;
+                        self.fitted(&name, shape, Some(source)).await?
+                    }
+                    _ => layout,
+                }
+            }
             None => options.layout(self.session.as_mut(), &name).await?,
         };
         let numbered = self.numbered_columns(&layout.table).await?;
@@ -379,6 +411,16 @@ impl Target {
             return Err(Error::Rejected(format!("{name} lacks the column `{}`, and autoEvolve is off", column.name)));
         }
         Ok(layout)
+    }
+
+    /// Reads the definitions of the prepared tables with this root again.
+    async fn refresh_layouts(&mut self, root: &str) -> Result<(), Error> {
+        for copied in self.tables.values_mut().filter(|copied| copied.layout.table.root == root) {
+            if self.options.mapping.dialect == Dialect::Postgres {
+                copied.layout = self.options.layout(self.session.as_mut(), &copied.layout.table.quoted).await?;
+            }
+        }
+        Ok(())
     }
 
     fn partitioning(&self, record: &Record) -> Result<Option<Partitioning>, Error> {

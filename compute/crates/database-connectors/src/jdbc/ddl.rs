@@ -29,7 +29,7 @@ pub(super) struct Need {
 pub(super) struct Shape<'a> {
     /// Those of the key of a key-value pair, and those of the value.
     parts: [&'a [values::Column]; 2],
-    key: &'a [String],
+    pub key: &'a [String],
 }
 
 impl<'a> Shape<'a> {
@@ -92,12 +92,7 @@ impl Dialect {
             key.extend(shape.key.iter().chain(shape.parts[0].iter().map(|column| &column.name)));
         }
         let declare = |column: &values::Column| {
-            // MySQL's index has 3072 bytes, and a character takes up to four.
-            let of = match self.type_name(column).as_str() {
-                "longtext" if key.contains(&&column.name) => format!("varchar({})", 760 / key.len()),
-                "longblob" if key.contains(&&column.name) => format!("varbinary({})", 3040 / key.len()),
-                other => other.into(),
-            };
+            let of = self.type_within(column, if key.contains(&&column.name) { key.len() } else { 0 });
             Ok(format!("{} {of}", self.quote(&column.name)?))
         };
         let mut items = shape.columns(mapping).map(declare).collect::<Result<Vec<_>, String>>()?;
@@ -198,7 +193,17 @@ impl Dialect {
         }
     }
 
-    fn type_name(self, column: &values::Column) -> String {
+    /// Returns the type of a column that is part of a key with `key_columns` columns, or with 0 of none.
+    pub(super) fn type_within(self, column: &values::Column, key_columns: usize) -> String {
+        // MySQL's index has 3072 bytes, and a character takes up to four.
+        match (self.type_name(column).as_str(), key_columns) {
+            ("longtext", 1..) => format!("varchar({})", 760 / key_columns),
+            ("longblob", 1..) => format!("varbinary({})", 3040 / key_columns),
+            (other, _) => other.into(),
+        }
+    }
+
+    pub(super) fn type_name(self, column: &values::Column) -> String {
         let [postgres, mariadb]: [&str; 2] = match *column.of.element() {
             Type::Bool => ["boolean"; 2],
             Type::Int(..=16) => ["smallint"; 2],
@@ -238,7 +243,7 @@ impl Dialect {
     }
 }
 
-fn alter_table(table: &Table, items: &[String]) -> Option<String> {
+pub(super) fn alter_table(table: &Table, items: &[String]) -> Option<String> {
     (!items.is_empty()).then(|| format!("ALTER TABLE {} {}", table.root, items.join(", ")))
 }
 

@@ -7,6 +7,7 @@ mod mariadb;
 mod members;
 mod order;
 mod postgres;
+mod reshape;
 mod row;
 mod rows;
 mod url;
@@ -15,6 +16,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use connector::changes::TRANSACTION;
+use connector::values::change::Operation;
 use connector::{
     Batching, Config, Connector, Error, InvalidConfig, Key, Record, Rejection, Role, Sink, TransactionalSink,
     async_trait,
@@ -62,7 +65,7 @@ const KEYS: &[Key] = &[
     Key::bool("autoCreate", "Whether a missing table is created from the types of a change event or a schema.")
         .alias("auto.create")
         .default("false"),
-    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it. A copy also follows other migrations.")
+    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it, and get other types at a truncation. A copy also follows other migrations.")
         .alias("auto.evolve")
         .default("false"),
     Key::bool("roundValues", "Whether a number or time that its column cannot hold is rounded, and not a dead letter.")
@@ -162,6 +165,19 @@ impl Options {
             Dialect::Postgres => Box::new(postgres::Postgres::connect(&self.url).await?),
             Dialect::Mariadb => Box::new(mariadb::Mariadb::connect(&self.url.endpoint).await?),
         })
+    }
+
+    /// Runs a statement for which the rows of a table are in the way. A truncation is about to delete them anyway.
+    async fn alter_emptied(&self, table: &Table, statement: &str) -> Result<(), Error> {
+        tracing::warn!(statement, "the rows cannot be converted, so the table is empty until they have come again");
+        let mut session = self.session().await?;
+        session.execute("BEGIN").await?;
+        if self.mapping.copies_database {
+            session.set_foreign_keys(false).await?;
+        }
+        session.execute(&format!("DELETE FROM {}", table.own_rows)).await?;
+        session.execute(statement).await?;
+        session.execute("COMMIT").await
     }
 
     async fn layout(&self, session: &mut dyn Session, table: &str) -> Result<Layout, Error> {
@@ -329,6 +345,38 @@ impl JdbcSink {
         Ok(())
     }
 
+    /// At a truncation, gives the source's types to the columns that could not hold the rows after it.
+    async fn retype(&self, session: &mut dyn Session, layout: &mut Layout, records: &[Record]) -> Result<(), Error> {
+        let (mapping, mut fitting) = (&self.options.mapping, None);
+        let is_applied = |record: &&Record| !mapping.skips(record) && record.property(TRANSACTION).is_none();
+        for record in records.iter().filter(|_| mapping.has_one_source).filter(is_applied) {
+            let Some((source, shape)) = record.source_table().zip(Shape::of(record)) else { continue };
+            if fitting.is_some_and(|fitting| shape.is(fitting)) {
+                continue;
+            }
+            if reshape::misfits(&layout.table, shape, mapping).is_empty() || layout.table.stores_envelopes(source) {
+                fitting = Some(shape);
+                continue;
+            }
+            let is_truncation = matches!(record.change(), Ok(Some(change)) if change.operation == Operation::Truncate);
+            if !is_truncation || record.lacks_types() {
+                continue;
+            }
+            self.refresh(session, layout).await?;
+            let misfits = reshape::misfits(&layout.table, shape, mapping);
+            if let Some(statement) = mapping.dialect.reshape(&layout.table, shape, &misfits, None) {
+                tracing::info!(statement, "altering table");
+                match session.execute(&statement).await {
+                    Err(Error::Rejected(_)) => self.options.alter_emptied(&layout.table, &statement).await?,
+                    outcome => outcome?,
+                }
+                self.refresh(session, layout).await?;
+                fitting = None;
+            }
+        }
+        Ok(())
+    }
+
     async fn write_batch(
         &self,
         session: &mut dyn Session,
@@ -336,6 +384,7 @@ impl JdbcSink {
         records: &[Record],
     ) -> Result<Vec<Rejection>, Error> {
         if self.options.evolves {
+            self.retype(session, layout, records).await?;
             self.evolve(session, layout, records).await?;
         }
         loop {
