@@ -569,14 +569,15 @@ def test_two_sources_share_a_filtered_publication_and_one_includes_a_partitioned
 def test_a_table_that_is_created_again_is_reported_and_gets_a_snapshot(bench, db):
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
     changes = Changes(bench)
-    configs = {"table.include.list": "public.t", "publication.autocreate.mode": "filtered"}
+    db.sql("CREATE PUBLICATION dbz_publication FOR TABLE t")
+    configs = {"table.include.list": "public.t"}
     instance = bench.source(configs)
     changes.take(1)
     instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
     db.sql("DROP TABLE t", TABLE, "INSERT INTO t VALUES (2, 'b')")
     instance.until(lambda: "the publication lacks tables" in instance.log_text(), "the warning")
     instance.stop()
-    bench.source(configs)
+    bench.source(configs | {"publication.autocreate.mode": "filtered"})
     assert changes.rows(1) == [("r", {"id": 2, "a": "b"})]
 
 

@@ -41,7 +41,8 @@ def db(request, databases):
         database.sql(
             "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE application_name = 'hulse-io'",
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots",
-            "DROP PUBLICATION IF EXISTS dbz_publication; DROP SCHEMA public CASCADE; CREATE SCHEMA public",
+            "DROP PUBLICATION IF EXISTS dbz_publication, hulse_inserts_dbz_publication",
+            "DROP SCHEMA public CASCADE; CREATE SCHEMA public",
         )
     else:
         database.sql("DROP DATABASE shop", "CREATE DATABASE shop")

@@ -26,6 +26,9 @@ pub struct Needs {
     pub produce_patterns: Vec<String>,
     /// Topics that the instance publishes to and reads, and that should be compacted.
     pub offset_topics: Vec<String>,
+    /// Sentences that name what stays when the connector is deleted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub leftovers: Vec<String>,
     /// Files that the instance reads.
     pub readable: Vec<String>,
     /// Directories that the instance reads and changes.
@@ -193,6 +196,10 @@ impl Plan {
                     return Err("the topic for the offsets must be persistent".to_owned());
                 }
                 needs.offset_topics.push(offset_topic.to_string());
+                needs
+                    .leftovers
+                    .push(format!("The topic {offset_topic} keeps the offsets, so that a new source can resume."));
+                needs.leftovers.extend(source.leftovers().iter().map(|text| redactor.clean(text)));
                 Work::Source { source, offset_topic }
             }
         };

@@ -9,7 +9,7 @@
 //!
 //! Batching, retries, dead letters and the offset topic belong to `connector`. The tests against real servers are
 //! `tests/e2e/connectors/test_connector_databases.py`, `test_connector_change_data.py`, `test_connector_ddl.py`,
-//! `test_connector_round_trip.py` and `test_connector_copy*.py`.
+//! `test_connector_publication.py`, `test_connector_round_trip.py` and `test_connector_copy*.py`.
 //!
 //! **Invariant:** the values of a record are never part of a statement.
 //!

@@ -43,6 +43,11 @@ pub trait Source {
     fn topic_prefix(&self) -> Option<String> {
         None
     }
+
+    /// Returns sentences that name what stays in the origin when the source is deleted, and how to remove it.
+    fn leftovers(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// A record to publish.

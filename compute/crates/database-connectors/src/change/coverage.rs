@@ -23,20 +23,20 @@ pub(crate) type Names = BTreeSet<(String, String)>;
 struct Stored {
     schemas: [Vec<String>; 2],
     tables: [Vec<String>; 2],
-    /// The tables of PostgreSQL's publication, unless it has all.
+    /// The tables of PostgreSQL's publication. Only earlier releases write them; a table that joins it is now a drift.
     published: Option<Names>,
 }
 
 impl Coverage {
-    /// Returns the stored coverage if it differs from the present one.
-    pub(crate) fn former(
-        settings: &Settings,
-        output: &Output,
-        published: Option<&Names>,
-    ) -> Result<Option<Coverage>, Error> {
+    /// Returns the stored coverage if it has other lists, or lacks one of the tables that PostgreSQL has `published`.
+    pub(crate) fn former(settings: &Settings, output: &Output, published: &Names) -> Result<Option<Coverage>, Error> {
         let stored = output.offset(&settings.offset_name("coverage"));
-        let stored = stored.filter(|stored| *stored != present(settings, published));
-        stored.map(Coverage::parse).transpose().map_err(Error::Unavailable)
+        let stored = stored.map(Coverage::parse).transpose().map_err(Error::Unavailable)?;
+        Ok(stored.filter(|stored| {
+            stored.schemas.lists != settings.schemas.lists
+                || stored.tables.lists != settings.tables.lists
+                || stored.published.as_ref().is_some_and(|names| !published.is_subset(names))
+        }))
     }
 
     /// Returns the coverage of a source whose tables have all had their snapshot.
@@ -45,18 +45,12 @@ impl Coverage {
     }
 
     /// Notes that all captured tables have had their snapshot.
-    pub(crate) async fn store(settings: &Settings, output: &Output, published: Option<&Names>) -> Result<(), Error> {
-        output.checkpoint(&settings.offset_name("coverage"), present(settings, published));
-        output.flush().await
-    }
-
-    /// Forgets the snapshots of the tables that are not among `published`, because their changes are being missed.
-    pub(crate) async fn restrict(settings: &Settings, output: &Output, published: &Names) -> Result<(), Error> {
-        let name = settings.offset_name("coverage");
-        let Some(stored) = output.offset(&name) else { return Ok(()) };
-        let mut stored = Stored::parse(stored).map_err(Error::Unavailable)?;
-        stored.published = Some(stored.published.map_or_else(|| published.clone(), |names| &names & published));
-        output.checkpoint(&name, connector::json!(stored));
+    pub(crate) async fn store(settings: &Settings, output: &Output) -> Result<(), Error> {
+        let (schemas, tables) = (settings.schemas.lists.clone(), settings.tables.lists.clone());
+        output.checkpoint(
+            &settings.offset_name("coverage"),
+            connector::json!(Stored { schemas, tables, published: None }),
+        );
         output.flush().await
     }
 
@@ -67,20 +61,10 @@ impl Coverage {
     }
 
     fn parse(stored: connector::Value) -> Result<Coverage, String> {
-        let Stored { schemas, tables, published } = Stored::parse(stored)?;
+        let Stored { schemas, tables, published } = serde_json::from_value(stored)
+            .map_err(|error| format!("the stored lists of tables cannot be read: {error}"))?;
         Ok(Coverage { schemas: Filter::of(schemas, "schema")?, tables: Filter::of(tables, "table")?, published })
     }
-}
-
-impl Stored {
-    fn parse(stored: connector::Value) -> Result<Stored, String> {
-        serde_json::from_value(stored).map_err(|error| format!("the stored lists of tables cannot be read: {error}"))
-    }
-}
-
-fn present(settings: &Settings, published: Option<&Names>) -> connector::Value {
-    let (schemas, tables) = (settings.schemas.lists.clone(), settings.tables.lists.clone());
-    connector::json!(Stored { schemas, tables, published: published.cloned() })
 }
 
 #[cfg(test)]

@@ -20,6 +20,8 @@ pub(crate) type Name = (String, String);
 pub(crate) enum Cause {
     /// Rows were added or have other values. The number is PostgreSQL's id of the table or partition that stores them.
     Changed(Option<u32>),
+    /// The table or partition with this id has joined PostgreSQL's publication, and the log lacks its earlier rows.
+    Joined(u32),
     Removed,
     /// No table has the name any more.
     Dropped,
@@ -39,6 +41,9 @@ pub(crate) struct Drift {
     has_removed_rows: bool,
     has_key: bool,
     is_dropped: bool,
+    /// A part has [joined](Cause::Joined), so its snapshot is due whatever `ddl.handling.mode` says.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unpublished: bool,
 }
 
 impl Drifts {
@@ -89,6 +94,14 @@ impl Drifts {
         Ok(drifts)
     }
 
+    /// Returns the tables that are gone, and that a snapshot will replace if they return. So a copy can do without their
+    /// changes, which need not fit the rows that an earlier table of the same name has left there.
+    pub(crate) fn dropped(settings: &Settings, output: &Output) -> Result<BTreeSet<Name>, Error> {
+        let mut drifts = Drifts::load(settings, output)?;
+        drifts.0.retain(|drift| drift.is_dropped && settings.repair == Repair::Replace);
+        Ok(drifts.names())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -121,6 +134,7 @@ impl Drifts {
                 let partial = due.filter(|_| !self.truncates(settings, &drift.name));
                 drift.parts.retain(|id| partial.is_some_and(|due| !due.parts.contains(id)));
                 drift.has_changed_rows = !drift.parts.is_empty();
+                drift.is_unpublished = false;
                 drift.has_removed_rows &= !self.truncates(settings, &drift.name);
             } else if due.is_some() {
                 drift.is_dropped = true;
@@ -138,6 +152,10 @@ impl Drifts {
             Cause::Changed(part) => {
                 drift.has_changed_rows = true;
                 drift.parts.extend(part);
+            }
+            Cause::Joined(part) => {
+                (drift.has_changed_rows, drift.is_unpublished) = (true, true);
+                drift.parts.insert(part);
             }
             Cause::Removed | Cause::Dropped => drift.has_removed_rows = true,
         }
@@ -164,9 +182,10 @@ impl Drift {
 
     fn is_due(&self, repair: Repair) -> bool {
         match repair {
-            Repair::Warn => false,
-            Repair::Snapshot => !self.is_dropped && self.has_changed_rows && self.has_key,
-            Repair::Replace => !self.is_dropped,
+            _ if self.is_dropped => false,
+            Repair::Warn => self.is_unpublished,
+            Repair::Snapshot => self.is_unpublished || self.has_changed_rows && self.has_key,
+            Repair::Replace => true,
         }
     }
 
@@ -174,6 +193,7 @@ impl Drift {
         let (schema, table) = &self.name;
         let mode = match repair {
             _ if self.is_dropped => return output.warn(&format!("{schema}.{table} is gone, and copies keep its rows")),
+            _ if self.is_unpublished && !self.has_removed_rows => return,
             Repair::Warn | Repair::Snapshot if self.needs_truncation() => "replace",
             Repair::Warn => "snapshot",
             Repair::Snapshot | Repair::Replace => return,
@@ -207,5 +227,8 @@ mod tests {
             assert_eq!((drift.truncates(Repair::Replace), drift.truncates(Repair::Snapshot)), (truncates, false));
             assert_eq!(drift.parts, [7, 8].into());
         }
+        drifts.add(&name, Cause::Joined(9));
+        assert!(drifts.get(&name).unwrap().is_due(Repair::Warn));
+        assert_eq!(connector::json!(drifts)[0]["is_unpublished"], true);
     }
 }

@@ -310,7 +310,7 @@ impl<'a> Publisher<'a> {
     /// With `topic.mode=database`, ends the transaction unless it is empty, and returns the number of the next one.
     pub(crate) async fn commit(&mut self) -> Result<Option<Number>, Error> {
         let Some(stamper) = &mut self.stamper else { return Ok(None) };
-        if stamper.index > 0 || stamper.number.transaction == 0 {
+        if stamper.index > 0 || stamper.number.transaction == 0 || !stamper.replaces.is_empty() {
             let place = std::mem::take(&mut stamper.place);
             let payload = connector::json!({"status": "END", "id": place, "event_count": stamper.index}).to_string();
             let mut message = schema::pair(Encoding::Separated, b"", Some(payload.as_bytes()));

@@ -37,7 +37,7 @@ pub(crate) struct Stamp {
     /// The source's foreign keys may have changed further rows, which the log lacks.
     pub cascades: bool,
     /// In the first message of a snapshot of some tables: those whose earlier changes a copy may leave out, because the
-    /// snapshot replaces them, and no foreign key makes another table depend on them.
+    /// snapshot replaces them or they are gone, and no foreign key makes another table depend on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<Name>,
 }

@@ -52,6 +52,10 @@ impl Cascades {
         })
     }
 
+    pub(super) fn has_any(&self) -> bool {
+        self.on_delete || !self.columns.is_empty()
+    }
+
     /// Returns whether a server that logs cascades may have logged this change before.
     ///
     /// MySQL 9.6 logs the delete of a row twice if its cascade leads back to that row. The last image can have a value

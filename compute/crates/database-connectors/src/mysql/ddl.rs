@@ -172,7 +172,7 @@ mod tests {
             let mut found = Unlogged::default();
             found.add(&catalogue, sql, mode, "d");
             let causes = found.causes.into_iter().map(|(name, cause)| match cause {
-                Cause::Changed(_) => name.table + "+",
+                Cause::Changed(_) | Cause::Joined(_) => name.table + "+",
                 Cause::Removed => name.table + "-",
                 Cause::Dropped => name.table + "!",
             });

@@ -233,7 +233,7 @@ impl MysqlSource {
             tracing::info!(server_id, position = %moved.position, "continuing by GTID on another server");
         }
         let mut is_complete = stored.as_ref().is_some_and(|stored| !stored.in_snapshot);
-        let covered = Coverage::former(&self.settings, output, None)?
+        let covered = Coverage::former(&self.settings, output, &BTreeSet::new())?
             .filter(|_| is_complete && matches!(self.settings.snapshot, Snapshot::Initial | Snapshot::WhenNeeded));
         let is_due = is_complete && !Drifts::due(&self.settings, output)?.is_empty();
         let has_other_lists = covered.is_some();
@@ -254,11 +254,11 @@ impl MysqlSource {
                 let mut snapshot = self.begin_snapshot(&mut connection).await?;
                 // A row that the interrupted snapshot has published may have been deleted since, and only the binlog
                 // tells of that.
-                let End { tables, next, changed } = match interrupted {
+                let End { tables, next, changed, cascading } = match interrupted {
                     Some(offset) => {
                         self.stream(self.connect().await?, output, offset, Some(&snapshot.position)).await?
                     }
-                    None => End { tables, next: None, changed: BTreeSet::new() },
+                    None => End { tables, next: None, changed: BTreeSet::new(), cascading: BTreeSet::new() },
                 };
                 output.clear_error();
                 // A snapshot of only some tables is repeated until the new coverage and drifts are stored.
@@ -268,10 +268,11 @@ impl MysqlSource {
                     // A change since the DDL may not fit the copy. That can leave it out only together with the changes
                     // of all tables whose foreign keys would miss it. A cascade changes tables without logging them.
                     let keys = snapshot.catalogue.foreign_keys.clone().unwrap_or_default();
+                    let gone = &Drifts::dropped(&self.settings, output)? & &(&changed - &cascading);
                     let doubted = if is_at_ddl { &wanted & &keys.connected(changed) } else { wanted.clone() };
                     let replaced = keys.connected(doubted);
                     wanted.extend(replaced.iter().cloned());
-                    snapshot.replaces = replaced.into_iter().collect();
+                    snapshot.replaces = replaced.into_iter().chain(gone).collect();
                 } else if self.settings.has_transactions {
                     covered = None;
                 }
@@ -305,7 +306,7 @@ impl MysqlSource {
         if self.settings.snapshot == Snapshot::InitialOnly {
             return Ok(());
         }
-        Coverage::store(&self.settings, output, None).await?;
+        Coverage::store(&self.settings, output).await?;
         self.report_cascades(&mut connection, output).await?;
         self.stream(connection, output, offset, None).await.map(drop)
     }

@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{BinlogStream, BinlogStreamRequest, Conn};
 
+use super::cascades::Cascades;
 use super::catalogue::TableName;
 use super::charsets::Conversion;
 use super::connection::{describe, texts, unavailable};
@@ -40,6 +41,8 @@ pub(super) struct End {
     pub next: Option<Number>,
     /// With `topic.mode=database`, the tables whose changes it has published before `until`.
     pub changed: Names,
+    /// Those among them whose changes can cascade.
+    pub cascading: Names,
 }
 
 impl MysqlSource {
@@ -68,10 +71,12 @@ impl MysqlSource {
         let mut events = request(connection, self.request_at(file, *start)).await?;
         tracing::info!(from = %offset.position, "reading changes");
         let mut publisher = Publisher::new(&self.settings, output, offset.next);
-        let (mut effects, mut index, mut changed) = (Vec::new(), 0, Names::new());
-        let mut note_change = |table: &Table| {
+        let (mut effects, mut index, mut changed, mut cascading) = (Vec::new(), 0, Names::new(), Names::new());
+        let mut note_change = |table: &Table, can_cascade: bool| {
             if until.is_some() && self.settings.has_transactions {
-                changed.insert((table.schema.clone(), table.name.clone()));
+                let name = (table.schema.clone(), table.name.clone());
+                cascading.extend(can_cascade.then(|| name.clone()));
+                changed.insert(name);
             }
         };
         let mut limits = None;
@@ -83,11 +88,11 @@ impl MysqlSource {
                 match effect {
                     Effect::Publish { batch, xid, ends_transaction } => {
                         let origin = Origin { transaction: xid, index, ends_transaction, ..origin(batch.header, file) };
-                        note_change(&batch.layout.table);
+                        note_change(&batch.layout.table, batch.layout.cascades.as_ref().is_none_or(Cascades::has_any));
                         index += publish(&mut publisher, &batch, origin).await?;
                     }
                     Effect::Truncate { table, header } => {
-                        note_change(&table);
+                        note_change(&table, false);
                         (publisher.cascades, publisher.property) = (false, None);
                         publisher.publish(&table, Change::Truncate, origin(header, file)).await?;
                     }
@@ -136,13 +141,15 @@ impl MysqlSource {
                 }
             }
         };
-        let changed = changed.into_iter().map(|name| follower.catalogue.folded(&name.into())).collect();
+        let [changed, cascading] = [changed, cascading]
+            .map(|names| names.into_iter().map(|name| follower.catalogue.folded(&name.into())).collect());
         // The server sends a transaction a moment before a snapshot can see it.
         let is_whole = is_whole && until.is_none_or(|until| until.reaches(&offset.position));
         Ok(End {
             tables: offset.tables,
             next: offset.next.filter(|_| is_whole && self.settings.has_transactions),
             changed,
+            cascading,
         })
     }
 

@@ -136,6 +136,14 @@ impl Connection {
         }
     }
 
+    /// Runs statements as one transaction. The inner error is the server's refusal, after which the connection is usable.
+    pub(super) async fn attempt(&mut self, statements: &str) -> Result<Result<(), Error>, Error> {
+        match self.execute(statements).await {
+            Ok(()) => Ok(Ok(())),
+            Err(error) => self.row().await.map(|_| Err(error)),
+        }
+    }
+
     pub(super) async fn one<const N: usize>(&mut self, query: &str) -> Result<[String; N], Error> {
         self.texts(query).await?.pop().ok_or_else(|| Malformed("a command has returned no row").into())
     }

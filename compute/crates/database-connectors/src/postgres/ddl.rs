@@ -1,16 +1,18 @@
-//! Finds the DDL that has changed rows. The WAL has no DDL, so the catalogue is compared with a stored copy.
+//! Finds the DDL that has changed rows, and the tables that have joined the publication. The WAL has no DDL, so the
+//! catalogue is compared with a stored copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use connector::{Error, Output};
-use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
 use super::PostgresSource;
 use super::connection::Connection;
 use super::labels::Hashes;
+use super::publication::Publication;
 use crate::change::coverage::Coverage;
 use crate::change::drift::{Cause, Drifts, Name};
+use crate::change::settings::Snapshot;
 
 /// The sum changes with every definition, and is much cheaper than [`SHAPES`].
 const CHECKSUM: &str = "
@@ -27,7 +29,7 @@ const CHECKSUM: &str = "
 /// again, and attaching it those of all its columns. `parts` are a column's type and all types within it. The column
 /// `rngmultitypid` is read from JSON, because PostgreSQL 12 and 13 lack it.
 const SHAPES: &str = "
-    SELECT c.oid, nspname, c.relname, c.relispartition, to_jsonb(p)->>'attnames', puballtables, l.oid, json_build_object(
+    SELECT c.oid, nspname, c.relname, c.relispartition, to_jsonb(p)->>'attnames', l.oid, json_build_object(
         'name', ARRAY[nspname, c.relname], 'file', l.relfilenode::int8, 'width', l.relnatts,
         'last_dropped', (SELECT max(attnum) FROM pg_attribute WHERE attrelid = l.oid AND attisdropped),
         'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisprimary OR indisreplident)),
@@ -40,6 +42,10 @@ const SHAPES: &str = "
             WHERE inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) AND NOT EXISTS (
                 SELECT FROM pg_attribute a
                 WHERE a.attrelid = inhrelid AND a.attnum > 0 AND a.xmin = b.xmin AND a.cmin = b.cmin)),
+        'memberships', ARRAY(SELECT id::int8 FROM memberships WHERE prrelid = ANY (lineage) ORDER BY id),
+        'is_newer_than_parent', EXISTS (
+            SELECT FROM memberships m JOIN pg_inherits i ON inhrelid = l.oid
+            WHERE prrelid = ANY (lineage) AND prrelid <> l.oid AND age(i.xmin) BETWEEN 0 AND m.age - 1),
         'columns', ARRAY(
             SELECT json_build_object(
                 'number', attnum, 'name', attname, 'version', a.xmin::text::int8, 'is_filled', atthasmissing,
@@ -66,10 +72,15 @@ const SHAPES: &str = "
                      FROM pg_type y JOIN pg_attribute f ON f.attrelid = typrelid AND f.attnum > 0
                      WHERE y.oid = ANY (types)) AS composites(fields, has_altered_field)
             WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum))
-    FROM pg_publication_tables p JOIN pg_publication USING (pubname) JOIN pg_namespace n ON nspname = schemaname
+    FROM pg_publication_tables p JOIN pg_namespace n ON nspname = schemaname
     JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
     CROSS JOIN LATERAL (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p') AS t(id)
-    JOIN pg_class l ON l.oid = t.id AND l.relkind = 'r'";
+    JOIN pg_class l ON l.oid = t.id AND l.relkind = 'r'
+    CROSS JOIN LATERAL (SELECT l.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) AS tree(lineage)";
+
+/// What [`SHAPES`] knows as `memberships`, once a condition has chosen the publications.
+const MEMBERSHIPS: &str = "
+    SELECT r.oid AS id, prrelid, age(r.xmin) AS age FROM pg_publication_rel r JOIN pg_publication p ON p.oid = prpubid";
 
 /// What is stored in the offset topic: the tables that store captured rows, by their ids.
 type Shapes = BTreeMap<u32, Shape>;
@@ -93,6 +104,15 @@ struct Shape {
     /// It is a partition that the publication names by its root, so the WAL lacks its truncations.
     #[serde(skip)]
     is_via_root: bool,
+    /// The ids of the rows of `pg_publication_rel` that publish it. If none of them lasts, the log has a gap.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    memberships: Vec<u32>,
+    /// It became a partition after a table above it had joined the publication.
+    #[serde(default, skip_serializing)]
+    is_newer_than_parent: bool,
+    /// If it has appeared, the log lacks the rows that it had until then.
+    #[serde(skip)]
+    joins_with_rows: bool,
     /// Only the published ones.
     columns: Vec<Column>,
     /// The highest number of a dropped column.
@@ -145,23 +165,30 @@ impl PostgresSource {
         let offset_name = self.settings.offset_name("shapes");
         let former: Option<Shapes> =
             output.offset(&offset_name).map(serde_json::from_value).transpose().map_err(unreadable)?;
-        let query = format!("{SHAPES} WHERE pubname = {}", escape_literal(&self.publication));
+        let publication = self.find_publication(connection).await?.unwrap_or_default();
+        let is_own = self.is_own_publication();
+        let query =
+            format!("WITH memberships AS NOT MATERIALIZED ({MEMBERSHIPS} WHERE {is_own}) {SHAPES} WHERE {is_own}");
         // A locked table must not hold up the changes of the others. Only the first copy cannot be made later.
         let rows = match former {
             Some(_) => connection.texts_unless_locked(&query).await?,
             None => Some(connection.texts(&query).await?),
         };
         let Some(rows) = rows else { return Ok(()) };
-        let mut present = self.shapes(connection, rows).await?;
+        let mut present = self.shapes(connection, publication, rows).await?;
         let mut suspected = former.map(|former| compare(&former, &mut present)).unwrap_or_default();
         let labels = self.stored_labels(output)?;
         suspected.extend(renamed(&labels, &present));
+        // Only a table that the source has added itself is known to be new, so that all its rows count as changes.
+        if self.settings.snapshot == Snapshot::NoData && !publication.is_paired {
+            suspected.retain(|(_, cause)| !matches!(cause, Cause::Joined(_)));
+        }
         let mut found = Vec::new();
         for (name, cause) in suspected {
             if !self.settings.captures(&name.0, &name.1) || covered.is_some_and(|old| !old.has(&name.0, &name.1)) {
                 continue;
             }
-            if let Cause::Changed(Some(id)) = cause {
+            if let Cause::Changed(Some(id)) | Cause::Joined(id) = cause {
                 match connection.texts_unless_locked::<1>(&format!("SELECT pg_relation_size({id}::oid)")).await? {
                     None => return Ok(()),
                     Some(size) if size == [["0"]] => continue,
@@ -181,22 +208,32 @@ impl PostgresSource {
         Ok(())
     }
 
-    async fn shapes(&self, connection: &mut Connection, rows: Vec<[String; 8]>) -> Result<Shapes, Error> {
+    async fn shapes(
+        &self,
+        connection: &mut Connection,
+        publication: Publication,
+        rows: Vec<[String; 7]>,
+    ) -> Result<Shapes, Error> {
         let mut shapes = Shapes::new();
-        for [id, schema, table, is_partition, listed, has_all, leaf, shape] in rows {
+        for [id, schema, table, is_partition, listed, leaf, shape] in rows {
             if is_partition != "t" && !self.settings.captures(&schema, &table) {
                 continue;
             }
             let Some(name) = self.captured_name(connection, &id, &schema, &table).await? else { continue };
             let mut shape: Shape = serde_json::from_str(&shape).map_err(unreadable)?;
+            let has_own_name = id == leaf && name == shape.name;
+            // The rows that are attached under the name of a published table are an effect of DDL.
+            let is_new_partition = shape.is_newer_than_parent && !(shape.was_attached && has_own_name);
+            shape.joins_with_rows = !publication.has_all_tables && !is_new_partition;
+            shape.memberships.retain(|_| !publication.has_all_tables);
             // Such a table is published in the same way whether it is a partition or not.
-            if has_all == "t" && id == leaf && name == shape.name {
+            if (publication.has_all_tables || publication.is_paired) && has_own_name {
                 shape.attachments.clear();
                 shape.was_attached &= self.settings.has_transactions;
             }
             shape.ancestors.take_if(|_| !self.settings.has_transactions);
             // The name of a parent says nothing about the rows of its new partition.
-            shape.was_renamed &= id == leaf && name == shape.name;
+            shape.was_renamed &= has_own_name;
             let listed: Option<Vec<String>> = serde_json::from_str(&listed).ok();
             shape.columns.retain(|column| {
                 let is_listed = listed.as_ref().is_none_or(|names| names.contains(&column.name));
@@ -229,6 +266,12 @@ impl Column {
 impl Shape {
     fn continues(&self, former: &Shape) -> bool {
         (&self.name, &self.attachments) == (&former.name, &former.attachments)
+    }
+
+    /// Whether the table has left the publications for a time, or has moved from one to the other.
+    fn has_gap(&self, former: &Shape) -> bool {
+        let (new, old) = (&self.memberships, &former.memberships);
+        !new.is_empty() && !old.is_empty() && !new.iter().any(|id| old.contains(id))
     }
 
     /// `former` is `None` for a table that has appeared.
@@ -283,7 +326,16 @@ fn compare(former: &Shapes, present: &mut Shapes) -> Vec<(Name, Cause)> {
         };
         Some((new.name.clone(), cause))
     });
-    gone.chain(changed).collect()
+    let joined = present.iter().flat_map(|(id, new)| {
+        let causes = match former.get(id) {
+            None => [None, new.joins_with_rows.then_some(Cause::Joined(*id))],
+            // Without a key, a copy would have the rows twice.
+            Some(old) if new.has_gap(old) => [Some(Cause::Removed), new.has_key.then_some(Cause::Joined(*id))],
+            Some(_) => [None, None],
+        };
+        causes.into_iter().flatten().map(|cause| (new.name.clone(), cause))
+    });
+    gone.chain(changed).chain(joined).collect()
 }
 
 /// Returns the tables with a label that has been `published` under another name.
@@ -322,6 +374,19 @@ mod tests {
         check(&[(r#""a""#, r#""b""#)], &[changed]);
         check(&[("7", "8")], &[Cause::Dropped]);
         check(&[("[]", "[6]")], &[Cause::Dropped, changed]);
+    }
+
+    #[test]
+    fn the_log_has_a_gap_if_no_membership_of_a_table_lasts() {
+        let with = |memberships: &str| GOLDEN.replace("]}}", &format!(r#"],"memberships":{memberships}}}}}"#));
+        let golden: connector::Value = with("[3]").parse().unwrap();
+        assert_eq!(connector::json!(serde_json::from_value::<Shapes>(golden.clone()).unwrap()), golden);
+        let gap = vec![Cause::Removed, Cause::Joined(7)];
+        for (former, expected) in [(with("[2,3]"), vec![]), (GOLDEN.into(), vec![]), (with("[2]"), gap)] {
+            let mut present = serde_json::from_value(golden.clone()).unwrap();
+            let found = compare(&serde_json::from_str(&former).unwrap(), &mut present);
+            assert_eq!(found.into_iter().map(|(_, cause)| cause).collect::<Vec<_>>(), expected, "{former}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod ddl;
 pub(crate) mod fuzz;
 mod gaps;
 mod labels;
+mod partitions;
 mod pgoutput;
 mod publication;
 mod sequences;
@@ -18,6 +19,7 @@ mod stream;
 mod superseded;
 pub(crate) mod types;
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 
 use connector::{Config, Connector, Error, InvalidConfig, Key, Output, Role, Source, async_trait};
@@ -70,10 +72,10 @@ const KEYS: &[Key] = &[
     Key::text("publication.name", "The publication whose tables are captured.").default("dbz_publication"),
     Key::choice(
         "publication.autocreate.mode",
-        &["all_tables", "filtered", "disabled"],
-        "Which tables a missing publication is created for. `filtered` also adds the missing ones at each start.",
+        &["auto", "filtered", "all_tables", "disabled"],
+        "Which tables a missing [publication](change-data.md#the-publication) is created for. `auto` is not in Debezium.",
     )
-    .default("all_tables"),
+    .default("auto"),
     Key::bool("publish.via.partition.root", "Whether a new publication names a partitioned table, not its partitions.")
         .default("false"),
     Key::choice(
@@ -98,6 +100,10 @@ struct PostgresSource {
     offset_name: String,
     slot: String,
     publication: String,
+    /// See [`publication`].
+    inserts_publication: String,
+    /// The warnings of the latest look at the publications.
+    reported: RefCell<Vec<String>>,
     autocreate: Autocreate,
     via_root: bool,
     reads_generated: bool,
@@ -105,8 +111,10 @@ struct PostgresSource {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Autocreate {
-    AllTables,
+    /// Like `Filtered`, but a publication that no source has created stays as it is.
+    Auto,
     Filtered,
+    AllTables,
     Disabled,
 }
 
@@ -167,7 +175,10 @@ impl PostgresSource {
             settings,
             slot: slot.into(),
             publication: config.text("publication.name").into(),
+            inserts_publication: publication::name_for_inserts(config.text("publication.name")),
+            reported: RefCell::default(),
             autocreate: match config.text("publication.autocreate.mode") {
+                "auto" => Autocreate::Auto,
                 "all_tables" => Autocreate::AllTables,
                 "filtered" => Autocreate::Filtered,
                 _ => Autocreate::Disabled,
@@ -246,8 +257,8 @@ impl PostgresSource {
             return Ok(());
         }
         let stored = self.check(&mut connection, output, &system, &mut slot).await?;
-        let published = self.prepare_publication(&mut connection, output).await?;
-        let covered = Coverage::former(&self.settings, output, published.as_ref())?;
+        self.prepare_publication(&mut connection, output, stored.is_none()).await?;
+        let covered = Coverage::former(&self.settings, output, &self.published_tables(&mut connection).await?)?;
         // This comes before a snapshot, so that no DDL after its position is taken as known.
         self.check_ddl(&mut connection, output, covered.as_ref(), &mut String::new()).await?;
         let is_due = !Drifts::due(&self.settings, output)?.is_empty();
@@ -259,6 +270,10 @@ impl PostgresSource {
         // With other tables, the transactions of the log would get other numbers. So all that came before is replaced.
         let stored = stored.filter(|offset| !self.settings.has_transactions || is_whole(offset));
         let offset = match (stored, self.settings.snapshot, slot) {
+            // The log lacks the first rows of a table that was created after the first start.
+            (Some(offset), Snapshot::NoData, _) if is_due => {
+                self.snapshot(&mut connection, output, system, Some(offset), true, Some(&Coverage::all())).await?
+            }
             (Some(offset), Snapshot::NoData, _) => Offset { in_snapshot: false, ..offset },
             (Some(offset), ..) if !offset.in_snapshot => match covered.or_else(|| is_due.then(Coverage::all)) {
                 Some(former) => {
@@ -291,12 +306,14 @@ impl PostgresSource {
         };
         self.checkpoint(output, &offset);
         output.flush().await?;
-        Coverage::store(&self.settings, output, published.as_ref()).await?;
+        Coverage::store(&self.settings, output).await?;
         if only_snapshot {
             tracing::warn!(slot = self.slot, "the snapshot is complete; the slot keeps WAL until it is dropped");
             return Ok(());
         }
-        self.stream(connection, output, offset, None).await.map(drop)
+        // Queries leave today's catalogue in the caches of their session, and the server would decode old changes with it.
+        connection.close().await;
+        self.stream(Connection::open(&self.endpoint, Mode::Replication).await?, output, offset, None).await.map(drop)
     }
 }
 
@@ -308,6 +325,20 @@ impl Source for PostgresSource {
 
     fn topic_prefix(&self) -> Option<String> {
         self.settings.topic_prefix()
+    }
+
+    fn leftovers(&self) -> Vec<String> {
+        let (slot, database, [main, inserts]) = (&self.slot, self.database(), self.quoted_publications());
+        // Such a source drops a slot that it has created, once its snapshot is complete.
+        let stays = if self.settings.snapshot == Snapshot::InitialOnly { "may stay" } else { "stays" };
+        let slot = format!(
+            "The replication slot {slot} {stays} in the database {database}, and keeps WAL until the disk is full. \
+             Unless a new source is to resume there, run: SELECT pg_drop_replication_slot('{slot}')"
+        );
+        let publication = format!(
+            "The publication stays too. Unless something else reads it, run: DROP PUBLICATION IF EXISTS {main}, {inserts}"
+        );
+        if self.autocreate == Autocreate::Disabled { vec![slot] } else { vec![slot, publication] }
     }
 
     async fn run(&mut self, output: &Output) -> Result<(), Error> {

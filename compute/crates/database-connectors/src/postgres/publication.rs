@@ -1,95 +1,176 @@
-//! Creates and extends the publication, and finds out which of its tables are captured under which names.
+//! Creates the publication, and keeps the captured tables in it.
+//!
+//! PostgreSQL refuses to update or delete the rows of a table without a replica identity while a publication asks for
+//! those changes. So a source creates a *pair* of publications: the configured one, and one of only inserts and
+//! truncations for such tables. A table that joins either, or moves between them, is found by [`super::ddl`].
+//!
+//! **Invariant:** a table without a replica identity is never added to a publication of updates or deletes.
+//!
+//! **Invariant:** a publication is older than the slots that read it, because each change is decoded with the catalogue
+//! of its time. So the second one is only ever created together with the first.
+
+use std::collections::BTreeSet;
 
 use connector::{Error, Output};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use super::connection::Connection;
 use super::{Autocreate, PostgresSource, quote};
-use crate::change::coverage::{Coverage, Names};
+use crate::change::coverage::Names;
+
+/// The most bytes in a name of PostgreSQL.
+const MAX_NAME_BYTES: usize = 63;
+/// The most tables that a warning names.
+const MAX_NAMED: usize = 20;
+
+/// Lists the tables with the root of their partition tree, and with whether they have a replica identity. PostgreSQL
+/// takes no deferrable key for one. The query takes no lock.
+const TABLES: &str = "
+    SELECT c.oid, nspname, relname, relkind, coalesce(pg_partition_root(c.oid)::oid, c.oid) AS root,
+           relreplident = 'f' OR EXISTS (
+               SELECT FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
+                 AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) AS has_identity
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND c.oid >= 16384";
+
+/// What the server says of the configured publication.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Publication {
+    pub has_all_tables: bool,
+    /// The publication of inserts exists too, so a source has created both.
+    pub is_paired: bool,
+    /// It has updates or deletes.
+    needs_identity: bool,
+}
+
+/// A table of the database, which need not be captured.
+struct Table {
+    /// The id of the root of its partition tree, or its own.
+    root: String,
+    quoted: String,
+    is_captured: bool,
+    /// It stores rows, and has no replica identity.
+    lacks_identity: bool,
+    /// No table of its partition tree lacks one. A tree moves as a whole, because its root publishes all partitions.
+    tree_has_identity: bool,
+    in_main: Membership,
+    in_inserts: Membership,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Membership {
+    None,
+    /// The publication has a partitioned table above it, its schema, or all tables.
+    Implied,
+    Listed,
+}
+
+/// Returns the name of the publication of inserts that belongs to `publication`.
+pub(super) fn name_for_inserts(publication: &str) -> String {
+    let mut name = format!("hulse_inserts_{publication}");
+    name.truncate(name.floor_char_boundary(MAX_NAME_BYTES));
+    name
+}
 
 impl PostgresSource {
-    /// The publication must be older than the slot, because each change is decoded with the catalogue of its time.
-    ///
-    /// Returns its captured tables, unless it has all tables.
+    /// Returns the condition that a row with the column `pubname` belongs to a publication that the source reads.
+    pub(super) fn is_own_publication(&self) -> String {
+        format!("pubname IN ({}, {})", escape_literal(&self.publication), escape_literal(&self.inserts_publication))
+    }
+
+    /// Returns `None` if the publication does not exist.
+    pub(super) async fn find_publication(&self, connection: &mut Connection) -> Result<Option<Publication>, Error> {
+        let query = format!(
+            "SELECT puballtables, EXISTS (SELECT FROM pg_publication WHERE pubname = {}), pubupdate OR pubdelete
+             FROM pg_publication WHERE pubname = {}",
+            escape_literal(&self.inserts_publication),
+            escape_literal(&self.publication)
+        );
+        let found = connection.texts(&query).await?.pop().map(|row| row.map(|flag| flag == "t"));
+        Ok(found.map(|[has_all_tables, has_inserts, needs_identity]| Publication {
+            has_all_tables,
+            is_paired: has_inserts && !has_all_tables,
+            needs_identity,
+        }))
+    }
+
+    /// Creates the publication if it is missing, and adds the captured tables. A source that `is_new` needs all of them,
+    /// whereas one that has an offset goes on with the others.
     pub(super) async fn prepare_publication(
         &self,
         connection: &mut Connection,
         output: &Output,
-    ) -> Result<Option<Names>, Error> {
-        let name = escape_identifier(&self.publication);
-        let has_all = self.has_all_tables(connection).await?;
-        let options = if self.via_root { " WITH (publish_via_partition_root = true)" } else { "" };
-        let missing = if has_all == Some(true) { String::new() } else { self.missing_tables(connection).await? };
-        if has_all == Some(false) && !missing.is_empty() {
-            Coverage::restrict(&self.settings, output, &self.published_tables(connection).await?).await?;
+        is_new: bool,
+    ) -> Result<(), Error> {
+        if self.find_publication(connection).await?.is_none() {
+            self.create_publication(connection).await?;
         }
-        match (self.autocreate, has_all) {
-            (_, Some(true)) => return Ok(None),
-            (Autocreate::Disabled, None) => {
-                return Err(Error::Unavailable(format!("the publication {name} does not exist: create it")));
-            }
-            (Autocreate::AllTables, None) => {
-                return connection
-                    .execute(&format!("CREATE PUBLICATION {name} FOR ALL TABLES{options}"))
-                    .await
-                    .map(|()| None);
-            }
-            (Autocreate::Filtered, None) if missing.is_empty() => {
-                return Err(Error::Unavailable("no table matches the include and exclude lists".into()));
-            }
-            (Autocreate::Filtered, None) => {
-                connection.execute(&format!("CREATE PUBLICATION {name} FOR TABLE {missing}{options}")).await?
-            }
-            (_, Some(false)) if missing.is_empty() => {}
-            // No table is ever removed, because another source may read it.
-            (Autocreate::Filtered, Some(false)) => {
-                connection.execute(&format!("ALTER PUBLICATION {name} ADD TABLE {missing}")).await?
-            }
-            (_, Some(false)) => self.warn_of_missing(output, &missing),
+        match self.check_publication(connection, output).await? {
+            Some(failure) if is_new => Err(Error::Unavailable(failure)),
+            _ => Ok(()),
         }
-        self.published_tables(connection).await.map(Some)
     }
 
-    /// Reports the captured tables that the publication lacks, unless they are those in `reported`. A table leaves the
-    /// publication when it is dropped, so this also finds one that was created again or replaced by renaming.
+    async fn create_publication(&self, connection: &mut Connection) -> Result<(), Error> {
+        let [main, inserts] = self.quoted_publications();
+        let via_root = if self.via_root { "publish_via_partition_root = true, " } else { "" };
+        let create = |head: &str, actions: &str| {
+            format!("CREATE PUBLICATION {head} WITH ({via_root}publish = 'insert, {actions}truncate')")
+        };
+        let statement = match self.autocreate {
+            Autocreate::Disabled => {
+                return Err(Error::Unavailable(format!("the publication {main} does not exist: create it")));
+            }
+            Autocreate::AllTables => create(&format!("{main} FOR ALL TABLES"), "update, delete, "),
+            Autocreate::Filtered if !self.tables(connection).await?.iter().any(|table| table.is_captured) => {
+                return Err(Error::Unavailable("no table matches the include and exclude lists".into()));
+            }
+            Autocreate::Auto | Autocreate::Filtered => {
+                let (first, second) = (create(&main, "update, delete, "), create(&inserts, ""));
+                format!("{first}; DROP PUBLICATION IF EXISTS {inserts}; {second}")
+            }
+        };
+        connection.execute(&statement).await
+    }
+
+    /// Puts each captured table into the publication that suits it, and warns of what remains wrong. Returns why a table
+    /// could not be added.
     pub(super) async fn check_publication(
         &self,
         connection: &mut Connection,
         output: &Output,
-        reported: &mut String,
-    ) -> Result<(), Error> {
-        if self.has_all_tables(connection).await? == Some(false) {
-            let missing = self.missing_tables(connection).await?;
-            if !missing.is_empty() && missing != *reported {
-                Coverage::restrict(&self.settings, output, &self.published_tables(connection).await?).await?;
-                self.warn_of_missing(output, &missing);
-            }
-            *reported = missing;
-        }
-        Ok(())
-    }
-
-    fn warn_of_missing(&self, output: &Output, missing: &str) {
-        let name = escape_identifier(&self.publication);
-        let remedy = match self.autocreate {
-            Autocreate::Filtered => format!("restart the source, which adds {missing}"),
-            _ => format!("run ALTER PUBLICATION {name} ADD TABLE {missing} and restart the source"),
+    ) -> Result<Option<String>, Error> {
+        let Some(publication) = self.find_publication(connection).await? else { return Ok(None) };
+        let may_alter = match self.autocreate {
+            Autocreate::Filtered => true,
+            Autocreate::Auto | Autocreate::AllTables => publication.is_paired,
+            Autocreate::Disabled => false,
         };
-        output.warn(&format!("the publication lacks tables that the lists include: exclude them, or {remedy}"));
+        let (names, mut tables) = (self.quoted_publications(), self.tables(connection).await?);
+        let changes = if may_alter { changes(publication, &names, &tables) } else { Vec::new() };
+        let mut failure = None;
+        for change in &changes {
+            // An autovacuum gives up its lock after a second. The lock that this takes holds up no reader or writer.
+            if let Err(error) = connection.attempt(&format!("SET LOCAL lock_timeout = '2s'; {change}")).await? {
+                failure.get_or_insert(format!("cannot run {change}: {error}"));
+            }
+        }
+        if !changes.is_empty() {
+            tables = self.tables(connection).await?;
+        }
+        let mut warnings = warnings(publication, &names[0], &tables);
+        warnings.extend(failure.clone());
+        let reported = self.reported.replace(warnings.clone());
+        warnings.iter().filter(|text| !reported.contains(text)).for_each(|text| output.warn(text));
+        Ok(failure)
     }
 
-    /// Returns `None` if the publication does not exist.
-    async fn has_all_tables(&self, connection: &mut Connection) -> Result<Option<bool>, Error> {
-        let literal = escape_literal(&self.publication);
-        let query = format!("SELECT puballtables FROM pg_publication WHERE pubname = {literal}");
-        Ok(connection.texts(&query).await?.pop().map(|[has_all]| has_all == "t"))
-    }
-
-    async fn published_tables(&self, connection: &mut Connection) -> Result<Names, Error> {
-        let literal = escape_literal(&self.publication);
+    /// Returns the captured names of the published tables.
+    pub(super) async fn published_tables(&self, connection: &mut Connection) -> Result<Names, Error> {
         let query = format!(
             "SELECT c.oid, nspname, relname FROM pg_publication_tables JOIN pg_namespace n ON nspname = schemaname
-             JOIN pg_class c ON relnamespace = n.oid AND relname = tablename WHERE pubname = {literal}"
+             JOIN pg_class c ON relnamespace = n.oid AND relname = tablename WHERE {}",
+            self.is_own_publication()
         );
         let mut names = Names::new();
         for [id, schema, table] in connection.texts(&query).await? {
@@ -98,65 +179,146 @@ impl PostgresSource {
         Ok(names)
     }
 
-    /// Returns the name of a table if that is captured, or else that of the nearest captured table of which it is a
-    /// partition.
-    pub(super) async fn captured_name(
-        &self,
-        connection: &mut Connection,
-        id: &str,
-        schema: &str,
-        table: &str,
-    ) -> Result<Option<(String, String)>, Error> {
-        if self.settings.captures(schema, table) {
-            return Ok(Some((schema.into(), table.into())));
-        } else if self.settings.excludes(schema, table) {
-            return Ok(None);
+    /// Returns the configured publication and that of inserts, for a statement.
+    pub(super) fn quoted_publications(&self) -> [String; 2] {
+        [&self.publication, &self.inserts_publication].map(|name| escape_identifier(name))
+    }
+
+    /// Returns all tables, with those of one partition tree next to each other.
+    async fn tables(&self, connection: &mut Connection) -> Result<Vec<Table>, Error> {
+        let [in_main, in_inserts] = [&self.publication, &self.inserts_publication].map(|name| {
+            let name = escape_literal(name);
+            let listed = format!(
+                "SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = {name}"
+            );
+            format!(
+                "CASE WHEN t.oid IN ({listed}) THEN 'listed'
+                      WHEN (nspname, relname) IN (SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = {name})
+                        OR t.oid <> root AND ARRAY(SELECT relid::oid FROM pg_partition_ancestors(t.oid)) && ARRAY({listed})
+                      THEN 'implied' END"
+            )
+        });
+        let query = format!(
+            "SELECT root, nspname, relname, relkind = 'r' AND NOT has_identity,
+                    coalesce(bool_and(has_identity) FILTER (WHERE relkind = 'r') OVER (PARTITION BY root), has_identity),
+                    {in_main}, {in_inserts}
+             FROM ({TABLES}) AS t ORDER BY root, t.oid"
+        );
+        let membership = |text: String| match text.as_str() {
+            "listed" => Membership::Listed,
+            "implied" => Membership::Implied,
+            _ => Membership::None,
+        };
+        let table = |[root, schema, name, lacks_identity, tree_has_identity, in_main, in_inserts]: [String; 7]| Table {
+            root,
+            quoted: quote(&schema, &name),
+            is_captured: self.settings.captures(&schema, &name),
+            lacks_identity: lacks_identity == "t",
+            tree_has_identity: tree_has_identity == "t",
+            in_main: membership(in_main),
+            in_inserts: membership(in_inserts),
+        };
+        Ok(connection.texts(&query).await?.into_iter().map(table).collect())
+    }
+}
+
+/// Returns one transaction for each partition tree whose captured tables are not where they belong. Other tables are
+/// left alone, because another source may read them.
+fn changes(publication: Publication, [main, inserts]: &[String; 2], tables: &[Table]) -> Vec<String> {
+    let statements = |table: &Table| {
+        let Table { in_main, in_inserts, .. } = *table;
+        let alter = |is_needed: bool, name: &str, verb: &str| {
+            is_needed.then(|| format!("ALTER PUBLICATION {name} {verb} TABLE ONLY {}", table.quoted))
+        };
+        if table.tree_has_identity || !publication.needs_identity {
+            [alter(in_main == Membership::None, main, "ADD"), alter(in_inserts == Membership::Listed, inserts, "DROP")]
+        } else if publication.is_paired && in_main != Membership::Implied {
+            [alter(in_inserts == Membership::None, inserts, "ADD"), alter(in_main == Membership::Listed, main, "DROP")]
+        } else {
+            [None, None]
         }
-        let query = format!(
-            "SELECT nspname, relname FROM pg_partition_ancestors({}::oid) WITH ORDINALITY AS a(id, place)
-             JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = relnamespace WHERE place > 1 ORDER BY place",
-            escape_literal(id)
-        );
-        let mut ancestors = connection.texts(&query).await?.into_iter();
-        Ok(ancestors.find(|[schema, table]| self.settings.captures(schema, table)).map(Into::into))
-    }
+    };
+    let transaction = |tree: &[Table]| {
+        let all: Vec<String> = tree.iter().filter(|table| table.is_captured).flat_map(statements).flatten().collect();
+        (!all.is_empty()).then(|| all.join("; "))
+    };
+    tables.chunk_by(|one, next| one.root == next.root).filter_map(transaction).collect()
+}
 
-    /// Returns whether a table is gone, so that nothing tells any more whether it was a captured partition.
-    pub(super) async fn may_be_dropped_partition(&self, connection: &mut Connection, id: u32) -> Result<bool, Error> {
-        let query = format!(
-            "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-             WHERE relkind = 'p' AND NOT EXISTS (SELECT FROM pg_class WHERE oid = {id})"
-        );
-        Ok(connection.texts(&query).await?.iter().any(|[schema, table]| self.settings.captures(schema, table)))
-    }
+fn warnings(publication: Publication, main: &str, tables: &[Table]) -> Vec<String> {
+    const REMEDY: &str = "a primary key or REPLICA IDENTITY FULL";
+    let named = |is_meant: &dyn Fn(&Table) -> bool| {
+        let mut names: Vec<&str> = tables.iter().filter(|table| is_meant(table)).map(|table| &*table.quoted).collect();
+        if names.len() > MAX_NAMED {
+            names.truncate(MAX_NAMED);
+            names.push("…");
+        }
+        (!names.is_empty()).then(|| names.join(", "))
+    };
+    let is_outside = |table: &Table| table.is_captured && table.in_main == Membership::None;
+    let is_unsafe = |table: &Table| publication.needs_identity && !table.tree_has_identity;
+    let is_missing = |table: &Table| is_outside(table) && table.in_inserts == Membership::None;
+    let has_only_inserts = |table: &&Table| is_outside(table) && table.in_inserts != Membership::None;
+    let partial: BTreeSet<&String> = tables.iter().filter(has_only_inserts).map(|table| &table.root).collect();
+    let warnings = [
+        named(&|table| is_missing(table) && !is_unsafe(table)).map(|names| {
+            format!(
+                "the publication lacks tables that the lists include: exclude them, or run \
+                 ALTER PUBLICATION {main} ADD TABLE {names}"
+            )
+        }),
+        named(&|table| is_missing(table) && is_unsafe(table)).map(|names| {
+            format!(
+                "the publication lacks tables that the lists include, and PostgreSQL would refuse their updates and \
+                 deletes there: exclude {names}, or first give them and their partitions {REMEDY}"
+            )
+        }),
+        named(&|table| table.lacks_identity && partial.contains(&table.root)).map(|names| {
+            format!("updates and deletes are not captured for tables without a replica identity: give {names} {REMEDY}")
+        }),
+        named(&|table| table.lacks_identity && publication.needs_identity && table.in_main != Membership::None).map(
+            |names| {
+                format!(
+                    "PostgreSQL refuses updates and deletes of tables that the publication {main} has without a \
+                     replica identity: give {names} {REMEDY}"
+                )
+            },
+        ),
+    ];
+    warnings.into_iter().flatten().collect()
+}
 
-    /// Returns whether a table may have been a partition of a captured one at the slot's position: it was altered
-    /// since, and has the same columns. The catalogue keeps no other trace of `DETACH PARTITION`.
-    pub(super) async fn may_be_detached_partition(&self, connection: &mut Connection, id: u32) -> Result<bool, Error> {
-        let columns = "SELECT attname FROM pg_attribute WHERE attnum > 0 AND NOT attisdropped AND attrelid";
-        let query = format!(
-            "SELECT nspname, p.relname FROM pg_class p JOIN pg_namespace n ON n.oid = p.relnamespace,
-                 pg_class c JOIN pg_attribute created ON attrelid = c.oid AND attname = 'ctid', pg_replication_slots
-             WHERE p.relkind = 'p' AND c.oid = coalesce(pg_partition_root({id}), {id}) AND slot_name = '{}'
-               AND NOT c.xmin = created.xmin AND age(c.xmin) <= age(catalog_xmin) AND c.oid <> p.oid
-               AND ARRAY({columns} = c.oid ORDER BY 1) = ARRAY({columns} = p.oid ORDER BY 1)",
-            self.slot
-        );
-        Ok(connection.texts(&query).await?.iter().any(|[schema, table]| self.settings.captures(schema, table)))
-    }
+#[cfg(test)]
+mod tests {
+    use super::Membership::{Implied, Listed, None};
+    use super::*;
 
-    /// Lists, for a statement, the captured tables that the publication lacks.
-    async fn missing_tables(&self, connection: &mut Connection) -> Result<String, Error> {
-        let query = format!(
-            "SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-             WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND c.oid >= 16384
-               AND (nspname, relname) NOT IN (SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = {0})
-               AND NOT EXISTS (SELECT FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = {0}
-                               AND prrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))))",
-            escape_literal(&self.publication)
-        );
-        let tables = connection.texts(&query).await?;
-        let captured = tables.iter().filter(|[schema, table]| self.settings.captures(schema, table));
-        Ok(captured.map(|[schema, table]| format!("ONLY {}", quote(schema, table))).collect::<Vec<_>>().join(", "))
+    #[test]
+    fn only_a_table_with_a_replica_identity_gets_into_the_publication_of_updates() {
+        let paired = Publication { has_all_tables: false, is_paired: true, needs_identity: true };
+        let single = Publication { is_paired: false, ..paired };
+        for (publication, has_identity, [in_main, in_inserts], expected) in [
+            (paired, true, [None, None], "main ADD"),
+            (paired, true, [Implied, None], ""),
+            (paired, true, [None, Listed], "main ADD; inserts DROP"),
+            (paired, false, [None, None], "inserts ADD"),
+            (paired, false, [None, Implied], ""),
+            (paired, false, [Listed, None], "inserts ADD; main DROP"),
+            (single, false, [None, None], ""),
+            (single, false, [Listed, None], ""),
+            (Publication { needs_identity: false, ..single }, false, [None, None], "main ADD"),
+        ] {
+            let tables = [true, false].map(|is_captured| Table {
+                root: is_captured.to_string(),
+                quoted: "t".into(),
+                is_captured,
+                lacks_identity: !has_identity,
+                tree_has_identity: has_identity,
+                in_main,
+                in_inserts,
+            });
+            let found = changes(publication, &["main".into(), "inserts".into()], &tables).join(" | ");
+            assert_eq!(found.replace("ALTER PUBLICATION ", "").replace(" TABLE ONLY t", ""), expected);
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Publishes the rows that the tables have at one position of the WAL.
 
 use connector::{Error, Output};
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::escape::escape_identifier;
 
 use super::catalogue::{Described, attributes};
 use super::connection::{self, Connection, Mode};
@@ -56,7 +56,7 @@ impl PostgresSource {
 
         let mut publisher = Publisher::new(&self.settings, output, number);
         if next.is_some() {
-            publisher.replace(due.names().into_iter().collect());
+            publisher.replace((&due.names() | &Drifts::dropped(&self.settings, output)?).into_iter().collect());
         }
         let place = Place::Wal { database: self.database(), lsn: lsn.0 };
         let origin = Origin { time_ms: now_ms(), transaction: None, index: 0, ends_transaction: false, place };
@@ -101,11 +101,12 @@ impl PostgresSource {
     ) -> Result<Vec<(Described, String)>, Error> {
         // Row filters and column lists exist since PostgreSQL 15.
         let query = format!(
-            "SELECT c.oid, nspname, relname, relkind, to_jsonb(p)->>'rowfilter', to_jsonb(p)->>'attnames'
+            "SELECT DISTINCT ON (nspname, relname)
+                    c.oid, nspname, relname, relkind, to_jsonb(p)->>'rowfilter', to_jsonb(p)->>'attnames'
              FROM pg_publication_tables p JOIN pg_namespace n ON nspname = schemaname
              JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
-             WHERE pubname = {} ORDER BY 2, 3",
-            escape_literal(&self.publication)
+             WHERE {} ORDER BY 2, 3",
+            self.is_own_publication()
         );
         let mut tables = Vec::new();
         for [id, schema, name, kind, row_filter, listed] in connection.texts(&query).await? {

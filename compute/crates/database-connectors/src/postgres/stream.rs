@@ -18,6 +18,7 @@ use super::pgoutput::{self, Field, Lsn, Message, Relation};
 use super::superseded::Superseded;
 use super::{Offset, PostgresSource, quote};
 use crate::change::drift::{Cause, Drifts};
+use crate::change::settings::Repair;
 use crate::change::transaction::Number;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
@@ -46,6 +47,8 @@ struct Stream<'a> {
     held: Option<Bytes>,
     superseded: Superseded,
     labels: Labels,
+    /// The drifts of the snapshot up to which this stream reads, if there is one.
+    due: Drifts,
 }
 
 impl PostgresSource {
@@ -58,7 +61,8 @@ impl PostgresSource {
         mut offset: Offset,
         until: Option<Lsn>,
     ) -> Result<Option<Number>, Error> {
-        let publication = escape_identifier(&self.publication).replace('\'', "''");
+        let is_paired = self.find_publication(&mut connection).await?.is_some_and(|found| found.is_paired);
+        let publication = self.quoted_publications()[..=usize::from(is_paired)].join(",").replace('\'', "''");
         let (slot, from) = (&self.slot, Lsn(offset.lsn));
         let options = format!("(proto_version '1', publication_names '{publication}')");
         connection.query(&format!("START_REPLICATION SLOT \"{slot}\" LOGICAL {from} {options}")).await?;
@@ -76,9 +80,10 @@ impl PostgresSource {
             held: None,
             superseded: Superseded::default(),
             labels: Labels::default(),
+            due: if until.is_some() { Drifts::due(&self.settings, output)? } else { Drifts::default() },
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
-        let (mut checked_at, mut missing, mut seen) = (Instant::now(), String::new(), Seen::default());
+        let (mut checked_at, mut seen) = (Instant::now(), Seen::default());
         let mut sequences = HashMap::new();
         if until.is_none() {
             let catalogue = reopened(&mut stream.catalogue, self).await?;
@@ -130,7 +135,7 @@ impl PostgresSource {
             }
             if until.is_none() && checked_at.elapsed() >= PUBLICATION_INTERVAL {
                 let catalogue = reopened(&mut stream.catalogue, self).await?;
-                self.check_publication(catalogue, output, &mut missing).await?;
+                self.check_publication(catalogue, output).await?;
                 self.check_gaps(catalogue, output, &mut seen).await?;
                 self.publish_sequences(catalogue, &stream.publisher, &mut sequences).await?;
                 is_snapshot_due = !Drifts::due(&self.settings, output)?.is_empty();
@@ -176,7 +181,21 @@ impl Stream<'_> {
         let (id, source, Relation { schema, name, .. }) = (relation.id, self.source, &relation);
         let connection = reopened(&mut self.catalogue, source).await?;
         let described = match source.captured_name(connection, &id.to_string(), schema, name).await? {
-            Some(captured) => Some(Described::new(connection, source, relation, captured).await?),
+            Some(captured) => {
+                let settings = &source.settings;
+                // Other tables may have had this name meanwhile, whose rows the copy could not tell apart.
+                if settings.has_transactions
+                    && settings.repair == Repair::Replace
+                    && !has_its_name(connection, &relation).await?
+                {
+                    Drifts::record(settings, self.output, &[(captured.clone(), Cause::Removed)], |_| None).await?;
+                }
+                let is_in_snapshot = !settings.has_transactions
+                    && self.due.get(&captured).is_some_and(|drift| drift.is_unpublished && drift.parts.contains(&id));
+                // Without a key, a copy would have such rows twice.
+                Some(Described::new(connection, source, relation, captured).await?)
+                    .filter(|described| !(is_in_snapshot && described.key.is_empty()))
+            }
             None => {
                 if source.may_be_dropped_partition(connection, id).await? {
                     self.output.warn(&format!(
@@ -319,6 +338,20 @@ async fn reopened<'c>(kept: &'c mut Option<Connection>, source: &PostgresSource)
         return Ok(kept.insert(open));
     }
     Ok(kept.insert(Connection::open(&source.endpoint, Mode::Queries).await?))
+}
+
+/// Returns whether a table has neither been dropped nor renamed since the log has described it.
+async fn has_its_name(
+    connection: &mut Connection,
+    Relation { id, schema, name, .. }: &Relation,
+) -> Result<bool, Error> {
+    let query = format!(
+        "SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+         WHERE c.oid = {id} AND nspname = {} AND relname = {}",
+        escape_literal(schema),
+        escape_literal(name)
+    );
+    Ok(!connection.texts::<0>(&query).await?.is_empty())
 }
 
 /// Turns a failed read into a warning, unless the table is locked or the server cannot be reached at all.
