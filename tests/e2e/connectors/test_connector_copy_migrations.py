@@ -516,6 +516,18 @@ def test_a_table_is_swapped_twice_for_one_with_other_types_and_another_key(bench
     copy.wait("t")
 
 
+@on(Mariadb)
+def test_a_copy_without_stored_choices_does_not_take_a_migration_for_one(bench, db):
+    copy = Copy(bench)
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1)")
+    start(copy, ["t"], REPLACE)
+    copy.sink.stop()
+    copy.target.sql("DELETE FROM hulse_copies WHERE name LIKE 'choices %'")
+    db.sql(convert(db, n="text"), "UPDATE t SET n = 'one'")
+    copy.start_sink(**AUTO)
+    copy.wait("t")
+
+
 @on(*MYSQLS)
 def test_a_table_that_is_created_and_dropped_twice_does_not_stop_the_copy(bench, db):
     copy = Copy(bench)

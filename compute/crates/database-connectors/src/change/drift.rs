@@ -193,7 +193,10 @@ impl Drift {
         let (schema, table) = &self.name;
         let mode = match repair {
             _ if self.is_dropped => return output.warn(&format!("{schema}.{table} is gone, and copies keep its rows")),
-            _ if self.is_unpublished && !self.has_removed_rows => return,
+            _ if self.is_unpublished && !self.has_removed_rows => {
+                let effect = "so a snapshot stands for its earlier changes";
+                return output.warn(&format!("{schema}.{table} had rows before it joined the publication, {effect}"));
+            }
             Repair::Warn | Repair::Snapshot if self.needs_truncation() => "replace",
             Repair::Warn => "snapshot",
             Repair::Snapshot | Repair::Replace => return,

@@ -176,7 +176,13 @@ impl Options {
             session.set_foreign_keys(false).await?;
         }
         session.execute(&format!("DELETE FROM {}", table.own_rows)).await?;
-        session.execute(statement).await?;
+        session.execute(statement).await.map_err(|error| match self.mapping.dialect {
+            Dialect::Postgres => error,
+            // The statement has committed the delete.
+            Dialect::Mariadb => {
+                Error::Unavailable(format!("{} is empty until `{statement}` works: {error}", table.quoted))
+            }
+        })?;
         session.execute("COMMIT").await
     }
 
@@ -365,7 +371,7 @@ impl JdbcSink {
             self.refresh(session, layout).await?;
             let misfits = reshape::misfits(&layout.table, shape, mapping);
             if let Some(statement) = mapping.dialect.reshape(&layout.table, shape, &misfits, None) {
-                tracing::info!(statement, "altering table");
+                tracing::warn!(statement, "{}", reshape::WARNING);
                 match session.execute(&statement).await {
                     Err(Error::Rejected(_)) => self.options.alter_emptied(&layout.table, &statement).await?,
                     outcome => outcome?,

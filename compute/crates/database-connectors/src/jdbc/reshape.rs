@@ -8,6 +8,8 @@ use super::cell::Kind;
 use super::ddl::{Shape, alter_table};
 use super::row::{Column, Mapping, Table};
 
+pub(super) const WARNING: &str = "the table gets the source's types or key, and loses what depended on the former ones";
+
 /// A column of the source, and the column of the table that takes it.
 pub(super) type Pair<'a> = (&'a values::Column, &'a Column);
 

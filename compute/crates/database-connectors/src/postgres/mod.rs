@@ -336,7 +336,7 @@ impl Source for PostgresSource {
              Unless a new source is to resume there, run: SELECT pg_drop_replication_slot('{slot}')"
         );
         let publication = format!(
-            "The publication stays too. Unless something else reads it, run: DROP PUBLICATION IF EXISTS {main}, {inserts}"
+            "The publication stays too. Unless you need it for something else, run: DROP PUBLICATION IF EXISTS {main}, {inserts}"
         );
         if self.autocreate == Autocreate::Disabled { vec![slot] } else { vec![slot, publication] }
     }

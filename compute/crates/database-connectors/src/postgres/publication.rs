@@ -24,13 +24,16 @@ const MAX_NAME_BYTES: usize = 63;
 const MAX_NAMED: usize = 20;
 
 /// Lists the tables with the root of their partition tree, and with whether they have a replica identity. PostgreSQL
-/// takes no deferrable key for one. The query takes no lock.
+/// takes no deferrable key for one, and from version 18 none with a generated column. The query takes no lock.
 const TABLES: &str = "
     SELECT c.oid, nspname, relname, relkind, coalesce(pg_partition_root(c.oid)::oid, c.oid) AS root,
-           relreplident = 'f' OR EXISTS (
-               SELECT FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
-                 AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) AS has_identity
+           (relreplident = 'f' OR indrelid IS NOT NULL) AND NOT EXISTS (
+               SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
+                 AND (relreplident = 'f' OR attnum = ANY (indkey))
+                 AND current_setting('server_version_num')::int >= 180000) AS has_identity
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
+        AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END
     WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND c.oid >= 16384";
 
 /// What the server says of the configured publication.
@@ -126,8 +129,12 @@ impl PostgresSource {
                 return Err(Error::Unavailable("no table matches the include and exclude lists".into()));
             }
             Autocreate::Auto | Autocreate::Filtered => {
-                let (first, second) = (create(&main, "update, delete, "), create(&inserts, ""));
-                format!("{first}; DROP PUBLICATION IF EXISTS {inserts}; {second}")
+                // One that exists must stay, because a slot may still read it.
+                let name = escape_literal(&self.inserts_publication);
+                let found =
+                    connection.texts::<0>(&format!("SELECT FROM pg_publication WHERE pubname = {name}")).await?;
+                let second = if found.is_empty() { create(&inserts, "") } else { String::new() };
+                format!("{}; {second}", create(&main, "update, delete, "))
             }
         };
         connection.execute(&statement).await

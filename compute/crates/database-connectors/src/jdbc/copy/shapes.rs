@@ -22,7 +22,13 @@ impl Target {
         if let Some(stored) = self.locked_state(&name).await? {
             return Ok(serde_json::from_str(&stored).unwrap_or_default());
         }
-        let types = reshape::differences(table, shape, &self.options.mapping).into_iter().map(type_choice);
+        let mut types = reshape::differences(table, shape, &self.options.mapping);
+        // The sink has written this table before, so the source may have changed since the owner chose.
+        if self.owns(&table.quoted).await? {
+            let misfits = reshape::misfits(table, shape, &self.options.mapping);
+            types.retain(|pair| !misfits.contains(pair));
+        }
+        let types = types.into_iter().map(type_choice);
         let all: Vec<String> =
             types.chain(reshape::other_key(table, shape).map(|key| key_choice(table, &key))).collect();
         let choices = Some(all).filter(|all| json!(all).to_string().len() <= MAX_STATE_BYTES);
@@ -55,6 +61,7 @@ impl Target {
             return Ok(false);
         };
         self.check_owner(source, table).await?;
+        tracing::warn!(statement, "{}", reshape::WARNING);
         match self.alter(&statement).await {
             Err(Error::Rejected(_)) => {
                 options.alter_emptied(table, &statement).await?;
