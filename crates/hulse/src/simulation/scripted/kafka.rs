@@ -259,6 +259,21 @@ fn retention_removes_compacted_keys_but_not_the_backlog_of_a_subscription() {
 }
 
 #[test]
+fn a_purge_frees_its_space_although_the_retention_is_raised_at_once() {
+    script(async || {
+        let (server, mut kafka) = start("retention.ms=-1").await;
+        kafka.produce("t", &[(NULL, "a"), (NULL, "b")]).await;
+        server.put(&topic("t/unload"), ()).await;
+        let mut kafka = server.kafka().await;
+        kafka.alter("t", "retention.ms=1000").await;
+        until_equal(async || kafka.log_start("t").await, 2).await;
+        kafka.alter("t", "retention.ms=-1").await;
+        until_equal(async || stored_bytes(&server).await, 0).await;
+        assert_eq!(kafka.produce("t", &[(NULL, "c")]).await, 2);
+    });
+}
+
+#[test]
 fn what_only_a_subscription_keeps_is_gone_for_kafka_clients() {
     for limit in ["retention.ms", "retention.bytes"] {
         script(async move || {

@@ -43,7 +43,7 @@ pub(super) struct Properties {
     /// The property [`SKIPPED`], which every append needs while the topic has readers by offset.
     skipped: OnDemand<Vec<Range<u64>>>,
     /// The property [`EXPIRED`], which every tick needs.
-    expired: Option<Box<Expired>>,
+    pub(super) expired: Option<Box<Expired>>,
 }
 
 impl ManagedLedger {

@@ -2,6 +2,7 @@
 
 use super::offloading::deletions_of;
 use super::*;
+use crate::Expired;
 use crate::config::{Retention, RetentionTime};
 use crate::discarding::{DiscardCounts, Gate};
 use crate::limits::{has_expired, trimmable};
@@ -166,6 +167,16 @@ impl Trimmer {
         if let Some(kept) = requested.max() {
             let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.unix_ms);
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
+        }
+        // Records expire for good, so a retention that is raised afterwards does not keep their ledgers.
+        if let Some(&Expired { through, .. }) = log.properties.expired.as_deref()
+            && self.expiry_limit != Position::LATEST
+            && self.admits(by_policy)
+            && self.admits(Reason::LogRetention { through })
+        {
+            let consumed = slowest.map_or(through, |slowest| slowest.min(through));
+            let expired = trimmable(&log.ledger_list, Some(consumed), Retention::default(), now.unix_ms);
+            ledgers.extend(expired.into_iter().skip(ledgers.len()));
         }
         if !is_truncated && !ledgers.is_empty() {
             let count = |slowest, retention| trimmable(&log.ledger_list, slowest, retention, now.unix_ms).len();
