@@ -34,6 +34,16 @@ def test_a_table_that_is_not_captured_needs_no_key(bench, db):
     assert source.exceptions == []
 
 
+@pytest.mark.parametrize(("version", "expected"), [("0.6", ["dbz_publication"]), ("0.7", []), ("0.10", [])])
+def test_all_tables_are_published_while_the_cluster_can_go_back(bench, db, version, expected):
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
+    changes = Changes(bench)
+    bench.source(cluster_version=version)
+    changes.take(1)
+    assert [name for (name,) in db.sql("SELECT pubname FROM pg_publication WHERE puballtables")] == expected
+    assert len(db.sql("SELECT pubname FROM pg_publication")) == (1 if expected else 2)
+
+
 @pytest.mark.parametrize("configs", [{}, {"publication.autocreate.mode": "filtered"}], ids=["auto", "filtered"])
 def test_a_captured_table_without_a_replica_identity_has_only_its_inserts_published(bench, db, configs):
     db.sql(

@@ -166,10 +166,11 @@ def details_of(kind, connector, configs, name="c", inputs=("in",), source=None, 
 
 
 class Instance:
-    """One process of `hulse-io`. Further arguments are `instance_id` and those of `details_of`."""
+    """One process of `hulse-io`. Further arguments are `instance_id`, `cluster_version` and those of `details_of`."""
 
     def __init__(self, server, kind, connector, configs, folder, name="c", secrets=None, transform=None, **details):
         start = {"type": "start", "protocol": 1, "instanceId": details.pop("instance_id", 0)}
+        start |= {"clusterVersion": details.pop("cluster_version", None)}
         start |= {"details": details_of(kind, connector, configs, name, **details)}
         start |= {"broker": {"serviceUrl": server.url}, "secrets": secrets or {}}
         start |= {"transformPackage": str(transform)} if transform else {}

@@ -337,6 +337,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "functions-worker",
         &[
+            "cluster-version",
             "conditions",
             "bookkeeper-proto",
             "tls",

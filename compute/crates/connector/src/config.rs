@@ -15,6 +15,8 @@ use crate::{Connector, InvalidConfig};
 /// is not in the connector's table.
 pub struct Config {
     pub instance: Identity,
+    /// See [`Self::may_use_release`].
+    pub(crate) cluster_version: Option<String>,
     entries: BTreeMap<&'static str, Entry>,
     /// What the instance logs when it starts.
     pub(crate) warnings: RefCell<Vec<String>>,
@@ -79,7 +81,7 @@ impl Config {
         let ignored = entries.values().filter(|entry| entry.is_set && entry.key.kind == Kind::Ignored);
         let warnings = ignored.map(|Entry { key, .. }| format!("the key `{}` has no effect. {}", key.name, key.help));
         let warnings = RefCell::new(warnings.collect());
-        Ok(Config { instance, warnings, needs_aws_credentials: Cell::new(false), entries })
+        Ok(Config { instance, cluster_version: None, warnings, needs_aws_credentials: Cell::new(false), entries })
     }
 
     /// Returns the configuration of the only instance of `public/default/test`, whose destination topic is `out`.
@@ -92,6 +94,14 @@ impl Config {
             Identity { tenant, namespace, name, id: 0, parallelism: 1, output: Some(output), has_one_input: true };
         let Value::Object(configs) = configs else { return Err("the configuration must be a JSON object".into()) };
         Self::new(connector, configs, &BTreeMap::new(), instance).map_err(InvalidConfig)
+    }
+
+    /// Whether the instance may create what a release before this one would misread. It may not while its cluster can
+    /// still go back to such a release.
+    pub fn may_use_release(&self, major: u32, minor: u32) -> bool {
+        let Some(version) = &self.cluster_version else { return true };
+        let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+        numbers[..] >= [major, minor][..]
     }
 
     pub fn text(&self, name: &str) -> &str {

@@ -136,7 +136,8 @@ impl Plan {
             "" => Map::new(),
             text => serde_json::from_str(text).map_err(|_| "the configuration must be a JSON object")?,
         };
-        let config = Config::new(connector, members, &start.secrets, identity.clone())?;
+        let mut config = Config::new(connector, members, &start.secrets, identity.clone())?;
+        config.cluster_version.clone_from(&start.cluster_version);
         let secrets = config.secret_texts().into_iter().chain(start.secrets.values().cloned());
         let redactor = Redactor::new(secrets.collect(), &configs);
         let settings = Settings::new(start).map_err(|error| instance::chain(&error))?;

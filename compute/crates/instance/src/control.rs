@@ -31,6 +31,8 @@ pub struct Start {
     pub details: FunctionDetails,
     pub instance_id: i32,
     pub cluster: String,
+    /// The cluster version, such as `0.7`, if a worker has started the instance.
+    pub cluster_version: Option<String>,
     pub package: PathBuf,
     /// The WebAssembly module that a sink applies to its records.
     pub transform_package: Option<PathBuf>,

@@ -96,6 +96,7 @@ pub(crate) fn start_message(spec: &InstanceSpec, layout: &Layout, cluster: &str)
         "functionId": random::uuid().to_string(),
         "functionVersion": spec.version.to_string(),
         "cluster": cluster,
+        "clusterVersion": spec.cluster_version,
         "package": layout.package().to_string_lossy(),
         "transformPackage": spec.code.transform.as_ref().map(|_| layout.transform().display().to_string()),
         "secrets": secrets(&spec.details),

@@ -67,6 +67,8 @@ pub struct InstanceSpec {
     pub version: u64,
     pub code: Code,
     pub broker: BrokerAccess,
+    /// The cluster version at the start, such as `0.7`, for which new formats wait. `None` if no worker runs the instance.
+    pub cluster_version: Option<String>,
     /// Takes the runner's requests for the limits of its topics.
     pub size_limits: tokio::sync::mpsc::Sender<SizeLimitRequest>,
 }

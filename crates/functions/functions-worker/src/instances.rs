@@ -182,12 +182,14 @@ impl Slot {
         if has_pattern(&details) {
             details.source.get_or_insert_default().set_subscription_position(SubscriptionPosition::Earliest);
         }
+        let cluster_version = cluster_version::in_force(&*worker.settings.store).await.map_err(Refusal::failed)?;
         let spec = InstanceSpec {
             details,
             instance_id: id.cast_signed(),
             version: stored.version,
             code: function_runtime::Code { file_name: safe_file_name(named.map_or("", String::as_str)), ..files },
             broker: BrokerAccess { authentication, ..worker.settings.instance_access.clone() },
+            cluster_version: Some(cluster_version.to_string()),
             size_limits,
         };
         *self.instance.lock() = Some(worker.supervisor.start(spec));

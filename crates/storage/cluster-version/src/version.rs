@@ -45,6 +45,7 @@ impl ClusterVersion {
                 "AMQP gets operator policies, patterns with look-around, virtual hosts of any name, and their deletion.",
                 "After --accept-older-store, brokers wait for all bookies, and recover what was written since the snapshot.",
                 "An MQTT client can reconnect while its will cannot be stored, as on a full disk.",
+                "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.",
             ],
         }
     }

@@ -63,8 +63,15 @@ pub(crate) async fn run(
     let state =
         StateStore::new(std::sync::Arc::new(metadata::MemoryStore::new()), function_runtime::DEFAULT_STATE_BYTES);
     let (size_limits, requests) = mpsc::channel(1);
-    let spec =
-        InstanceSpec { details, instance_id: 0, version: 0, code, broker: broker_access(invocation), size_limits };
+    let spec = InstanceSpec {
+        details,
+        instance_id: 0,
+        version: 0,
+        code,
+        broker: broker_access(invocation),
+        cluster_version: None,
+        size_limits,
+    };
     let offset = invocation.values.get("instance-id-offset").and_then(Value::as_i64).unwrap_or_default() as i32;
     let supervisor = Supervisor::new(settings, Some(state));
     // When the instances have stopped, nobody waits for an answer.

@@ -105,6 +105,8 @@ struct PostgresSource {
     /// The warnings of the latest look at the publications.
     reported: RefCell<Vec<String>>,
     autocreate: Autocreate,
+    /// Whether a publication of inserts may be created. A worker of an older release would not read it.
+    may_pair: bool,
     via_root: bool,
     reads_generated: bool,
 }
@@ -183,6 +185,7 @@ impl PostgresSource {
                 "filtered" => Autocreate::Filtered,
                 _ => Autocreate::Disabled,
             },
+            may_pair: config.may_use_release(0, 7),
             reads_generated: config.bool("include.generated.columns"),
             via_root: config.bool("publish.via.partition.root"),
         }))

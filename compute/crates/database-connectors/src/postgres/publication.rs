@@ -120,11 +120,13 @@ impl PostgresSource {
         let create = |head: &str, actions: &str| {
             format!("CREATE PUBLICATION {head} WITH ({via_root}publish = 'insert, {actions}truncate')")
         };
+        let all_tables = || create(&format!("{main} FOR ALL TABLES"), "update, delete, ");
         let statement = match self.autocreate {
             Autocreate::Disabled => {
                 return Err(Error::Unavailable(format!("the publication {main} does not exist: create it")));
             }
-            Autocreate::AllTables => create(&format!("{main} FOR ALL TABLES"), "update, delete, "),
+            Autocreate::AllTables => all_tables(),
+            Autocreate::Auto if !self.may_pair => all_tables(),
             Autocreate::Filtered if !self.tables(connection).await?.iter().any(|table| table.is_captured) => {
                 return Err(Error::Unavailable("no table matches the include and exclude lists".into()));
             }
@@ -133,7 +135,7 @@ impl PostgresSource {
                 let name = escape_literal(&self.inserts_publication);
                 let found =
                     connection.texts::<0>(&format!("SELECT FROM pg_publication WHERE pubname = {name}")).await?;
-                let second = if found.is_empty() { create(&inserts, "") } else { String::new() };
+                let second = if found.is_empty() && self.may_pair { create(&inserts, "") } else { String::new() };
                 format!("{}; {second}", create(&main, "update, delete, "))
             }
         };
