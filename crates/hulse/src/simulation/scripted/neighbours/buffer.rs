@@ -470,5 +470,6 @@ fn amqp_messages_that_wait_for_memory_behind_a_rate_limit_are_not_refused() {
             tenant.lift(server, Rate).await;
         };
         assert_eq!(tokio::join!(sending, lifting).0, [true; 24]);
+        announce_the_final_stop();
     });
 }
