@@ -280,6 +280,9 @@ impl Fetching {
         if log.managed().and_then(deleted_before).is_some_and(|stored| offset <= stored) {
             return Vec::new();
         }
+        // The end of the log lies in its last ledger until a write creates the next.
+        let is_emptied = log.managed().is_some_and(|log| offset >= log.next_index() && log.has_closed(ledger));
+        let ledger = if is_emptied { LedgerId(ledger.0 + 1) } else { ledger };
         let (offset, ledger) = self.requested_start.unwrap_or((offset, ledger)).max((offset, ledger));
         self.requested_start = Some((offset, ledger));
         LogFact::DeletedBefore(offset, ledger).to_changes()

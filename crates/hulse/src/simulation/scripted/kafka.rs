@@ -274,6 +274,23 @@ fn a_purge_frees_its_space_although_the_retention_is_raised_at_once() {
 }
 
 #[test]
+fn deleting_all_records_frees_the_last_ledger_only_if_it_is_closed() {
+    script(async || {
+        let (server, mut kafka) = start("retention.ms=-1").await;
+        kafka.produce("t", &[(NULL, "a")]).await;
+        kafka.delete_records("t", 1).await.unwrap();
+        kafka.produce("t", &[(NULL, "b")]).await;
+        server.put(&topic("t/unload"), ()).await;
+        let mut kafka = server.kafka().await;
+        wait(5 * SECOND).await;
+        assert_eq!(kafka.read("t", 1).await, ["1=b"]);
+        kafka.delete_records("t", 2).await.unwrap();
+        until_equal(async || stored_bytes(&server).await, 0).await;
+        assert_eq!(kafka.produce("t", &[(NULL, "c")]).await, 2);
+    });
+}
+
+#[test]
 fn what_only_a_subscription_keeps_is_gone_for_kafka_clients() {
     for limit in ["retention.ms", "retention.bytes"] {
         script(async move || {

@@ -126,6 +126,12 @@ impl ManagedLedger {
         self.log.ledger_list.stats()
     }
 
+    /// Whether this ledger is listed and takes no more entries.
+    #[must_use]
+    pub fn has_closed(&self, ledger: LedgerId) -> bool {
+        self.log.ledger_list.get(ledger).is_some_and(|part| part.closed_ms.is_some())
+    }
+
     /// Returns the value of a user or system property of the topic.
     #[must_use]
     pub fn property(&self, key: &str) -> Option<&str> {

@@ -200,6 +200,14 @@ impl ManagedLedger {
         self.writer.is_writable(&self.life)
     }
 
+    /// Whether writes are still interrupted, as on a full disk, but the log shows what has become of each failed add.
+    #[must_use]
+    pub fn has_recovered(&self) -> bool {
+        let Writer { writing, interruption, .. } = &self.writer;
+        interruption.is_some()
+            && matches!(writing, Writing::Idle | Writing::Creating | Writing::Created(_) | Writing::Open { .. })
+    }
+
     /// Returns why adds are rejected until [`Effect::WritesResumed`], if they are.
     #[must_use]
     pub fn write_failure(&self) -> Option<&WriteFailure> {

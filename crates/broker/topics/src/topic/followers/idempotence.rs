@@ -66,7 +66,7 @@ enum Step {
     Reading(LogReader),
     /// The state covers every confirmed entry.
     On,
-    /// The outcome of a write is unknown. The log is replayed when writes resume.
+    /// The outcome of a write is unknown. The log is replayed when its ledger has been recovered.
     Interrupted,
     /// Creating or reading failed and will be retried. Until then, batches are refused for this reason.
     Failed(String),
@@ -118,6 +118,10 @@ impl Follower for Idempotence {
         };
         match (&state.step, state.cursor.id(topic.log)) {
             (Step::On, Some(cursor)) => state.maintain(cursor, topic, ctx),
+            // Writes may resume only when ledgers are trimmed, which needs a new snapshot.
+            (Step::Interrupted, Some(cursor)) if topic.log.managed().is_some_and(|log| log.has_recovered()) => {
+                state.start_replay(cursor, topic, ctx);
+            }
             (Step::Failed(_), _) if state.backoff.is_due(ctx.now.monotonic_ms) => self.start(topic, ctx),
             (_, _) => {}
         }

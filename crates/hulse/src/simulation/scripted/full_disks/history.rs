@@ -60,6 +60,12 @@ fn full_disks_have_a_way_out() {
 
 #[test]
 #[ignore = "long"]
+fn an_idempotent_producer_whose_write_has_failed_does_not_keep_the_disks_full() {
+    script_with_seeds(354..355, history);
+}
+
+#[test]
+#[ignore = "long"]
 fn full_disks_have_a_way_out_in_many_histories() {
     script_with_seeds(2..40, history);
 }
