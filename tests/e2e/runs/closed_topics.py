@@ -2,7 +2,7 @@
 
 lag-monitor    Asks for the ends of 6 000 unused Kafka partitions after a restart.
 first-publish  Connects a producer to a closed topic, and waits for its first receipt.
-slow-backup    Copies 160 MB at 2 MB/s, beside 5 MB/s that are consumed at once.
+slow-backup    Copies 160 MB at 1 MB/s, beside 5 MB/s that are consumed at once, on a disk of 1 GB. It needs root.
 
 With PROGRAM, each case also runs on that `hulse`, which should have the same build profile. It has no targets.
 """
@@ -16,8 +16,10 @@ import subprocess
 import time
 from collections.abc import Iterator
 
+import pulsar
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import OffsetSpec
+from disks import own_disk
 from hulse import ANSWER_SECONDS, BINARY
 from kafka_support import KafkaServer
 from long_runs import Options, report, run_cases
@@ -26,16 +28,15 @@ from pulsar_support import connected, send_each
 
 PARTITIONS, PARTITIONS_OF_A_TOPIC = 6000, 200
 CLOSED_TOPICS = 200
-BACKUP_MB, BACKUP_MB_A_SECOND, TRAFFIC_MB_A_SECOND = 160, 2, 5
-# The open segment, the spare ones, and the traffic between two collections of garbage.
-GROWTH_MB = 256
+DISK_MB, BACKUP_MB, BACKUP_MB_A_SECOND, TRAFFIC_MB_A_SECOND = 1024, 160, 1, 5
 
 
 @contextlib.contextmanager
 def running(folder: pathlib.Path, binary: str) -> Iterator[KafkaServer]:
     server = KafkaServer(folder)
     server.binary = binary
-    with server.running():
+    # An open log would keep its disk from being unmounted.
+    with server.running(), server.log:
         yield server
 
 
@@ -90,8 +91,13 @@ def first_publish(folder: pathlib.Path, binaries: dict[str, str]) -> None:
 def slow_backup(folder: pathlib.Path, binaries: dict[str, str]) -> None:
     payload = os.urandom(1 << 20)
     for name, binary in binaries.items():
-        data, copy = folder / name, folder / f"{name}-copy"
-        with running(data, binary) as server, connected(server) as client:
+        (folder / name).mkdir()
+        copy = folder / f"{name}-copy"
+        with (
+            own_disk(folder / name, DISK_MB) as disk,
+            running(data := disk / "data", binary) as server,
+            connected(server) as client,
+        ):
             client.subscribe("kept", "s").close()
             send_each(client, "kept", [payload] * BACKUP_MB)
             consumer, producer = client.subscribe("traffic", "s"), client.create_producer("traffic")
@@ -105,11 +111,16 @@ def slow_backup(folder: pathlib.Path, binaries: dict[str, str]) -> None:
                     time.sleep(0.002)
                 backup.send_signal(signal.SIGSTOP)
                 if sent < seconds * TRAFFIC_MB_A_SECOND:
-                    producer.send(payload)
+                    try:
+                        producer.send(payload)
+                    except pulsar.PulsarException:
+                        # The disk is full.
+                        backup.kill()
+                        continue
                     consumer.acknowledge(consumer.receive(ANSWER_SECONDS * 1000))
                     sent, highest = sent + 1, max(highest, disk_mb(data))
                 time.sleep(0.02)
-            is_met = binary != BINARY or (backup.returncode == 0 and highest - before < GROWTH_MB)
+            is_met = binary != BINARY or (backup.returncode == 0 and highest - before < sent / 2)
             figures = f"{before:.0f} MB before, at most {highest:.0f} MB beside {sent} MB of traffic"
             report(f"  {name}: {figures}; the backup's exit code is {backup.returncode}", is_met)
 
