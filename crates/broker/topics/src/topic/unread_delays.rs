@@ -11,7 +11,7 @@ use crate::subscription::Subscription;
 /// An entry counts as due up to this part of its delay early. That bounds the number of different times.
 const PRECISION: u64 = 32;
 
-/// By the name of the subscription.
+/// The delayed messages that have arrived while a subscription had no consumer, by the name of that subscription.
 #[derive(Default)]
 pub(super) struct UnreadDelays(BTreeMap<Arc<str>, Unread>);
 
