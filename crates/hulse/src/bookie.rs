@@ -400,9 +400,8 @@ pub(crate) async fn serve(
     };
     let read_metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync> = Arc::new(http::metrics_source(pages.clone()));
     let metrics = Metrics(Arc::downgrade(&read_metrics));
-    let checked_metrics = metrics.clone();
-    let write_metrics = move |page: &mut Page| checked_metrics.write(page, |_| true);
-    monitoring::check_bookie(&monitor, &identity.id.0, &storage, &list::NOT_WRITABLE, write_metrics);
+    monitoring::storage::check_disks(&monitor, &identity.id.0, &storage, disks.clone(), &list::NOT_WRITABLE);
+    monitoring::storage::check_bookie(&monitor, &identity.id.0, pages.wire.clone(), &pages.garbage);
     monitoring::check_store(&monitor, &*store);
     etcd.add_check_to(&monitor);
     let running = Running {

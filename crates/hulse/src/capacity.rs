@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bookie::{DiskSpace, Storage};
+use disk::Disk;
 use parking_lot::Mutex;
 use rate_limit::aligned_pause;
 use runtime::TaskKind;
@@ -21,6 +22,7 @@ const DISK_INTERVAL: Duration = Duration::from_secs(60);
 /// The forecast for the disks of a bookie.
 pub(crate) struct DiskForecast {
     storage: Weak<Storage>,
+    spaces: Box<dyn Fn() -> Vec<DiskSpace> + Send + Sync>,
     time_left: Mutex<Option<Duration>>,
 }
 
@@ -38,15 +40,19 @@ impl DiskForecast {
     pub(crate) fn start(
         storage: &Arc<Storage>,
         full_share: f64,
-        spaces: impl Fn() -> Vec<DiskSpace> + Send + 'static,
+        spaces: impl Fn() -> Vec<DiskSpace> + Send + Sync + 'static,
     ) -> Arc<DiskForecast> {
-        let forecast = Arc::new(DiskForecast { storage: Arc::downgrade(storage), time_left: Mutex::default() });
+        let forecast = Arc::new(DiskForecast {
+            storage: Arc::downgrade(storage),
+            spaces: Box::new(spaces),
+            time_left: Mutex::default(),
+        });
         let (weak, mut trends) = (Arc::downgrade(&forecast), Vec::new());
         runtime::spawn(TaskKind::Job("forecasting the disks"), async move {
             loop {
                 tokio::time::sleep(aligned_pause(DISK_INTERVAL, since_start())).await;
                 let Some(forecast) = weak.upgrade() else { return };
-                let spaces = spaces();
+                let spaces = (forecast.spaces)();
                 if trends.len() != spaces.len() {
                     trends = Vec::from_iter(spaces.iter().map(|_| Trend::over(HOUR)));
                 }
@@ -57,6 +63,21 @@ impl DiskForecast {
             }
         });
         forecast
+    }
+
+    /// Starts the forecast of a standalone server, which uses its disks up.
+    pub(crate) fn of_disks(storage: &Arc<Storage>, disks: &[Arc<dyn Disk>]) -> Arc<DiskForecast> {
+        // The forecast must not keep the directories locked after the server has stopped.
+        let disks = Vec::from_iter(disks.iter().map(Arc::downgrade));
+        let space = |disk: Arc<dyn Disk>| {
+            Some(DiskSpace { total: disk.total_bytes().ok()?, usable: disk.available_bytes().ok()? })
+        };
+        DiskForecast::start(storage, 1.0, move || disks.iter().filter_map(Weak::upgrade).filter_map(space).collect())
+    }
+
+    /// Returns how full the fullest disk is.
+    pub(crate) fn used_percent(&self) -> Option<f64> {
+        (self.spaces)().into_iter().map(|space| space.used_share() * 100.0).reduce(f64::max)
     }
 
     /// Returns the time until the first disk is full, or `None` if none is known to grow. It is zero exactly while a

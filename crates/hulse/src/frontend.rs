@@ -341,7 +341,10 @@ impl Frontend {
         let web_limits =
             if worker.is_some() { deployment.functions.with_uploads(ports.web_limits) } else { ports.web_limits };
         offloading.start(broker.clone());
-        broker_checks::add_to(&monitor, &broker);
+        broker_checks::add_to(&monitor, &broker, keys.expose_bundles_metrics);
+        if let Some((_, http)) = &ports.authentication {
+            monitoring::check_authentication(&monitor, http.authenticator.clone());
+        }
         if let Some(worker) = &worker {
             functions::check_instances(&monitor, worker);
         }
@@ -366,6 +369,7 @@ impl Frontend {
             let tls = ports.between_brokers.tls.clone();
             let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
+            monitoring::check_peers(&monitor, &broker.config().broker_id, peers.clone());
             network.join_cluster(peers);
         }
         let (binary_authentication, http_authentication) = ports.authentication.unzip();

@@ -1,26 +1,30 @@
-//! Starts the [`Monitor`] of a process, and has the checks of what this crate assembles: certificates, the session of the
-//! metadata store, and storage. Those of a broker are in the crate `broker-checks`, and those of etcd in `capacity::etcd`.
+//! Starts the [`Monitor`] of a process, and has the checks of what this crate assembles: certificates, authentication, the
+//! metadata store, [`storage`] and the way to the [`peers`]. Those of a broker are in the crate `broker-checks`, and
+//! those of etcd in `capacity::etcd`.
 
+mod peers;
+pub(crate) mod storage;
+
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bookie::Storage;
-use conditions::{BookieFigures, Check, Condition, Findings, Monitor, list};
+use authentication::Authenticator;
+use conditions::{Check, Findings, Monitor, Recent, list};
 use ledger::Ledgers;
 use metadata::{MetadataStore, SessionState};
 use runtime::clock;
-use telemetry::{Page, Sample};
+use telemetry::Sample;
 use tls::Validity;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
+
+pub(crate) use self::peers::check_peers;
 
 /// The periods of the checks that only read memory, and of the others.
 pub(crate) const SHORT_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) const LONG_PERIOD: Duration = Duration::from_secs(60);
 
 const BOOKIES_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Requests may follow each other so closely that a single add would count as a high rate.
-const SHORTEST_RATE_PERIOD: Duration = Duration::from_secs(4);
 
 /// A certificate expires soon only in this last part of its lifetime. Tools renew it with a third or half left.
 const LAST_PART_OF_LIFETIME: u32 = 5;
@@ -33,10 +37,15 @@ struct ReachesBookies {
     ledgers: Arc<Ledgers>,
 }
 
-/// Returns a monitor that checks the certificates.
+/// Returns a monitor that checks what the whole process shares: the certificates and the latency of metadata calls.
 pub(crate) fn start(server: &str) -> Arc<Monitor> {
     let (monitor, server) = (Monitor::new(server), server.to_owned());
     monitor.add("the certificates", SHORT_PERIOD, move |found: &mut Findings| judge_certificates(found, &server));
+    let server = monitor.server().to_owned();
+    let calls = Recent::default();
+    monitor.add("the metadata calls", LONG_PERIOD, move |found: &mut Findings| {
+        found.judge(&list::METADATA_P99, calls.p99_seconds("hulse_metadata_latency_seconds"), &[("server", &server)]);
+    });
     monitor
 }
 
@@ -85,34 +94,13 @@ pub(crate) fn check_store(monitor: &Monitor, store: &dyn MetadataStore) {
     });
 }
 
-/// Checks the bookie of this process. `read_only` is open while it takes no entries, and `write_metrics` writes its page.
-pub(crate) fn check_bookie(
-    monitor: &Monitor,
-    id: &str,
-    storage: &Arc<Storage>,
-    read_only: &'static Condition,
-    write_metrics: impl Fn(&mut Page) + Send + 'static,
-) {
-    // A check must not keep the directories locked after the server has stopped.
-    let (storage, bookie) = (Arc::downgrade(storage), id.to_owned());
-    monitor.add("the storage", SHORT_PERIOD, move |found: &mut Findings| {
-        if let Some(storage) = storage.upgrade().filter(|storage| storage.is_read_only()) {
-            // The storage of a standalone server keeps no reason.
-            let reason = storage.state().read_only.clone().unwrap_or_else(|| "its disk is full or failing".into());
-            found.open(read_only, &[("bookie", &bookie)], &reason);
+pub(crate) fn check_authentication(monitor: &Monitor, authenticator: Authenticator) {
+    let mut failures = BTreeMap::<&str, Recent<u64>>::new();
+    monitor.add("the authentication", SHORT_PERIOD, move |found: &mut Findings| {
+        for one in authenticator.provider_stats() {
+            let rate = failures.entry(one.provider).or_default().per_second(one.refused);
+            found.judge(&list::AUTHENTICATION, rate, &[("authMethod", one.method)]);
         }
-    });
-    let (bookie, mut earlier) = (id.to_owned(), None::<(Instant, BookieFigures)>);
-    monitor.add("the bookie", LONG_PERIOD, move |found: &mut Findings| {
-        let mut page = Page::default();
-        write_metrics(&mut page);
-        let figures = BookieFigures::of(page.text());
-        figures.judge(
-            found,
-            &bookie,
-            earlier.as_ref().map(|(at, figures)| (at.elapsed().max(SHORTEST_RATE_PERIOD), figures)),
-        );
-        earlier = Some((Instant::now(), figures));
     });
 }
 

@@ -13,7 +13,7 @@ mod growth;
 mod joining;
 mod removal;
 mod settings;
-mod status;
+pub(crate) mod status;
 mod watchdog;
 
 use std::cell::OnceCell;
@@ -305,7 +305,7 @@ async fn serve_broker(
     let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
     let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
     let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
-    let of_storage = samples::node_storage(storage, disks);
+    let of_storage = samples::own_bookie(storage, disks);
     let caught_up = is_caught_up.clone();
     let samples = move || {
         let mut all = of_storage();

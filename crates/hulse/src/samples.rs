@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bookie::{DiskSpace, Storage};
 use broker::api::{NO_TENANT, TenantBudget};
-use disk::Disk;
 use runtime::clock::since_start;
 use telemetry::{Sample, Window};
 
@@ -51,41 +50,14 @@ pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
     lists.reduce(add).unwrap_or_default()
 }
 
-/// Returns a function that reads the metrics of the bookie in this process. The fsync latency and the disk usage have
-/// BookKeeper's names, so that the same alerts cover them.
-pub(crate) fn embedded_bookie(
-    bookie: Arc<Storage>,
-    disks: Vec<Arc<dyn Disk>>,
-) -> impl Fn() -> Vec<Sample> + Send + Sync {
-    let space = |disk: &Arc<dyn Disk>| {
-        Some(DiskSpace { total: disk.total_bytes().ok()?, usable: disk.available_bytes().ok()? })
-    };
-    // The forecast must not keep the directories locked after the server has stopped.
-    let measured = Vec::from_iter(disks.iter().map(Arc::downgrade));
-    let forecast =
-        DiskForecast::start(&bookie, 1.0, move || measured.iter().filter_map(|disk| space(&disk.upgrade()?)).collect());
-    storage(bookie, forecast, move |_| disks.iter().filter_map(space).collect())
-}
-
-/// Returns the same metrics for the bookie of a node.
-pub(crate) fn node_storage(
-    bookie: Arc<Storage>,
-    forecast: Arc<DiskForecast>,
-) -> impl Fn() -> Vec<Sample> + Send + Sync {
-    storage(bookie, forecast, spaces_of)
-}
-
 /// Returns the space of each directory at its last check.
 pub(crate) fn spaces_of(bookie: &Storage) -> Vec<DiskSpace> {
     bookie.state().folders.iter().filter_map(|folder| folder.space).collect()
 }
 
-/// The latency is that of the slowest disk, and the usage that of the fullest.
-fn storage(
-    bookie: Arc<Storage>,
-    forecast: Arc<DiskForecast>,
-    spaces: impl Fn(&Storage) -> Vec<DiskSpace> + Send + Sync,
-) -> impl Fn() -> Vec<Sample> + Send + Sync {
+/// Returns a function that reads the metrics of the bookie of a node or standalone server. The fsync latency of the slowest
+/// disk and the usage of the fullest have BookKeeper's names, so that the same alerts cover them.
+pub(crate) fn own_bookie(bookie: Arc<Storage>, forecast: Arc<DiskForecast>) -> impl Fn() -> Vec<Sample> + Send + Sync {
     let logs = Vec::from_iter(bookie.logs().into_iter().map(|log| (log, Window::default())));
     move || {
         let (mut all, mut recent, mut count, mut sum_us) = (log(&bookie.stats()), Vec::new(), 0, 0);
@@ -103,7 +75,7 @@ fn storage(
         let part = |name, value| Sample { name, kind: "", labels: vec![success()], value };
         all.push(part("bookie_journal_JOURNAL_SYNC_count", count as f64));
         all.push(part("bookie_journal_JOURNAL_SYNC_sum", sum_us as f64 / 1000.0));
-        if let Some(value) = spaces(&bookie).into_iter().map(|space| space.used_share() * 100.0).reduce(f64::max) {
+        if let Some(value) = forecast.used_percent() {
             all.push(Sample { value, ..Sample::gauge("bookie_ledger_dir_data_usage", 0) });
         }
         all.push(forecast.sample());

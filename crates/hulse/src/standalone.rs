@@ -202,16 +202,15 @@ impl Running {
             bookie_metrics: None,
             runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
         };
-        let log_samples = Arc::new(samples::embedded_bookie(Arc::clone(&storage.bookie), storage.disks.clone()));
-        let checked_samples = Arc::downgrade(&log_samples);
+        let disks = crate::capacity::DiskForecast::of_disks(&storage.bookie, &storage.disks);
+        let log_samples = samples::own_bookie(Arc::clone(&storage.bookie), disks.clone());
         let context = storage.context(serving, &budget, &offloading);
         let on_initialized = || {
             if is_real {
                 consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
             }
         };
-        let frontend =
-            Frontend::open(ports, deployment, serving, &budget, context, on_initialized, move || log_samples()).await;
+        let frontend = Frontend::open(ports, deployment, serving, &budget, context, on_initialized, log_samples).await;
         let frontend = match frontend {
             Ok(frontend) => frontend,
             Err(error) => {
@@ -219,11 +218,8 @@ impl Running {
                 return Err(error);
             }
         };
-        let write_metrics = move |page: &mut telemetry::Page| {
-            page.samples(&checked_samples.upgrade().map(|read| read()).unwrap_or_default())
-        };
         let read_only = &conditions::list::STANDALONE_READ_ONLY;
-        crate::monitoring::check_bookie(&frontend.monitor, BOOKIE, &storage.bookie, read_only, write_metrics);
+        crate::monitoring::storage::check_disks(&frontend.monitor, BOOKIE, &storage.bookie, disks, read_only);
 
         let (bookie, access) = (Arc::clone(&storage.bookie), Arc::clone(&storage.access));
         let log_end_tracker = runtime::spawn(

@@ -42,6 +42,7 @@ pub(crate) struct Slot {
     pub(crate) instance: Mutex<Option<Instance>>,
     /// Why there is no instance yet.
     error: Mutex<String>,
+    pub(crate) exceptions: conditions::Recent<u64>,
 }
 
 impl Code {
@@ -56,6 +57,7 @@ impl Slot {
             order: watch::Sender::new(Order::Run(code)),
             instance: Mutex::default(),
             error: Mutex::default(),
+            exceptions: conditions::Recent::default(),
         })
     }
 

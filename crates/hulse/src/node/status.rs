@@ -43,6 +43,15 @@ pub(super) async fn print(catalog: &Catalog, bookies: &RemoteBookies) -> Result<
     Status::read(catalog, bookies).await?.print(catalog).await
 }
 
+/// Returns the conditions that [`print`] shows, for nodes without TLS.
+#[cfg(test)]
+pub(crate) async fn findings(store: &std::sync::Arc<dyn metadata::MetadataStore>) -> Result<Findings, AnyError> {
+    let catalog = super::catalog(store);
+    let runtime = tokio::runtime::Handle::current();
+    let bookies = RemoteBookies::new(store.clone(), catalog.root.clone(), Default::default(), runtime);
+    Ok(Status::read(&catalog, &bookies).await?.diagnose(&catalog, &Member::all(&catalog).await?).await?.1)
+}
+
 pub(super) async fn wait(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
     let (mut shown, mut shown_at, mut most) = (String::new(), None, (0, clock::now()));
     loop {

@@ -14,6 +14,7 @@ use std::panic::{AssertUnwindSafe, Location, resume_unwind};
 pub(super) use std::time::Duration;
 
 use authentication::signing::SigningKey;
+pub(super) use conditions::list;
 pub(super) use disk::simulated::Speed;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;

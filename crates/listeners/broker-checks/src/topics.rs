@@ -14,8 +14,13 @@ use tokio::time::Instant;
 const MAX_UNSHARED_TOPICS: usize = 2000;
 const REUSE_PER_TOPIC: Duration = Duration::from_micros(200);
 
+/// Every failover delays some writes, so they count only if each check for this long has found some.
+const SLOW_WRITES_PATIENCE: Duration = Duration::from_secs(300);
+
 pub(crate) struct Topics {
     broker: Broker,
+    /// The topics that had slow writes at the last check, and since when.
+    slow_since: BTreeMap<String, Instant>,
     /// The last result, and until when it is used.
     reused: Option<(Findings, Instant)>,
 }
@@ -35,7 +40,7 @@ pub fn is_internal(topic: &TopicName) -> bool {
 
 impl Topics {
     pub(crate) fn new(broker: Broker) -> Self {
-        Self { broker, reused: None }
+        Self { broker, slow_since: BTreeMap::new(), reused: None }
     }
 }
 
@@ -49,6 +54,7 @@ impl Check for Topics {
         let closed = self.broker.closed_topics().backlog_metrics().await.into_iter();
         let mut closed = BTreeMap::from_iter(closed.map(|metrics| (metrics.topic.clone(), metrics)));
         let (mut count, mut large) = (closed.len(), LargeBacklogs::default());
+        let mut slow_since = BTreeMap::new();
         for batch in collector.open_topics().await {
             count += batch.count();
             for (figures, metrics) in collector.summaries_of(batch).await {
@@ -57,9 +63,17 @@ impl Check for Topics {
                 if let Some(metrics) = metrics.filter(|_| !is_internal(&figures.topic)) {
                     judge_topic(found, &metrics);
                     large.add(figures, &metrics);
+                    if metrics.storage.as_ref().is_some_and(|storage| storage.has_slow_writes()) {
+                        let since = self.slow_since.get(&metrics.topic).copied();
+                        slow_since.insert(metrics.topic, since.unwrap_or_else(Instant::now));
+                    }
                 }
             }
         }
+        for (topic, since) in &slow_since {
+            found.judge(&list::SLOW_WRITES, (since.elapsed() >= SLOW_WRITES_PATIENCE).into(), &[("topic", topic)]);
+        }
+        self.slow_since = slow_since;
         for metrics in closed.values() {
             judge_topic(found, metrics);
             for one in &metrics.subscription_metrics {

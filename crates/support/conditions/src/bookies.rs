@@ -1,4 +1,4 @@
-//! Judges a bookie by its metrics page, which those of Hulse and of BookKeeper both have.
+//! Judges a bookie in another process by its metrics page, which those of Hulse and of BookKeeper both have.
 
 use std::time::Duration;
 

@@ -70,8 +70,6 @@ pub enum Evaluation {
     OnRequest,
     /// `hulse node status`, which compares the nodes.
     NodeStatus,
-    /// Only Prometheus, which has the history of the metrics.
-    Prometheus,
 }
 
 impl Condition {

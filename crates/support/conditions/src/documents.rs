@@ -92,8 +92,7 @@ fn rule(condition: &Condition, severity: Severity) -> Option<String> {
         "value" => value_template(condition.unit).to_owned(),
         // Only `hulse_condition` has these labels.
         "bookie" | "broker" | "server" if condition.query.is_some() => "{{ $labels.instance }}".to_owned(),
-        "remoteCluster" => "{{ $labels.remote_cluster }}".to_owned(),
-        label => format!("{{{{ $labels.{label} }}}}"),
+        key => format!("{{{{ $labels.{} }}}}", LABELS.iter().find(|names| names.0 == key).map_or(key, |names| names.1)),
     });
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     Some(format!(
@@ -133,6 +132,7 @@ fn runbook(condition: &Condition) -> String {
         "value" => "N".to_owned(),
         "remoteCluster" => "CLUSTER".to_owned(),
         "broker" | "bookie" => "SERVER".to_owned(),
+        "authMethod" => "METHOD".to_owned(),
         "fqfn" => "NAME".to_owned(),
         label => label.to_uppercase(),
     });
@@ -148,7 +148,6 @@ fn runbook(condition: &Condition) -> String {
         Evaluation::Always => "",
         Evaluation::OnRequest => " A broker evaluates it on request, so it is not in the log.",
         Evaluation::NodeStatus => " Only `hulse node status` shows it.",
-        Evaluation::Prometheus => " Only Prometheus evaluates it.",
     };
     let details = condition.details.map_or_else(String::new, |page| format!(" See the [details](../{page})."));
     let Condition { name, effect, cure, .. } = condition;

@@ -16,7 +16,8 @@
 //! # Adding a condition
 //!
 //! Add it to a module of [`list`], and call [`Findings::judge`] from a check. Then run the tests of this crate with
-//! `WRITE_DOCS=1`, which writes `alerts.yaml` and `docs/operating/runbooks.md`.
+//! `WRITE_DOCS=1`, which writes `alerts.yaml` and `docs/operating/runbooks.md`. They also require a test that causes
+//! and cures it: a script that calls `cures`, or an end-to-end test that uses `curing`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -29,8 +30,10 @@ pub mod list;
 mod log;
 mod metrics;
 mod monitor;
+mod recent;
 
 pub use self::bookies::{BookieFigures, judge_disk};
 pub use self::condition::{Condition, Evaluation, Severity, Threshold, Unit, has_enough_samples, roughly};
 pub use self::findings::{Case, Findings};
 pub use self::monitor::{Check, Monitor};
+pub use self::recent::Recent;

@@ -33,7 +33,6 @@ const SERVER: Condition = Condition {
     warns_in_log: false,
 };
 const ON_REQUEST: Condition = Condition { evaluation: Evaluation::OnRequest, ..SERVER };
-const PROMETHEUS: Condition = Condition { evaluation: Evaluation::Prometheus, ..SERVER };
 
 /// The conditions of one module.
 pub struct Group {

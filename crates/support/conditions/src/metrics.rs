@@ -7,14 +7,17 @@ use crate::{Findings, Severity, list};
 pub(crate) const CONDITION: &str = "hulse_condition";
 
 /// The labels that the subjects of a [`Monitor`](crate::Monitor) can have, in JSON and in the metric.
-pub(crate) const LABELS: [(&str, &str); 13] = [
+pub(crate) const LABELS: &[(&str, &str)] = &[
+    ("authMethod", "auth_method"),
     ("bookie", "bookie"),
     ("broker", "broker"),
+    ("bundle", "bundle"),
     ("check", "check"),
     ("file", "file"),
     ("fqfn", "fqfn"),
     ("kind", "kind"),
     ("member", "member"),
+    ("peer", "peer"),
     ("remoteCluster", "remote_cluster"),
     ("resource", "resource"),
     ("server", "server"),

@@ -166,6 +166,11 @@ impl Process {
         World::entered().scheduler.lock().set_status(self, Status::Running);
     }
 
+    /// Sets the wall clock of the process so far ahead of the true time.
+    pub fn set_clock_ahead(self, time: Duration) {
+        World::entered().scheduler.lock().processes[self.0].clock_ahead = time;
+    }
+
     /// Returns the name of each task that has not ended.
     pub fn tasks(self) -> Vec<&'static str> {
         World::entered().scheduler.lock().tasks_of(self)
@@ -201,7 +206,7 @@ impl World {
 
     /// The wall-clock time since 1970.
     pub(crate) fn unix(&self) -> Duration {
-        UNIX_START + self.skipped() + self.elapsed()
+        UNIX_START + self.skipped() + self.elapsed() + self.with_running(|process| process.clock_ahead)
     }
 
     /// The process whose code is running.

@@ -18,7 +18,7 @@ pub struct LatencyCounts {
 }
 
 /// Keeps earlier readings of a histogram that only grows, so that quantiles can describe the time since then.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Window<T> {
     /// Oldest first, at most two.
     readings: Mutex<Vec<(Duration, T)>>,
@@ -32,6 +32,10 @@ impl LatencyCounts {
             family.get_metric().iter().for_each(|series| sum.add(series.get_histogram()));
         }
         sum
+    }
+
+    pub fn count(&self) -> u64 {
+        self.count
     }
 
     /// Returns the bound in seconds of the bucket that holds a quantile of the durations after `earlier`, or `None` if
@@ -54,9 +58,23 @@ impl LatencyCounts {
     }
 }
 
-impl<T: Clone + Default> Window<T> {
+impl<T> Default for Window<T> {
+    fn default() -> Self {
+        Self { readings: Mutex::default() }
+    }
+}
+
+impl<T: Clone> Window<T> {
     /// Returns the reading to subtract from `current`, which is the default at first. `now` is on a monotonic clock.
-    pub fn earlier(&self, now: Duration, current: &T) -> T {
+    pub fn earlier(&self, now: Duration, current: &T) -> T
+    where
+        T: Default,
+    {
+        self.earlier_with_age(now, current).map(|(_, reading)| reading).unwrap_or_default()
+    }
+
+    /// Like [`Self::earlier`], but returns `None` until a whole period has been observed.
+    pub fn earlier_with_age(&self, now: Duration, current: &T) -> Option<(Duration, T)> {
         let mut readings = self.readings.lock();
         if readings.last().is_none_or(|(taken, _)| now.saturating_sub(*taken) >= WINDOW) {
             if readings.len() == 2 {
@@ -64,7 +82,7 @@ impl<T: Clone + Default> Window<T> {
             }
             readings.push((now, current.clone()));
         }
-        if readings.len() == 2 { readings[0].1.clone() } else { T::default() }
+        (readings.len() == 2).then(|| (now.saturating_sub(readings[0].0), readings[0].1.clone()))
     }
 }
 

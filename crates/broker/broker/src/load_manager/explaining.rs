@@ -6,6 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress, iso};
 use leader_election::Role;
 use load_balancer::{Action, Decision, Reason};
+use runtime::clock::since_start;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -61,6 +62,9 @@ struct ExplainedBroker {
 struct ExplainedDecision {
     #[serde(skip_serializing_if = "Option::is_none")]
     time: Option<String>,
+    /// The same by [`since_start`].
+    #[serde(skip)]
+    at: Duration,
     action: &'static str,
     bundle: String,
     from: String,
@@ -100,6 +104,7 @@ impl From<&Decision> for ExplainedDecision {
         };
         Self {
             time: None,
+            at: since_start(),
             action,
             bundle: decision.bundle.clone(),
             from: decision.owner.clone(),
@@ -147,6 +152,21 @@ impl LoadManager {
             decisions: journal.counts.iter().map(count).collect(),
             relieved_brokers: journal.relieved_brokers,
         })
+    }
+
+    /// Returns the number of bundles that this broker has moved as the leader within `time`, of those that it remembers.
+    pub fn moves_within(&self, time: Duration) -> usize {
+        let counts =
+            |one: &&ExplainedDecision| one.to.is_some() && one.error.is_none() && one.at + time > since_start();
+        self.view.get().map_or(0, |view| view.journal.lock().recent.iter().filter(counts).count())
+    }
+
+    /// Returns the bytes a second that each broker receives. Only a leader that balances follows the reports, so on
+    /// other brokers the result is empty.
+    pub fn throughputs_in(&self) -> Vec<f64> {
+        let is_following = self.role() == Role::Leader && self.settings.current().load_balancing.is_enabled;
+        let Some(view) = self.view.get().filter(|_| is_following) else { return Vec::new() };
+        view.balancer.lock().reports().map(|(_, report)| report.msg_throughput_in).collect()
     }
 
     /// Explains the load of the cluster.

@@ -75,6 +75,11 @@ impl ReadRate {
 }
 
 impl StorageMetrics {
+    /// Whether a write took more than a second.
+    pub fn has_slow_writes(&self) -> bool {
+        self.write_latency_us.counts[LATENCY_US.len()] > 0
+    }
+
     /// Adds another topic.
     pub fn merge(&mut self, other: &Self) {
         self.write_latency_us.merge(&other.write_latency_us);

@@ -32,7 +32,7 @@ pub struct TopicSummary {
     pub consumers: u64,
     pub replicators: u64,
     pub replication_backlog: u64,
-    /// Whether a compaction has failed or messages may be lost. It is for the alerts of a single topic; sums leave it out.
+    /// Whether a condition other than a backlog may be open, such as a failed compaction. Sums leave it out.
     #[serde(skip)]
     pub has_fault: bool,
 }
@@ -95,6 +95,7 @@ impl Topic {
             replication_backlog: replicators.values().map(|one| one.replication_backlog).sum(),
             has_fault: self.followers.compaction.has_failed()
                 || self.ledger.has_recent_loss(now)
+                || self.meters.storage.last().is_some_and(|last| last.has_slow_writes())
                 || DeadLetters::of(self).unread() > 0
                 || self.maintenance.longest_delay.beyond(self.policies.message_ttl, now.unix_ms).is_some(),
             ..TopicSummary::default()

@@ -1,6 +1,7 @@
 //! A server of a script: its clients, its operator and its faults.
 
 mod damage;
+mod health;
 mod usage;
 
 use std::cell::{Cell, RefCell};
@@ -80,8 +81,20 @@ pub(super) async fn stop_all() {
 
 /// The process and its machine.
 impl Server {
+    /// Adds a node to the cluster of this one, on a machine with this address.
+    pub(crate) async fn add_node(&self, host: [u8; 4], settings: &str) -> Server {
+        let SimulatedMachine { store, objects, .. } = self.0.node.machine();
+        let node = Server::launch_at(host.into(), "node", &format!("{NODE_KEYS} {settings}"), &store.0, &objects);
+        node.until_ready().await;
+        node
+    }
+
     fn launch(command: &str, settings: &str, store: &MemoryStore, objects: &Objects) -> Server {
         let host = IpAddr::from([127, 0, 1, SERVERS.with_borrow(Vec::len) as u8 + 1]);
+        Server::launch_at(host, command, settings, store, objects)
+    }
+
+    fn launch_at(host: IpAddr, command: &str, settings: &str, store: &MemoryStore, objects: &Objects) -> Server {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = format!("--data-dir={}", folder.path().join("data").display());
         let key = |word: &str| word.split('=').next().map(str::to_owned);
@@ -111,7 +124,7 @@ impl Server {
         .await;
     }
 
-    pub(super) fn node(&self) -> Node {
+    pub(in crate::simulation) fn node(&self) -> Node {
         self.0.node.clone()
     }
 

@@ -6,7 +6,8 @@ use super::*;
 conditions! {
     UNBALANCED = Condition {
         name: "HulseBrokersUnbalanced",
-        summary: "the busiest broker of {cluster} receives {value} of the average",
+        summary: "the busiest broker receives {value} of the average",
+        query_summary: Some("the busiest broker of {cluster} receives {value} of the average"),
         unit: Unit::Share,
         warning: above(1.2, HOUR),
         effect: "It will reach its limits before the others.",
@@ -17,19 +18,20 @@ conditions! {
             "(max by (cluster) (pulsar_broker_throughput_in and on (cluster, instance) hulse_lb_leader) > 10e6)
             / avg by (cluster) (pulsar_broker_throughput_in) > LIMIT",
         ),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     BUNDLES_MOVE = Condition {
         name: "HulseBundlesMoveOften",
-        summary: "the balancer of {cluster} moved {value} bundles in a day",
+        summary: "the balancer moved {value} bundles in a day",
+        query_summary: Some("the balancer of {cluster} moved {value} bundles in a day"),
         warning: above(10.0, HOUR),
         effect: "Each move makes clients reconnect.",
         cure: "`hulse admin brokers load` lists the moves with their reasons. Give busy topics more partitions, so \
-            that their load can be spread evenly.",
+            that their load can be spread evenly. A move counts for a day.",
         details: Some("clusters/load-balancing.md"),
         query: Some("sum by (cluster) (increase(pulsar_lb_unload_bundle_total[1d])) > LIMIT"),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     BUNDLE_HOT = Condition {
@@ -38,7 +40,7 @@ conditions! {
         unit: Unit::Share,
         warning: above(0.25, 30 * MINUTE),
         critical: above(0.5, 30 * MINUTE),
-        effect: "Moving so large a bundle only moves the overload. This alert needs \
+        effect: "Moving so large a bundle only moves the overload. This condition needs \
             `exposeBundlesMetricsInPrometheus=true`.",
         cure: "Split it with `hulse admin namespaces split-bundle`. If one topic causes the load, give it more \
             partitions.",
@@ -47,6 +49,6 @@ conditions! {
             "pulsar_bundle_msg_throughput_in / on (cluster, instance) group_left () (pulsar_broker_throughput_in > 10e6) > LIMIT
             and on (cluster, instance) hulse_lb_leader",
         ),
-        ..PROMETHEUS
+        ..SERVER
     };
 }

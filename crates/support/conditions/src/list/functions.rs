@@ -26,7 +26,8 @@ conditions! {
 
     FUNCTION_ERRORS = Condition {
         name: "HulseFunctionErrors",
-        summary: "the function {fqfn} fails {value} times a second",
+        summary: "the {kind} {fqfn} fails {value} times a second",
+        query_summary: Some("the function {fqfn} fails {value} times a second"),
         warning: above(10.0, MINUTE),
         effect: "Its input is not processed.",
         cure: "Read the latest exceptions with `hulse admin functions status`, then fix the function or its input.",
@@ -34,6 +35,6 @@ conditions! {
             "sum by (cluster, fqfn)
             (rate(pulsar_function_user_exceptions_total[5m]) + rate(pulsar_function_system_exceptions_total[5m])) > LIMIT",
         ),
-        ..PROMETHEUS
+        ..SERVER
     };
 }

@@ -41,7 +41,7 @@ conditions! {
 
     READ_P99 = Condition {
         name: "HulseReadLatencyP99High",
-        summary: "1 % of the reads from storage on {broker} take over {value}",
+        summary: "1 % of the reads from storage on {broker} take about {value} or longer",
         unit: Unit::Seconds,
         warning: above(0.02, 5 * MINUTE),
         critical: above(0.1, 5 * MINUTE),
@@ -52,12 +52,12 @@ conditions! {
             "histogram_quantile(0.99, sum by (cluster, instance, le) (rate(hulse_read_latency_seconds_bucket[5m]))) > LIMIT
             and on (cluster, instance) sum by (cluster, instance) (rate(hulse_read_latency_seconds_count[5m])) * 60 >= 100",
         ),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     METADATA_P99 = Condition {
         name: "HulseMetadataLatencyHigh",
-        summary: "1 % of the metadata calls of {server} take over {value}",
+        summary: "1 % of the metadata calls of {server} take about {value} or longer",
         unit: Unit::Seconds,
         warning: above(0.5, MINUTE),
         effect: "Topics open and move slowly, and the session may expire.",
@@ -66,7 +66,7 @@ conditions! {
             "histogram_quantile(0.99, sum by (cluster, instance, le) (rate(hulse_metadata_latency_seconds_bucket[5m]))) > LIMIT
             and on (cluster, instance) sum by (cluster, instance) (rate(hulse_metadata_latency_seconds_count[5m])) * 60 >= 100",
         ),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     // The metric counts the writes of the last statistics window. It is not a counter.
@@ -74,11 +74,11 @@ conditions! {
         name: "HulseWritesOverOneSecond",
         summary: "writes to {topic} keep taking more than a second",
         critical: after(HOUR),
-        effect: "Producers are likely to time out.",
+        effect: "Producers are likely to time out. The server shows this once it has lasted five minutes.",
         cure: "Find the topic's bookies with `hulse admin topics stats-internal`, and check their disks and network. \
             On a standalone server, check its disk.",
         query: Some("sum by (cluster, namespace, topic) (pulsar_storage_write_latency_overflow) > 0"),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     BOOKIE_ADD = Condition {
@@ -122,8 +122,8 @@ conditions! {
         cure: "Check the disk for errors, for throttling by its provider and for other users, or move \
             `journalDirectories` to a faster disk.",
         query: Some(
-            r#"bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > LIMIT
-            and on (cluster, instance) rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100"#,
+            r#"bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > LIMIT and on (cluster, instance)
+            (rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) or rate(hulse_log_entries_total[5m])) * 60 >= 100"#,
         ),
         ..SERVER
     };

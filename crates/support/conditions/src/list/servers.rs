@@ -20,6 +20,17 @@ conditions! {
         ..ON_REQUEST
     };
 
+    PEER_UNREACHABLE = Condition {
+        name: "HulsePeerUnreachable",
+        summary: "{broker} cannot connect to the broker {peer}",
+        warning: after(MINUTE),
+        effect: "Both are registered, but requests for the other's topics, groups and sessions fail. A broker tries \
+            nine others a minute.",
+        cure: "Restore the network between the two. Check that the other's name has its present address, and with \
+            TLS that its certificate is trusted.",
+        ..SERVER
+    };
+
     CHECK_FAILED = Condition {
         name: "HulseCheckFailed",
         summary: "{server} cannot check {check}",
@@ -37,7 +48,7 @@ conditions! {
         critical: within(3 * DAY, 5 * MINUTE),
         effect: "New connections that need it will then fail. A certificate counts only in the last fifth of its \
             lifetime, so one that is renewed automatically raises no alert.",
-        cure: "Replace the file and its key. The server reloads them within five minutes by default, and logs why if \
+        cure: "Replace the file and its key. The server reloads them within seconds, and logs why if \
             it cannot.",
         details: Some("security/tls.md"),
         warns_in_log: true,
@@ -49,8 +60,7 @@ conditions! {
         summary: "the certificate {file} of {server} has expired",
         critical: after(MINUTE),
         effect: "New connections that need it fail. If it is that of a bookie, brokers cannot store messages there.",
-        cure: "Replace the file and its key. The server reloads them within five minutes by default, and at once if \
-            you restart it.",
+        cure: "Replace the file and its key. The server reloads them within seconds.",
         details: Some("security/tls.md"),
         warns_in_log: true,
         ..SERVER
@@ -58,14 +68,14 @@ conditions! {
 
     AUTHENTICATION = Condition {
         name: "HulseAuthenticationFailures",
-        summary: "{value} authentications a second fail with the method {auth_method}",
+        summary: "{value} authentications a second fail with the method {authMethod}",
         warning: above(1.0, 5 * MINUTE),
         effect: "A client retries with wrong or expired credentials, or somebody guesses them.",
         cure: "The log lines `authentication failed` name the peer and the reason. Renew the credentials, or block the \
             peer.",
         details: Some("operating/troubleshooting.md#authentication-and-authorization-failures"),
         query: Some("sum by (cluster, auth_method) (rate(pulsar_authentication_failures_total[5m])) > LIMIT"),
-        ..PROMETHEUS
+        ..SERVER
     };
 
     NOT_FINALIZED = Condition {

@@ -39,6 +39,7 @@ pub(super) struct Scheduler {
 pub(crate) struct ProcessState {
     pub(super) host: IpAddr,
     pub(super) status: Status,
+    pub(super) clock_ahead: Duration,
     pub(crate) is_serving: bool,
 }
 
@@ -88,7 +89,12 @@ impl Scheduler {
     }
 
     pub(super) fn add_process(&mut self, host: IpAddr) -> Process {
-        self.processes.push(ProcessState { host, status: Status::Running, is_serving: false });
+        self.processes.push(ProcessState {
+            host,
+            status: Status::Running,
+            clock_ahead: Duration::ZERO,
+            is_serving: false,
+        });
         Process(self.processes.len() - 1)
     }
 
