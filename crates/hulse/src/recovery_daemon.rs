@@ -19,15 +19,12 @@ use ledger::directory::RemoteBookies;
 use ledger::placement::{Minimum, Policy};
 use ledger::remote::RemoteConfig;
 use metadata::{Expected, MetadataStore};
-use runtime::{TaskKind, random};
+use runtime::{BackgroundJob, TaskKind, random};
 use tokio::runtime::Handle;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 /// The interval between scans of all ledger metadata while a bookie is being decommissioned.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The delay before a failed release of ledger locks is retried.
-const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Builds the daemon's settings from the keys. `id` is the id of the bookie with this configuration, and `host` is the
 /// holder name that is written into ledger locks.
@@ -128,9 +125,9 @@ impl BookieRemoval for BookieDecommissioner {
             }
             // Retry until the locks are released; otherwise no other worker could repair these ledgers while this
             // process runs.
-            while let Err(error) = locks.release_all().await {
-                debug!(%error, "cannot release ledger locks; retrying");
-                tokio::time::sleep(RELEASE_RETRY_DELAY).await;
+            let mut job = BackgroundJob::new("release the locks of ledgers");
+            while job.record(locks.release_all().await).is_none() {
+                job.back_off().await;
             }
         });
     }

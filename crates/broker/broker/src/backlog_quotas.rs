@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use runtime::{TaskKind, clock};
-use tokio::time::MissedTickBehavior;
+use runtime::{BackgroundJob, TaskKind, clock};
 use topics::Command;
 use topics::stats::QuotaChecks;
 
@@ -49,13 +48,11 @@ impl BacklogQuotaChecker {
 
     /// Runs the check periodically, until the shard that runs this task stops.
     async fn keep_checking_quotas(self: Arc<Self>, interval: Duration) {
-        let mut ticks = tokio::time::interval(interval);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The first tick completes immediately.
-        ticks.tick().await;
+        let mut job = BackgroundJob::new("check the backlog quotas");
         loop {
-            ticks.tick().await;
+            job.wait(interval).await;
             self.check_backlog_quotas().await;
+            job.succeeded();
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
 use parking_lot::RwLock;
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use topics::Command;
 
 use crate::serving::{Broker, limits};
@@ -102,8 +102,6 @@ impl DynamicSettings {
     }
 }
 
-const RELOAD_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
-
 impl Broker {
     /// Returns the current settings. Those that cannot change at run time are also in [`Self::config`].
     pub fn settings(&self) -> Arc<BrokerConfig> {
@@ -118,15 +116,17 @@ impl Broker {
         self.reload_settings().await?;
         let broker = self.clone();
         self.spawn_on(CONTROL_SHARD, TaskKind::Critical("dynamic settings"), move || async move {
+            let mut job = BackgroundJob::new("read the dynamic settings").urgent();
             while watch.next().await.is_some() {
                 // The settings include the superuser roles, so a change must not be dropped because the store did not
                 // answer.
-                while let Err(error) = broker.reload_settings().await {
-                    tracing::warn!(%error, "cannot read the dynamic settings; the current values stay in effect");
-                    if error.kind == BrokerErrorKind::InvalidArgument {
-                        break;
+                loop {
+                    let result = broker.reload_settings().await;
+                    job.record(result.as_ref());
+                    match result {
+                        Err(error) if error.kind != BrokerErrorKind::InvalidArgument => job.back_off().await,
+                        Ok(_) | Err(_) => break,
                     }
-                    tokio::time::sleep(RELOAD_RETRY_DELAY).await;
                 }
             }
         });

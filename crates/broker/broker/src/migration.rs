@@ -8,7 +8,7 @@ use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use futures_util::{StreamExt, stream};
 use policies::{ClusterPolicies, ClusterUrl, Policies};
 use pulsar_proto::TopicName;
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use tenancy::Tenancy;
 use topics::{Command, TopicRequest};
 
@@ -92,11 +92,10 @@ impl Migration {
 
     async fn keep_checking_migration(self: Arc<Self>, interval: Duration) {
         let mut target = None;
+        let mut job = BackgroundJob::new("migrate all topics to the other cluster").urgent();
         loop {
-            if let Err(error) = self.check_migration(&mut target).await {
-                tracing::warn!(%error, "cannot migrate all topics to the other cluster, trying again");
-            }
-            tokio::time::sleep(interval).await;
+            job.record(self.check_migration(&mut target).await);
+            job.wait(interval).await;
         }
     }
 

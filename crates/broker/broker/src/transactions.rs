@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
-use runtime::{HashMap, HashSet, TaskKind};
+use runtime::{BackgroundJob, HashMap, HashSet, TaskKind};
 use tenancy::{Owner, Tenancy};
 use tenant_budget::{Account, NO_TENANT, Purpose};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -222,16 +222,18 @@ impl Transactions {
     /// stops.
     async fn supervise_coordinators(self: Arc<Self>) {
         let mut rounds = 0u64;
+        let mut job = BackgroundJob::new("start a transaction coordinator").urgent();
         loop {
             if rounds.is_multiple_of(RESUME_ROUNDS) {
                 let mut changes = self.store.watch(LOGS_PATH);
-                match self.resume_coordinators().await {
+                let resumed = self.resume_coordinators().await;
+                if !resumed.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::ServiceNotReady) {
+                    job.record(resumed.as_ref());
+                }
+                match resumed {
                     // No other broker creates a log for a standalone broker, so wait until a coordinator starts here.
                     Ok(0) if self.config.initializes_cluster => self.started.notified().await,
                     Ok(0) => drop(tokio::time::timeout(UNUSED_INTERVAL, changes.next()).await),
-                    Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
-                        tracing::warn!(%error, "cannot start a transaction coordinator, retrying");
-                    }
                     Ok(_) | Err(_) => {}
                 }
             }
@@ -241,7 +243,7 @@ impl Transactions {
             if !oldest.is_empty() {
                 self.shards.all().iter().for_each(|shard| shard.post(Command::OldestTransactions(oldest.clone())));
             }
-            tokio::time::sleep(LOW_WATER_MARK_INTERVAL).await;
+            job.wait(LOW_WATER_MARK_INTERVAL).await;
         }
     }
 

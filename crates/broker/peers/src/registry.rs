@@ -8,16 +8,16 @@ use bytes::Bytes;
 use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
 use parking_lot::Mutex;
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::legacy;
 use crate::member::{Member, Record};
 
 /// Delay between attempts to register after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps this broker's node in the store until it is withdrawn or dropped.
 pub struct Registration {
@@ -162,7 +162,7 @@ impl Registration {
         // The task ends only by this abort or by a panic, which its thread has already reported.
         let _ = (&mut self.task).await;
         // A node that is not deleted here disappears with the session.
-        let _ = timeout(RETRY_DELAY, self.store.delete(&self.path, Expected::Any)).await;
+        let _ = timeout(DELETE_TIMEOUT, self.store.delete(&self.path, Expected::Any)).await;
     }
 }
 
@@ -180,6 +180,7 @@ async fn keep_registered(
     (mut node, mut session): (Watch, SessionWatch),
     mut is_settled: bool,
 ) {
+    let mut job = BackgroundJob::new("register for calls between brokers");
     loop {
         if is_settled {
             // Both branches are cancel-safe, and lead to the same check.
@@ -188,15 +189,13 @@ async fn keep_registered(
                 event = node.next() => if event.is_none() { return },
             }
         } else {
-            sleep(RETRY_DELAY).await;
+            job.back_off().await;
         }
         // The node of an expired session is left alone: the watch reports when it disappears.
-        is_settled = match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
-            Ok(_) | Err(MetadataError::BadVersion { .. }) => true,
-            Err(error) => {
-                debug!(path, %error, "cannot register this broker for calls between brokers, will try again");
-                false
-            }
-        };
+        match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
+            Ok(_) | Err(MetadataError::BadVersion { .. }) => job.succeeded(),
+            Err(error) => job.failed(&error),
+        }
+        is_settled = !job.is_failing();
     }
 }

@@ -8,9 +8,10 @@ use client::{OutgoingMessage, Producer, ProducerAccessMode, ProducerOptions};
 use function_model::InstanceName;
 use http_client::{Method, StatusCode};
 use pulsar_proto::TopicName;
+use runtime::BackgroundJob;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info};
+use tracing::info;
 
 use crate::RETRY_DELAY;
 use crate::http::{Body, topic_path};
@@ -74,6 +75,7 @@ impl Member {
         let (mut leader, mut tables, mut peers) =
             (self.leader.subscribe(), self.logs.tables.subscribe(), self.peers.subscribe());
         let mut uncompacted = 0;
+        let mut job = BackgroundJob::new("assign the instances of functions");
         loop {
             let mut writers = self.writers.lock().await;
             if !self.is_leader() {
@@ -82,15 +84,16 @@ impl Member {
                 match self.schedule(&mut writers).await {
                     Ok(written) => uncompacted += written,
                     Err(refusal) => {
-                        debug!(reason = refusal.reason, "cannot assign instances; retrying");
+                        job.failed(&refusal.reason);
                         *writers = None;
                         drop(writers);
-                        sleep(RETRY_DELAY).await;
+                        job.back_off().await;
                         continue;
                     }
                 }
             }
             drop(writers);
+            job.succeeded();
             let compaction = topic_path(&self.worker.settings.assignments_topic, "/compaction");
             if uncompacted >= COMPACTION_MESSAGES
                 && self.worker.admin(Method::PUT, &compaction, Body::default()).await.is_ok()

@@ -11,7 +11,7 @@ use std::time::Duration;
 use function_model::FunctionName;
 use function_model::proto::{FunctionDetails, SubscriptionPosition};
 use pulsar_proto::TopicName;
-use runtime::HashSet;
+use runtime::{BackgroundJob, HashSet};
 use tracing::debug;
 
 use crate::api::topics::{matching_inputs, unsubscribe};
@@ -31,7 +31,9 @@ impl Member {
     pub(crate) async fn follow_patterns(self: Arc<Self>) {
         let mut tables = self.logs.tables.subscribe();
         let mut subscribed: BTreeMap<FunctionName, HashSet<TopicName>> = BTreeMap::new();
+        let mut job = BackgroundJob::new("list the inputs of functions");
         loop {
+            let mut result = Ok(());
             let functions: Vec<Arc<Function>> = tables
                 .borrow_and_update()
                 .functions
@@ -45,13 +47,14 @@ impl Member {
                     let known = before.remove(&function.name).unwrap_or_default();
                     let found =
                         self.subscribe_to_new(function, &known).await.inspect_err(|Refusal { reason, .. }| {
-                            debug!(function = %function.name, reason, "cannot list the inputs; retrying");
+                            result = Err(format!("{}: {reason}", function.name));
                         });
                     subscribed.insert(function.name.clone(), found.unwrap_or(known));
                 }
             }
+            job.record(result);
             if !functions.is_empty() {
-                tokio::time::sleep(INTERVAL).await;
+                job.wait(INTERVAL).await;
             } else if tables.changed().await.is_err() {
                 return;
             }

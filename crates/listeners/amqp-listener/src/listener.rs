@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use authentication::Authenticator;
 use broker::api::{Broker, NamespaceName, TenantBudget};
@@ -14,9 +13,8 @@ use metadata::MetadataStore;
 use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
 use peers::Offer;
 use pulsar_proto::topic_name::decode_form;
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use telemetry::Sample;
-use tracing::warn;
 
 use crate::codec::Frames;
 use crate::connection;
@@ -30,9 +28,6 @@ pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
 
 /// RabbitMQ's default limit of a body.
 const MAX_BODY_BYTES: usize = 16 << 20;
-
-/// How long the listener waits before it tries again to read the stored virtual hosts.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// This is half of the connections that the HTTP server keeps for operators by default.
 const MAX_WAITING_REQUESTS: usize = 64;
@@ -103,10 +98,7 @@ impl AmqpListener {
         // Limits of queues hold also while no client is connected. The task ends with its shard at the latest.
         let opener = shared.clone();
         network.broker().spawn(TaskKind::Critical("opening AMQP virtual hosts"), move || async move {
-            while let Err(error) = opener.open_stored_vhosts().await {
-                warn!(error, "cannot read the AMQP declarations, trying again");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+            BackgroundJob::new("read the AMQP declarations").urgent().retry(|| opener.open_stored_vhosts()).await;
         });
         network.add_inspector(inspection::NAME, &shared);
         let callee = shared.clone();

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use broker::api::{TopicName, leader_epoch};
 use metadata::{Event, MetadataError, Watch};
-use runtime::TaskKind;
 use runtime::clock::unix_ms;
+use runtime::{BackgroundJob, TaskKind};
 use tokio::time::{sleep, timeout};
-use tracing::debug;
 
 use crate::Shared;
 
@@ -69,17 +68,18 @@ async fn follow(shared: Weak<Shared>, mut node: Watch, mut owners: Watch) {
     let is_move = |event: &Event| matches!(event, Event::Created { .. } | Event::Modified { .. } | Event::Resync);
     // Bundles may have been acquired before the watch began.
     let mut has_moved = true;
+    let mut job = BackgroundJob::new("follow the leader epoch of Kafka");
     while let Some(shared) = shared.upgrade() {
         while node.try_next().is_some() {}
         has_moved |= std::iter::from_fn(|| owners.try_next()).filter(is_move).count() > 0;
         let result =
             if has_moved && shared.leader_epoch.get() >= 0 { raise(&shared).await } else { read(&shared).await };
         drop(shared);
-        sleep(PAUSE).await;
-        if let Err(error) = result {
-            debug!(%error, "cannot follow the leader epoch, will try again");
+        if job.record(result).is_none() {
+            job.back_off().await;
             continue;
         }
+        sleep(PAUSE).await;
         // Both branches are cancel-safe, and the other watch is drained next.
         let event = runtime::select! {
             event = node.next() => event.map(|_| false),

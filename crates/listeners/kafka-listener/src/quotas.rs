@@ -13,8 +13,8 @@ use std::time::Duration;
 use metadata::Watch;
 use parking_lot::Mutex;
 use rate_limit::{Limit, Rate, Rates};
-use runtime::TaskKind;
 use runtime::clock::since_start;
+use runtime::{BackgroundJob, TaskKind};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -34,8 +34,6 @@ const MAX_THROTTLE: Duration = Duration::from_secs(20);
 
 /// The most limits that are kept only for their debt.
 const MAX_UNUSED_LIMITS: usize = 1024;
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Quotas {
@@ -199,16 +197,18 @@ async fn load(shared: &Shared) -> Result<Record, Refusal> {
 
 /// Loads the quotas now and after each change. The task ends with its shard.
 async fn follow(shared: Weak<Shared>, mut watch: Option<Watch>) {
+    let mut job = BackgroundJob::new("read the client quotas of Kafka");
     while let Some(shared) = shared.upgrade() {
         let loaded = load(&shared).await.map(drop);
         drop(shared);
+        job.record(loaded.as_ref().map_err(|refusal| &refusal.message));
         match loaded {
             Ok(()) => {}
             Err(Refusal { code: Code::KafkaStorageError, message }) => {
                 warn!(error = message, "cannot read the client quotas of Kafka; the last known ones apply");
             }
             Err(_) => {
-                tokio::time::sleep(RETRY_DELAY).await;
+                job.back_off().await;
                 continue;
             }
         }

@@ -21,9 +21,8 @@ use broker::coordinator::Coordinators;
 use kafka_protocol::protocol::StrBytes;
 use kafka_transactions::{Action, Caller, Granted, Request};
 use policies::acls::{Kind, Operation};
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use tokio::sync::{Notify, oneshot};
-use tracing::warn;
 
 pub(crate) use self::calls::answer_broker;
 use self::machine::{Command, Machine};
@@ -203,19 +202,18 @@ async fn send<T>(
 
 /// Keeps the coordinators of this broker running, so that transactions end even if no client returns for them.
 async fn supervise(shared: Weak<Shared>) {
+    let mut job = BackgroundJob::new("look for the logs of Kafka transactions").urgent();
     while let Some(shared) = shared.upgrade() {
-        match resume(&shared).await {
-            // No other broker creates a log for a standalone, so it needs no timer until a coordinator starts.
-            Ok(false) if shared.broker.config().initializes_cluster => {
-                shared.areas.transactions.started.notified().await
-            }
-            Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
-                warn!(%error, "cannot look for the logs of Kafka transactions, trying again");
-            }
-            Ok(_) | Err(_) => {}
+        let has_logs = match resume(&shared).await {
+            Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => None,
+            result => job.record(result),
+        };
+        // No other broker creates a log for a standalone, so it needs no timer until a coordinator starts.
+        if has_logs == Some(false) && shared.broker.config().initializes_cluster {
+            shared.areas.transactions.started.notified().await;
         }
         drop(shared);
-        tokio::time::sleep(RESUME_INTERVAL).await;
+        job.wait(RESUME_INTERVAL).await;
     }
 }
 

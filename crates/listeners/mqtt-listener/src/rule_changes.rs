@@ -15,8 +15,9 @@ use std::time::Duration;
 use broker::api::{BrokerError, BrokerErrorKind, Deleted, DeletingNodes, SubscriptionFlag, TopicName};
 use futures_util::future::try_join_all;
 use metadata::{Expected, MetadataStore};
+use runtime::BackgroundJob;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use crate::calls::{self, Request, RuleStep, SyncRules};
@@ -36,8 +37,6 @@ const SWITCHING_PATIENCE: Duration = Duration::from_secs(20);
 
 /// How long a broker leaves a step to the one that has begun the change.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Every message is compared with each rule.
 const MAX_RULES: usize = 256;
@@ -138,11 +137,9 @@ pub(crate) async fn follow(shared: &Arc<Shared>) {
     let store = &shared.rule_store;
     let watching = async {
         let mut changes = store.store.watch(NODE);
+        let mut job = BackgroundJob::new("read the mapping rules of MQTT");
         loop {
-            while let Err(error) = reload(shared).await {
-                debug!(%error, "cannot read MQTT's mapping rules, will try again");
-                sleep(RETRY_DELAY).await;
-            }
+            job.retry(|| reload(shared)).await;
             if changes.next().await.is_none() {
                 return;
             }
@@ -157,9 +154,8 @@ pub(crate) async fn follow(shared: &Arc<Shared>) {
             shared.partitions.here().for_each(|partition| drop(partition.checkpoint()));
             let keepers: Vec<_> = shared.partitions.here().map(|partition| partition.keeper.audience).collect();
             for audience in keepers.into_iter().chain([Audience::CONNECTIONS]) {
-                while router::discover(shared, audience).await.is_err() {
-                    sleep(RETRY_DELAY).await;
-                }
+                let mut job = BackgroundJob::new("find the topics of MQTT sessions");
+                job.retry(|| router::discover(shared, audience)).await;
             }
         }
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use metadata::{MetadataError, MetadataStore};
 use parking_lot::Mutex;
+use runtime::BackgroundJob;
 use runtime::net::TcpStream;
 use serde_json::Value;
 use thiserror::Error;
@@ -17,7 +18,6 @@ use tls::ClientTls;
 use tls::rustls::pki_types::ServerName;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
 
 use crate::link::Stream;
 use crate::liveness::BrokerLiveness;
@@ -274,23 +274,16 @@ impl Brokers {
     /// nodes with every load report.
     pub(crate) async fn poll_store(&self) {
         let Some(store) = &self.store else { return };
-        let mut was_read = true;
+        let mut job = BackgroundJob::new("read the list of brokers from the metadata store").urgent();
         loop {
-            let found = self.registered(&**store).await;
-            let is_read = found.is_ok();
-            match found {
-                Ok(found) => *self.known.lock() = found,
-                Err(error) if was_read => {
-                    warn!(%error, "cannot read the list of brokers from the metadata store; keeping the previous list")
-                }
-                Err(_) => {}
+            if let Some(found) = job.record(self.registered(&**store).await) {
+                *self.known.lock() = found;
             }
-            was_read = is_read;
             self.read.notify_waiters();
             sleep(READ_PAUSE).await;
             // Both branches only start the next read.
             runtime::select! {
-                _ = timeout(READ_EVERY, self.missed.notified()) => {}
+                _ = job.wait_or(READ_EVERY, self.missed.notified()) => {}
                 () = self.until_one_is_lost() => {}
             }
         }

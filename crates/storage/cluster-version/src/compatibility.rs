@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use metadata::{Event, MetadataStore, Watch};
-use tokio::time::sleep;
+use runtime::BackgroundJob;
 
 use crate::brokers::{Brokers, HULSE_BROKERS, PULSAR_BROKERS};
-use crate::stored::{NODE, RETRY_DELAY, stored};
+use crate::stored::{NODE, stored};
 use crate::{ClusterVersion, VersionError};
 
 /// What the other readers of this broker's data understand. Asking takes no lock.
@@ -95,11 +95,11 @@ impl Follower {
 
     /// Returns when the metadata store is closed.
     pub async fn run(mut self) {
+        let mut job = BackgroundJob::new("read the cluster version");
         while self.changed().await.is_some() {
-            while let Err(error) = self.refresh().await {
-                tracing::debug!(%error, "keeping the last known cluster version");
+            while job.record(self.refresh().await).is_none() {
                 self.compatibility.has_unknown_brokers.store(true, Relaxed);
-                sleep(RETRY_DELAY).await;
+                job.back_off().await;
             }
         }
     }

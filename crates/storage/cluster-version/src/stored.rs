@@ -10,7 +10,7 @@ use crate::version::{ClusterVersion, parse_release};
 /// Neither its name nor the form of its value may ever change, because every earlier release must find it.
 pub const NODE: &str = "/hulse/cluster-version-1";
 
-pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a process must not use a metadata store.
 #[derive(Debug, thiserror::Error)]

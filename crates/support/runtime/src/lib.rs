@@ -15,6 +15,7 @@
 //! | `rand::random`, `Uuid::new_v4` | [`random`] |
 //! | the hash maps of `std` | [`HashMap`], [`HashSet`] |
 //! | the TCP sockets of `std` and tokio | [`net`] |
+//! | a loop that sleeps, retries and logs its failures | [`BackgroundJob`] |
 //! | a delay that doubles | [`Backoff`], [`RetryTimer`] |
 //! | TCP keepalive, to notice a frozen peer | [`Heartbeat`], [`Cutoff`] |
 //!
@@ -42,6 +43,7 @@ pub mod clock;
 mod cutoff;
 mod hashing;
 mod heartbeat;
+mod jobs;
 pub mod net;
 pub mod random;
 #[cfg(simulation)]
@@ -55,6 +57,7 @@ pub use backoff::{Backoff, RetryTimer};
 pub use cutoff::{Cutoff, GuardedSocket};
 pub use hashing::{HashMap, HashSet, RandomState};
 pub use heartbeat::{Heartbeat, Liveness, Silence, probe};
+pub use jobs::{BackgroundJob, JobReport, job_reports};
 pub use spawning::{
     Task, blocking, blocking_future, spawn, spawn_in, spawn_local, spawn_local_in, spawn_on, spawn_with_result,
 };

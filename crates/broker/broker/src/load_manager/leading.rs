@@ -7,8 +7,9 @@ use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle, SplitAlgo
 use leader_election::{Election, Role};
 use load_balancer::{Action, Decision};
 use pulsar_proto::NamespaceName;
+use runtime::BackgroundJob;
 use tenancy::Tenancy;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::LoadManager;
 use crate::catalog::Catalog;
@@ -70,6 +71,7 @@ impl Rebalancer {
     /// Returns when this broker is no longer the leader. A move that has begun is completed first.
     async fn lead(&self) {
         let (mut last_round, mut has_split) = (Instant::now(), false);
+        let mut job = BackgroundJob::new("balance the load");
         while self.load_manager.role() == Role::Leader {
             let settings = self.settings.current();
             let config = &settings.load_balancing;
@@ -86,12 +88,8 @@ impl Rebalancer {
                 }
                 Ok::<(), BrokerError>(())
             };
-            if config.is_enabled
-                && let Err(error) = step.await
-            {
-                tracing::debug!(%error, "cannot read what load balancing needs; retrying");
-            }
-            sleep(config.reporting.min_interval).await;
+            job.record(if config.is_enabled { step.await } else { Ok(()) });
+            job.wait(config.reporting.min_interval).await;
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, Bundle, LoadReporting};
 use load_balancer::{BundleStats, LoadReport, ResourceUsage, namespace_of};
 use pulsar_proto::{NamespaceName, TopicName};
-use runtime::HashMap;
+use runtime::{BackgroundJob, HashMap};
 use tokio::time::Instant;
 use topics::stats::TopicTraffic;
 
@@ -59,9 +59,11 @@ impl LoadManager {
         let mut resources = LoadReport::clone(&registration.report());
         host.fill_in(&mut resources, &host, Duration::ZERO, &self.settings.current().load_balancing.reporting);
         let mut topics = 0;
+        let mut job = BackgroundJob::new("write the load report");
         loop {
             let settings = self.settings.current();
             let config = &settings.load_balancing;
+            // A failure must not shorten this pause, over which the rates are measured.
             tokio::time::sleep(config.reporting.min_interval.max(PAUSE_PER_TOPIC * topics)).await;
             if host_at.elapsed() >= config.reporting.host_interval {
                 let earlier = std::mem::replace(&mut host, probe());
@@ -79,12 +81,10 @@ impl LoadManager {
             let report = Arc::new(next.with_bundles(bundles.collect()));
             topics = u32::try_from(report.num_topics).unwrap_or(u32::MAX);
             *view.measured.lock() = report.clone();
-            if config.is_enabled && report.is_worth_writing(&written, written_at.elapsed(), config) {
-                match registration.write_report(report).await {
-                    Ok(()) => written_at = Instant::now(),
-                    // The loss of the store or of the registration is reported where it is noticed.
-                    Err(error) => tracing::debug!(%error, "cannot write the load report; retrying"),
-                }
+            if !config.is_enabled || !report.is_worth_writing(&written, written_at.elapsed(), config) {
+                job.succeeded();
+            } else if job.record(registration.write_report(report).await).is_some() {
+                written_at = Instant::now();
             }
         }
     }

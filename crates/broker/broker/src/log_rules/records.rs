@@ -12,7 +12,7 @@ use metadata::{Expected, MetadataStore, Node, Watch};
 use parking_lot::Mutex;
 use policies::log::{LogConfigs, LogRecord};
 use pulsar_proto::TopicName;
-use runtime::{Backoff, HashMap, TaskKind};
+use runtime::{BackgroundJob, HashMap, TaskKind};
 use tenancy::{Tenancy, metadata_error};
 use topics::Command;
 use uuid::Uuid;
@@ -179,8 +179,10 @@ impl LogRecords {
     }
 
     async fn follow(self: Arc<Self>, mut watch: Watch) {
+        let mut job = BackgroundJob::new("read changed Kafka configs");
         while let Some(event) = watch.next().await {
-            let (mut next, mut changed, mut backoff) = (Some(event), BTreeSet::new(), Backoff::from_millis(100, 5000));
+            let mut next = Some(event);
+            let mut changed = BTreeSet::new();
             loop {
                 while let Some(event) = next.take().or_else(|| watch.try_next()) {
                     match event.path() {
@@ -188,16 +190,17 @@ impl LogRecords {
                         None => changed.extend(self.in_effect.lock().by_id.keys().copied()),
                     }
                 }
+                let mut result = Ok(());
                 for id in std::mem::take(&mut changed) {
                     if let Err(error) = self.on_change(id).await {
-                        tracing::info!(%id, %error, "cannot read changed Kafka configs: their topic discards nothing for now");
+                        result = Err(format!("the topic {id} discards nothing for now: {error}"));
                         changed.insert(id);
                     }
                 }
-                if changed.is_empty() {
+                if job.record(result).is_some() {
                     break;
                 }
-                backoff.wait().await;
+                job.back_off().await;
             }
         }
     }

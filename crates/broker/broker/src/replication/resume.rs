@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use metadata::Watch;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
-use runtime::{Backoff, HashMap, TaskKind};
+use runtime::{BackgroundJob, Backoff, HashMap, TaskKind};
 use tenancy::Owner;
 use topics::TopicRequest;
 
@@ -49,6 +49,7 @@ impl Replication {
         let mut unowned_since = since_start();
         // Listing the namespaces reads all of them, so it is repeated only after a change.
         let mut listed: Option<(Vec<NamespaceName>, Watch)> = None;
+        let mut job = BackgroundJob::new("look for topics to replicate");
         loop {
             // Watch before checking, so that a cluster created after the check is noticed.
             let mut changes = self.tenancy.watch_below("/admin/clusters");
@@ -56,6 +57,7 @@ impl Replication {
             let is_remote = |cluster: &String| *cluster != self.config.cluster && cluster != "global";
             if self.tenancy.clusters().await.is_ok_and(|clusters| !clusters.iter().any(is_remote)) {
                 listed = None;
+                job.succeeded();
                 if changes.next().await.is_none() {
                     return;
                 }
@@ -79,11 +81,10 @@ impl Replication {
                 }
                 self.search_bundles(listed.as_ref().map_or(&[], |(names, _)| names), &searched).await
             };
-            match Box::pin(search).await {
-                Ok(current) => searched = current,
-                Err(error) => tracing::debug!(%error, "cannot look for topics to replicate, trying again"),
+            if let Some(current) = job.record(Box::pin(search).await) {
+                searched = current;
             }
-            tokio::time::sleep(INTERVAL).await;
+            job.wait(INTERVAL).await;
         }
     }
 

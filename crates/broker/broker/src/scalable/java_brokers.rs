@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use broker_types::{BrokerError, BrokerErrorKind, NO_MIXED_TRANSACTIONS};
-use runtime::Backoff;
+use runtime::BackgroundJob;
 
 use super::ScalableTopics;
 use crate::registration::REGISTRATIONS;
@@ -24,12 +24,10 @@ impl ScalableTopics {
 
     /// Keeps [`Self::is_beside_java`] current, until the metadata store is closed.
     pub(super) async fn follow_java_brokers(&self) {
-        let (mut changes, mut backoff) = (self.storage.metadata.watch(REGISTRATIONS), Backoff::from_millis(100, 2000));
+        let mut changes = self.storage.metadata.watch(REGISTRATIONS);
+        let mut job = BackgroundJob::new("look for Java brokers");
         loop {
-            let Ok(found) = self.has_java_brokers().await else {
-                backoff.wait().await;
-                continue;
-            };
+            let found = job.retry(|| self.has_java_brokers()).await;
             self.shards.all().iter().for_each(|shard| shard.is_beside_java.store(found, Ordering::Relaxed));
             if changes.next().await.is_none() {
                 return;

@@ -8,14 +8,13 @@ use managed_ledger::discarding::Reason;
 use metadata::Expected;
 use policies::Policies;
 use pulsar_proto::{NamespaceName, TopicName};
+use runtime::BackgroundJob;
 use scalable::group::{GroupKind, Presence};
 use scalable::{Layout, Load, Segment, SegmentId, Survey, overridden};
 use serde_json::{Value, json};
 use tenancy::metadata_error;
-use tokio::time::sleep;
 use topics::SubscriptionType;
 use topics::stats::StatsDetail;
-use tracing::debug;
 
 use super::ScalableTopics;
 use super::layouts::metadata_path;
@@ -73,20 +72,25 @@ impl ScalableTopics {
         let config = &self.config.scalable;
         let reporting = async {
             let mut reported = BTreeMap::new();
+            let mut job = BackgroundJob::new("report the load of segments");
             loop {
-                sleep(config.load_report_interval).await;
+                job.wait(config.load_report_interval).await;
                 reported = self.report_segment_loads(&reported).await;
+                job.succeeded();
             }
         };
         let electing = async {
+            let mut job = BackgroundJob::new("elect the controllers of scalable topics");
             loop {
-                // After a failure the next round tries again.
-                for topic in self.tenancy.all_scalable_names().await.unwrap_or_default() {
+                let topics = self.tenancy.all_scalable_names().await;
+                let mut result = topics.as_ref().map(|_| ()).map_err(ToString::to_string);
+                for topic in topics.unwrap_or_default() {
                     if let Err(error) = Box::pin(self.resume_change(&topic)).await {
-                        debug!(%topic, %error, "cannot elect a controller");
+                        result = Err(format!("{topic}: {error}"));
                     }
                 }
-                sleep(config.survey_interval).await;
+                job.record(result);
+                job.wait(config.survey_interval).await;
             }
         };
         if config.enabled {

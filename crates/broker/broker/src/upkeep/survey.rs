@@ -19,7 +19,7 @@ use metadata::{Event, Watch};
 use policies::Effective;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
-use runtime::{HashMap, HashSet};
+use runtime::{BackgroundJob, HashMap, HashSet};
 use tenancy::Owner;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
@@ -88,8 +88,9 @@ struct Assigning {
 impl Upkeep {
     pub(super) async fn keep_surveying(&self) {
         let (mut passes, mut assigning) = (HashMap::default(), None);
+        let mut job = BackgroundJob::new("look for unloaded topics");
         loop {
-            sleep(CHECK_INTERVAL).await;
+            job.wait(CHECK_INTERVAL).await;
             if self.registration.election.as_ref().is_some_and(|election| election.role() != Role::Leader) {
                 assigning = None;
             } else {
@@ -104,11 +105,13 @@ impl Upkeep {
             Box::pin(self.survey_changed()).await;
             let bundles = self.ownership.bundles().into_iter();
             let names = BTreeSet::from_iter(bundles.filter_map(|one| NamespaceName::parse(one.namespace()).ok()));
+            let mut result = Ok(());
             for name in names {
                 if let Err(error) = Box::pin(self.survey_bundles(&name, &mut passes)).await {
-                    debug!(namespace = %name, %error, "cannot look for unloaded topics, trying again");
+                    result = Err(format!("{name}: {error}"));
                 }
             }
+            job.record(result);
         }
     }
 

@@ -8,7 +8,7 @@ use broker_types::{Fullness, LimitedResource, TenantLimiter, TenantLimiters};
 use managed_ledger::Context;
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
-use runtime::{TaskKind, random};
+use runtime::{BackgroundJob, TaskKind, random};
 use tenancy::Tenancy;
 use tokio::task::AbortHandle;
 
@@ -207,11 +207,12 @@ impl<T> Drop for Counting<T> {
 }
 
 async fn keep_counting_topics(catalog: Arc<Catalog>, tenant: String, figure: Arc<Mutex<Option<u64>>>) {
+    let mut job = BackgroundJob::new("count the topics of a tenant").about(&tenant);
     loop {
         // After a failure the last count stays.
-        if let Ok(topics) = catalog.topics_of_tenant(&tenant).await {
+        if let Some(topics) = job.record(catalog.topics_of_tenant(&tenant).await) {
             *figure.lock() = Some(topics.into_values().sum());
         }
-        tokio::time::sleep(TOPIC_COUNT_INTERVAL).await;
+        job.wait(TOPIC_COUNT_INTERVAL).await;
     }
 }

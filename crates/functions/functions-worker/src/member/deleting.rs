@@ -6,8 +6,9 @@ use std::time::Duration;
 use broker::api::Deletion;
 use function_model::FunctionName;
 use function_runtime::Needs;
+use runtime::BackgroundJob;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::Member;
 use crate::RETRY_DELAY;
@@ -59,13 +60,15 @@ impl Member {
     /// Deletes the functions of deleted namespaces whenever this worker leads.
     pub(super) async fn follow_deletions(self: Arc<Self>) {
         let (mut watch, mut leader) = (self.deletions.lock().await.watch(), self.leader.subscribe());
+        let mut job = BackgroundJob::new("delete the functions of a deleted namespace");
         loop {
             while self.is_leader()
                 && let Err(refusal) = self.delete_namespaces().await
             {
-                debug!(reason = refusal.reason, "cannot delete the functions of a deleted namespace; retrying");
-                sleep(RETRY_DELAY).await;
+                job.failed(&refusal.reason);
+                job.back_off().await;
             }
+            job.succeeded();
             // Both branches are cancel-safe, and lead to the same check.
             runtime::select! {
                 Some(_) = watch.next() => {}

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use metadata::Expected;
+use runtime::BackgroundJob;
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::info;
 
 use super::{OpenHosts, VirtualHost, store_failed};
 use crate::exception::Exception;
@@ -19,9 +20,6 @@ use crate::{delaying, sweeping};
 
 /// The interval between two looks for what is left over.
 const INTERVAL: Duration = Duration::from_secs(10);
-
-/// The delay after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An auto-delete queue is abandoned if it has no consumer at this many looks, a second apart. The consumers of a queue
 /// that has moved return sooner.
@@ -73,29 +71,22 @@ impl VirtualHost {
                 changes.watch.poll_next(cx).map(|event| event.map(|event| changes.note(&event, &self.path)))
             })
         };
+        let mut job = BackgroundJob::new("read changed AMQP declarations").about(&self.namespace).urgent();
         while changed().await.is_some() {
-            let mut has_warned = false;
-            while let Err(error) = self.apply_changes().await {
-                if !std::mem::replace(&mut has_warned, true) {
-                    warn!(namespace = %self.namespace, %error, "cannot read changed AMQP declarations, trying again");
-                }
-                sleep(RETRY_DELAY).await;
-            }
+            job.retry(|| self.apply_changes()).await;
         }
     }
 
     async fn clean_up_periodically(self: &Arc<Self>, hosts: &OpenHosts) {
         let mut suspects = Suspects { deleting: self.topology.read().deleting.clone(), ..Suspects::default() };
+        let mut job = BackgroundJob::new("clean up AMQP queues").about(&self.namespace);
         loop {
             let resumed = Box::pin(delaying::resume(self)).await;
-            match self.clean_up(&mut suspects).await.and(resumed) {
-                Ok(()) if self.has_ended().await && hosts.close_if_unused(self) => return,
-                Ok(()) => sleep(INTERVAL).await,
-                Err(error) => {
-                    debug!(namespace = %self.namespace, %error, "cannot clean up AMQP queues, trying again");
-                    sleep(RETRY_DELAY).await;
-                }
+            job.record(self.clean_up(&mut suspects).await.and(resumed));
+            if !job.is_failing() && self.has_ended().await && hosts.close_if_unused(self) {
+                return;
             }
+            job.wait(INTERVAL).await;
         }
     }
 

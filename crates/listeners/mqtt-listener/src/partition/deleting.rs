@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use broker::api::{BrokerError, Deletion, Deletions, DeletionsOf, Domain, NamespaceName, TopicName};
+use runtime::BackgroundJob;
 use tokio::sync::mpsc;
-use tracing::debug;
 
-use super::{Partition, SUPERVISION_INTERVAL};
+use super::Partition;
 use crate::listener::Shared;
 use crate::names::{self, Scope};
 
@@ -104,11 +104,11 @@ impl Partition {
         let mut watches = (self.deletions.lock().await.watch(), of_sessions.watch());
         self.tell_hosts(shared).await;
         self.remote.lock().deleting = None;
+        let mut job = BackgroundJob::new("remove the MQTT state of a deletion").about(self.tenure.log());
         loop {
             let outcome = self.drop_deleted_retained(shared).await;
-            if let Err(error) = outcome.and(self.tell_sessions(shared, &mut of_sessions, &mut round).await) {
-                debug!(topic = %self.tenure.log(), %error, "cannot remove the MQTT state of a deletion, will try again");
-                tokio::time::sleep(SUPERVISION_INTERVAL).await;
+            if job.record(outcome.and(self.tell_sessions(shared, &mut of_sessions, &mut round).await)).is_none() {
+                job.back_off().await;
                 continue;
             }
             // All branches are cancel-safe, and lead to the same check.

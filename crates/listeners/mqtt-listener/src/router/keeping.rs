@@ -6,9 +6,8 @@ use std::time::Duration;
 use broker::api::{BrokerError, LogRecord, Position, TopicName};
 use futures_util::future::join_all;
 use gateway::ConsumerId;
-use runtime::HashMap;
+use runtime::{BackgroundJob, HashMap};
 use tokio::time::{sleep, timeout};
-use tracing::debug;
 
 use super::index::{Located, Page};
 use super::table::{Audience, Link, Table};
@@ -155,10 +154,8 @@ impl KeeperHandle {
     /// Runs until the partition closes.
     pub(crate) async fn run(&self, shared: &Shared, partition: &Partition) {
         let discovering = async {
-            while let Err(error) = Box::pin(discover(shared, self.audience)).await {
-                debug!(partition = self.partition, %error, "cannot find the topics of MQTT sessions, will try again");
-                sleep(CHECKPOINT_INTERVAL).await;
-            }
+            let mut job = BackgroundJob::new("find the topics of MQTT sessions").about(self.partition);
+            job.retry(|| Box::pin(discover(shared, self.audience))).await;
         };
         tokio::join!(discovering, self.write_checkpoints(shared, partition));
     }

@@ -7,7 +7,8 @@ use bookkeeper_proto::under_replication::encode_holder;
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState, UnderReplicationPaths};
 use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, Node};
-use tracing::{info, warn};
+use runtime::BackgroundJob;
+use tracing::info;
 
 use super::{Collector, GarbageError, cannot_read};
 
@@ -61,16 +62,13 @@ impl Collector {
     /// Releases a lock that this bookie holds or may hold, retrying for as long as it takes. A leaked lock would block
     /// replication of the ledger until the bookie's metadata session ends, which may take months.
     async fn release(&self, lock: &str, holder: &Bytes) {
-        let mut is_logged = false;
+        let mut job = BackgroundJob::new("release the lock of a ledger").about(lock).urgent();
         while let Err(error) = self.try_release(lock, holder).await {
             if matches!(error, MetadataError::Closed) {
                 return;
             }
-            if !is_logged {
-                warn!(lock, %error, "cannot release the lock of a ledger yet; trying again");
-                is_logged = true;
-            }
-            tokio::time::sleep(RELEASE_AGAIN_AFTER).await;
+            job.failed(&error);
+            job.back_off().await;
         }
     }
 
