@@ -47,6 +47,12 @@ pub trait Bookies: Send + Sync {
         self.choose_in(groups, quorums)
     }
 
+    /// Whether a narrow ledger should now be followed by one with these `wider` quorums. That takes healthy bookies, and
+    /// only so many callers a second are told so.
+    fn admits_wider(&self, _groups: Option<&Groups>, _wider: Quorums) -> bool {
+        false
+    }
+
     /// Chooses a replacement bookie for `position`. The replacement is neither at another position of `ensemble` nor in
     /// `avoided`, and is not known to be unreachable or slow.
     ///

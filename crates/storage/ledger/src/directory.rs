@@ -30,11 +30,11 @@ use bytes::Bytes;
 use metadata::{Event, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use runtime::{Cutoff, HashMap, TaskKind};
+use runtime::{BackgroundJob, Cutoff, HashMap, TaskKind};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tracing::{Instrument as _, debug, info, info_span, warn};
+use tracing::{Instrument as _, info, info_span, warn};
 
 pub use self::connections::RemoteBookies;
 pub use self::known::{DirectoryConfig, Listing};
@@ -49,9 +49,6 @@ use crate::placement::{Groups, Placed, RACKS_PATH, RackMap};
 use crate::remote::RemoteConfig;
 use crate::{BookieAccess, Bookies, Lag, NotEnoughBookies, Quorums};
 
-/// Delay before retrying a failed read of the metadata store. A watch event ends the delay early.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
 /// The metadata stores that hold the bookie registrations and the rack configuration.
 #[derive(Clone)]
 pub struct DirectoryStores {
@@ -62,6 +59,9 @@ pub struct DirectoryStores {
     /// `ledgers`.
     pub racks: Arc<dyn MetadataStore>,
 }
+
+/// Each rollover writes to the metadata store, so the return of a bookie must not cause all of them at once.
+const MAX_WIDENED_PER_SECOND: u32 = 100;
 
 /// The bookies that are registered in a cluster's metadata store.
 ///
@@ -98,6 +98,8 @@ struct State {
     is_alone: bool,
     /// See [`Bookies::members`].
     members: usize,
+    /// A second since [`Directory::began`], and how often [`Bookies::admits_wider`] has agreed in it.
+    widened: (u64, u32),
 }
 
 impl RegisteredBookies {
@@ -127,6 +129,7 @@ impl RegisteredBookies {
             adheres: true,
             is_alone: local.is_some(),
             members: 0,
+            widened: (0, 0),
         };
         let directory = Arc::new(Directory {
             stores,
@@ -255,6 +258,17 @@ impl Bookies for RegisteredBookies {
         })
     }
 
+    fn admits_wider(&self, groups: Option<&Groups>, wider: Quorums) -> bool {
+        let second = self.directory.began.elapsed().as_secs();
+        let mut state = self.directory.state.lock();
+        state.widened = state.widened.max((second, 0));
+        if state.widened.1 >= MAX_WIDENED_PER_SECOND || state.known.registered().writable.len() < wider.ensemble() {
+            return false;
+        }
+        drop(state);
+        self.choose_healthy(groups, wider).inspect(|_| self.directory.state.lock().widened.1 += 1).is_ok()
+    }
+
     fn replace(
         &self,
         quorums: Quorums,
@@ -356,27 +370,23 @@ impl Directory {
     /// Refreshes the state after every watch event, and after a delay if a read failed. Returns when the store shuts
     /// down.
     async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch, mut cookies: Watch) {
-        let mut is_current = true;
+        let mut job = BackgroundJob::new("read the list of bookies");
         loop {
-            let retry = if is_current { Duration::MAX } else { RETRY_DELAY };
             // Any branch order is correct because everything is read again; events of the other branches stay in their
             // queues.
-            let (event, is_of_cookies) = runtime::select! {
-                event = registrations.next() => (event, false),
-                event = racks.next() => (event, false),
-                event = cookies.next() => (event, true),
-                () = tokio::time::sleep(retry) => (Some(Event::Resync), true),
+            let change = async {
+                runtime::select! {
+                    event = registrations.next() => (event, false),
+                    event = racks.next() => (event, false),
+                    event = cookies.next() => (event, true),
+                }
             };
+            let (event, is_of_cookies) = job.wait_for(change).await.unwrap_or((Some(Event::Resync), true));
             let Some(event) = event else { return };
             let more = std::iter::from_fn(|| registrations.try_next().or_else(|| racks.try_next()));
             std::iter::once(event).chain(more).for_each(|event| self.on_watch_event(&event));
-            is_current = match self.refresh(is_of_cookies || !is_current).await {
-                Ok(()) => true,
-                Err(error) => {
-                    debug!(%error, "cannot read the list of bookies from the metadata store; using the last known list");
-                    false
-                }
-            };
+            let refreshed = self.refresh(is_of_cookies || job.is_failing()).await;
+            job.record(refreshed);
         }
     }
 

@@ -133,6 +133,15 @@ impl EnsembleSlots {
         slots.find(|(position, slot)| is_unwanted(*slot) && is_replaceable(*position)).map(|(_, slot)| slot)
     }
 
+    /// Whether the ledger is narrow, and should make way for a new one with more replicas. Auto-recovery completes a
+    /// ledger only once it is closed.
+    pub fn should_widen(&self) -> bool {
+        let replicas = self.quorums.write() as u32 + 1;
+        replicas <= self.wanted_replicas
+            && Quorums::new(replicas, replicas, self.quorums.ack() as u32)
+                .is_some_and(|wider| self.bookies.admits_wider(self.groups.as_deref(), wider))
+    }
+
     /// Returns the positions whose bookies have this lag, as a bit mask. There are none unless the lag is bounded.
     pub fn positions_with(&self, lag: Lag) -> u64 {
         if !self.bounds_lag {

@@ -36,6 +36,8 @@ pub(crate) struct Appender {
     /// The bytes that precede the payload in a labelled first entry.
     labelled_prefix_len: u32,
     ensemble_changes: u8,
+    /// The answer of [`EnsembleSlots::should_widen`] at the last tick.
+    pub(crate) should_widen: bool,
     /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
     /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
@@ -88,6 +90,7 @@ impl Appender {
             writer,
             ensemble: slots,
             ensemble_changes: 0,
+            should_widen: false,
             digest,
             label: Box::default(),
             labelled_prefix_len: 0,
@@ -281,6 +284,7 @@ impl Appender {
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         let confirmed_before = std::mem::replace(&mut self.confirmed_at_last_tick, self.writer.last_confirmed());
         self.was_confirming = confirmed_before != self.confirmed_at_last_tick;
+        self.should_widen = self.ensemble.should_widen();
         if confirmed_before.next() < self.writer.next_entry()
             && let Some(slot) = self.ensemble.replaceable_slow_slot()
         {

@@ -90,6 +90,7 @@ impl CursorLedger {
         };
         since >= config.max_entries_per_cursor_ledger
             || self.appender.has_many_fragments()
+            || self.appender.should_widen
             || self.appender.length() >= max_bytes && since > 0
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
     }

@@ -28,7 +28,8 @@ impl Writer {
         let is_drained = self.is_drained();
         let Writing::Open { appender, roll: Roll::Ready(next), .. } = &mut self.writing else { return };
         // Bookies may have unconfirmed entries of a stuck ledger, which only its close excludes.
-        let overlaps = next.may_overlap && !appender.is_stuck;
+        // An empty ledger leaves the list in the one write of a plain switch.
+        let overlaps = next.may_overlap && !appender.is_stuck && appender.next_entry() > EntryId(0);
         match (overlaps, self.listed_ahead, is_drained) {
             (true, None, _) => {
                 next.cleanup.naming(Expected::Version(cx.node.version()));

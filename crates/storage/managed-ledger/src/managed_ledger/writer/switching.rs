@@ -34,6 +34,7 @@ impl Writer {
         let Some(part) = log.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(*opened_ms));
         let is_full = appender.has_many_fragments()
+            || appender.should_widen
             || rollover_is_due(&log.config, part.entries, part.bytes, age)
             || self.rolls_early(log, part.bytes, age)
             || part.entries > 0 && appender.wanted_write_cache != log.config.wants_write_cache();
