@@ -13,7 +13,7 @@ use authentication::Authenticator;
 use conditions::{Check, Findings, Monitor, Recent, list};
 use ledger::Ledgers;
 use metadata::{MetadataStore, SessionState};
-use runtime::clock;
+use runtime::{JobReport, clock};
 use telemetry::Sample;
 use tls::Validity;
 use tokio::time::timeout;
@@ -37,10 +37,13 @@ struct ReachesBookies {
     ledgers: Arc<Ledgers>,
 }
 
-/// Returns a monitor that checks what the whole process shares: the certificates and the latency of metadata calls.
+/// Returns a monitor that checks what the whole process shares: certificates, background jobs and the latency of metadata calls.
 pub(crate) fn start(server: &str) -> Arc<Monitor> {
     let (monitor, server) = (Monitor::new(server), server.to_owned());
-    monitor.add("the certificates", SHORT_PERIOD, move |found: &mut Findings| judge_certificates(found, &server));
+    monitor.add("the process", SHORT_PERIOD, move |found: &mut Findings| {
+        judge_certificates(found, &server);
+        judge_jobs(found, &server);
+    });
     let server = monitor.server().to_owned();
     let calls = Recent::default();
     monitor.add("the metadata calls", LONG_PERIOD, move |found: &mut Findings| {
@@ -54,14 +57,33 @@ pub(crate) fn start_for_process(server: &str) -> &'static Monitor {
     OF_PROCESS.get_or_init(|| start(server))
 }
 
-/// Returns the metrics of the certificates, and those of [`start_for_process`].
+/// Returns the metrics of the certificates and the background jobs, and those of [`start_for_process`].
 pub(crate) fn process_samples() -> Vec<Sample> {
     let expiry = |Validity { file, not_after, .. }| Sample {
         labels: vec![("file", file.display().to_string())],
         ..Sample::gauge("hulse_certificate_expiry_timestamp_seconds", not_after.as_secs())
     };
+    // Prometheus keeps the label `job` for itself.
+    let last_success = |job: JobReport| {
+        Some(Sample {
+            labels: vec![("task", job.name.to_owned())],
+            ..Sample::gauge("hulse_job_last_success_timestamp_seconds", job.last_success?)
+        })
+    };
+    let jobs = runtime::job_reports().into_iter().filter_map(last_success);
     let open = OF_PROCESS.get().map(|monitor| monitor.latest().samples()).unwrap_or_default();
-    tls::certificates_in_use().into_iter().map(expiry).chain(open).collect()
+    tls::certificates_in_use().into_iter().map(expiry).chain(jobs).chain(open).collect()
+}
+
+fn judge_jobs(found: &mut Findings, server: &str) {
+    for job in runtime::job_reports() {
+        let labels = [("server", server), ("task", job.name)];
+        if let Some((time, reason)) = job.failure
+            && let Some(case) = found.judge(&list::JOB_FAILING, time.as_secs_f64(), &labels)
+        {
+            case.cause.extend([": ", &reason]);
+        }
+    }
 }
 
 pub(crate) fn judge_certificates(found: &mut Findings, server: &str) {

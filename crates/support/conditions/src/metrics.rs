@@ -22,6 +22,7 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("resource", "resource"),
     ("server", "server"),
     ("subscription", "subscription"),
+    ("task", "task"),
     ("tenant", "tenant"),
     ("topic", "topic"),
 ];

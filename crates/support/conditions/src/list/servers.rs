@@ -40,6 +40,18 @@ conditions! {
         ..SERVER
     };
 
+    JOB_FAILING = Condition {
+        name: "HulseJobFailing",
+        summary: "{server} has been unable to {task} for {value}",
+        unit: Unit::Seconds,
+        warning: above(runtime::BackgroundJob::PATIENCE.as_secs_f64(), MINUTE),
+        effect: "That background job is not done, and the server goes on with what it has read before.",
+        cure: "Cure the other open conditions first. If this one stays, remove the cause that `hulse health` and the \
+            log give. The job is repeated without a restart.",
+        details: Some("operating/operations.md#background-jobs"),
+        ..SERVER
+    };
+
     CERTIFICATE_EXPIRING = Condition {
         name: "HulseCertificateExpiring",
         summary: "the certificate {file} of {server} expires in {value}",

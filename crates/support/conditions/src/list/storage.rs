@@ -97,7 +97,8 @@ conditions! {
         ..SERVER
     };
 
-    // The metric counts the ledgers that the auditor has marked, not those that still wait for their copies.
+    // The auditor's metric counts the ledgers that it has marked, not those that still wait for their copies. Nodes
+    // also judge the ledgers that were opened without one of them.
     UNDER_REPLICATED = Condition {
         name: "HulseLedgersUnderReplicated",
         summary: "replicas of {value} ledgers are missing",
@@ -107,8 +108,11 @@ conditions! {
         cure: "Bring back the lost node or bookie, or add one. If the list of `hulse shell listunderreplicated` does \
             not shrink then, run `hulse verify --replicas NAMESPACE`.",
         details: Some("operating/troubleshooting.md#lost-bookies"),
-        query: Some("sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0"),
-        query_summary: Some("the auditor found {value} under-replicated ledgers in the last hour"),
+        query: Some(
+            r#"max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
+            sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0"#,
+        ),
+        query_summary: Some("{value} ledgers lack replicas, or the auditor has found them so in the last hour"),
         ..ON_REQUEST
     };
 
