@@ -58,7 +58,7 @@ use Command::{One, OneOf};
 #[rustfmt::skip]
 const GROUPS: [(&str, &[Row<Command>]); 4] = [
     ("Everyday", &[
-        ("test", One(Action::Test), "Run or resume the whole check, or some parts: [gate] [long] [release] [compute] [--missing | --again]"),
+        ("test", One(Action::Test), "Run or resume the whole check, or some parts: [gate] [long] [release] [compute] [containers] [--missing | --again]"),
         ("lint", One(Action::Lint), "Check formatting, clippy, dependencies, licences, documents, stored formats and Python: [quick | NAME...]"),
         ("docs", One(Action::Docs), "Build the manual as a site with search, and check its links; needs mdbook"),
         ("end-to-end", One(Action::EndToEnd), "Test the server with the official clients: [--release] [FILE[::TEST]...] [pytest options]"),
@@ -81,6 +81,8 @@ const GROUPS: [(&str, &[Row<Command>]); 4] = [
         ("try-packages", One(Action::TryPackages), "Follow the README with both images, the compose clusters, the Debian package and the wheel"),
         ("platforms", One(Action::Platforms), "Build for macOS and ARM Linux, and follow the README under QEMU: [arm | macos]"),
         ("chart", One(Script("chart_run")), "Install and upgrade the Helm chart on a private Kubernetes API server"),
+        ("docker", One(Script("docker_run")), "Run the image on a Docker engine, also in place of Pulsar's and under Testcontainers"),
+        ("kubernetes", One(Script("kubernetes_run")), "Upgrade, scale and damage the chart's clusters under load, on the Kubernetes of KUBECONFIG"),
         ("wheel", One(Script("wheel_run")), "Install the Python wheel, time its fixture, and run 20 servers in parallel"),
     ]),
 ];
