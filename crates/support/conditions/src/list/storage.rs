@@ -97,8 +97,8 @@ conditions! {
         ..SERVER
     };
 
-    // The auditor's metric counts the ledgers that it has marked, not those that still wait for their copies. Nodes
-    // also judge the ledgers that were opened without one of them.
+    // The auditor's metric counts the ledgers that it has marked, not those that still wait for their copies. So it
+    // is used only for auditors that do not judge this themselves.
     UNDER_REPLICATED = Condition {
         name: "HulseLedgersUnderReplicated",
         summary: "replicas of {value} ledgers are missing",
@@ -110,10 +110,10 @@ conditions! {
         details: Some("operating/troubleshooting.md#lost-bookies"),
         query: Some(
             r#"max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
-            sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0"#,
+            sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
+            unless on (instance) hulse_open_conditions) > 0"#,
         ),
-        query_summary: Some("{value} ledgers lack replicas, or the auditor has found them so in the last hour"),
-        ..ON_REQUEST
+        ..SERVER
     };
 
     // The gauge returns to 0 whenever the node has copied what it last found missing.
