@@ -209,7 +209,7 @@ keys! {
     "onlySecureClientsAllowed" only_secure_clients: OptionalBool = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
     "tlsEnabledProtocols" tls_protocols: String = "", "", "Comma-separated TLS versions that the bookie port accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
     "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "Comma-separated TLS cipher suites that the bookie port accepts. If empty, all without known weaknesses are accepted.";
-    "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "Interval between checks for changes to the bookie's TLS certificate and key files. 0 disables reloading.";
+    "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "Interval between checks for changes to the bookie's TLS certificate and key files. 0 stands for one second.";
     "statsProviderClass" stats_provider_class: String = "", "class", "Set to org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider to serve Prometheus metrics on a separate port. With httpServerEnabled, metrics are served on the admin port instead.";
     "prometheusStatsHttpEnable" prometheus_stats_http_enable: bool = "true", "", "Open the separate Prometheus metrics port that statsProviderClass asks for. If false, that port stays closed.";
     "prometheusStatsHttpAddress" prometheus_stats_http_address: Host = "0.0.0.0", "address", "Address on which the separate Prometheus metrics port listens.";

@@ -57,7 +57,7 @@ keys! {
     "tlsCiphers" tls_ciphers: String = "", "names", "Comma-separated TLS cipher suites that the server accepts, such as TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384. If empty, all without known weaknesses are accepted.";
     "webServiceTlsProtocols" web_protocols: String = "", "names", "Comma-separated TLS versions that the HTTPS port accepts. If empty, tlsProtocols is used.";
     "webServiceTlsCiphers" web_ciphers: String = "", "names", "Comma-separated TLS cipher suites that the HTTPS port accepts. If empty, tlsCiphers is used.";
-    "tlsCertRefreshCheckDurationSec" tls_refresh_seconds: u32 = "300", "s", "Minimum interval between checks for changes to the TLS certificate and key files. The check runs when a client connects; with 0, it runs for every connection.";
+    "tlsCertRefreshCheckDurationSec" tls_refresh_seconds: u32 = "1", "s", "Minimum interval between checks for changes to the TLS certificate and key files. The check runs when a client connects; with 0, it runs for every connection.";
 }
 
 impl Tls {
@@ -94,7 +94,7 @@ keys! {
     "bookkeeperTLSTrustCertTypes" trusted_type: StoreType = "PEM", "type", "Format of the CA certificate file for TLS to bookies: PEM, JKS or PKCS12.";
     "bookkeeperTLSKeyStorePasswordPath" key_password_file: String = "", "file", "File with the password of the key store for TLS to bookies.";
     "bookkeeperTLSTrustStorePasswordPath" trusted_password_file: String = "", "file", "File with the password of the trust store for TLS to bookies.";
-    "bookkeeperTlsCertFilesRefreshDurationSeconds" refresh_seconds: u32 = "300", "s", "Minimum interval between checks for changes to the certificate and key files for TLS to bookies. The check runs when the broker connects to a bookie. 0 disables reloading.";
+    "bookkeeperTlsCertFilesRefreshDurationSeconds" refresh_seconds: u32 = "1", "s", "Minimum interval between checks for changes to the certificate and key files for TLS to bookies. The check runs when the broker connects to a bookie. 0 stands for one second.";
     "bookkeeper_tlsProviderFactoryClass" factory_class: String = "", "class", "Enables TLS to bookies when set to org.apache.bookkeeper.tls.TLSContextFactory. The certificates are then configured with BookKeeper's own keys: bookkeeper_clientTrustStore, bookkeeper_tlsCertificatePath, bookkeeper_clientKeyStore and bookkeeper_clientKeyStoreType.";
     "bookkeeper_clientTrustStore" factory_trusted: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of bookies. BookKeeper's name for bookkeeperTLSTrustCertsFilePath.";
     "bookkeeper_tlsCertificatePath" factory_certificates: String = "", "file", "PEM file with the client certificate that the broker presents to bookies. BookKeeper's name for bookkeeperTLSCertificateFilePath.";

@@ -2,7 +2,6 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use admin::{Listener, OriginCheck};
 use bookie_server::http::{self, Family, Kind, Metric, Router};
@@ -120,7 +119,7 @@ fn tls(keys: &Keys) -> Result<ServerTls, WebError> {
         clients: if trusted.is_some() { ClientAuth::Required } else { ClientAuth::Optional },
         trusted,
         protocol_settings: ProtocolSettings::default(),
-        refresh: Some(Duration::from_secs(300)),
+        refresh: None,
         protocols: vec![b"http/1.1".to_vec()],
     })?)
 }

@@ -10,14 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use authentication::Reloaded;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use gateway::{Credentials, Principal, Refused, now_ms};
-use parking_lot::Mutex;
 use ring::{digest, hmac};
 use runtime::HashMap;
-use runtime::clock::since_start;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::Settings;
 use crate::wire::Command;
@@ -28,18 +27,11 @@ const SIGNATURE: &str = "Signature";
 /// The fields that prove who sends a request.
 pub(crate) const CREDENTIAL_FIELDS: [&str; 3] = [ACCESS_KEY, SIGNATURE, "SecurityToken"];
 
-/// The file of access keys is read again when it is needed after this time.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
 /// A wrong signature is reported after this delay, which slows guessing down.
 const FAILURE_DELAY: Duration = Duration::from_millis(300);
 
 /// The access keys and their secrets, from a file of lines `accessKey=secretKey`.
-pub struct AccessKeys {
-    path: PathBuf,
-    /// The keys, and when the file was last read.
-    loaded: Mutex<(HashMap<String, Secret>, Duration)>,
-}
+pub struct AccessKeys(Reloaded<HashMap<String, Secret>>);
 
 /// The keys that sign for an access key. A secret in quotes has two, because the quotes may or may not be part of it.
 type Secret = Arc<[hmac::Key]>;
@@ -70,20 +62,11 @@ enum Proof {
 
 impl AccessKeys {
     pub fn read(path: PathBuf) -> Result<AccessKeys, AccessKeysError> {
-        Ok(AccessKeys { loaded: Mutex::new((read_keys(&path)?, since_start())), path })
+        Reloaded::new("access key", vec![path.clone()], None, move || read_keys(&path)).map(AccessKeys)
     }
 
     fn get(&self, name: &str) -> Option<Secret> {
-        let (keys, read_at) = &mut *self.loaded.lock();
-        let now = since_start();
-        if now >= *read_at + RELOAD_INTERVAL {
-            *read_at = now;
-            match read_keys(&self.path) {
-                Ok(current) => *keys = current,
-                Err(error) => warn!(%error, "the previous access keys stay in use"),
-            }
-        }
-        keys.get(name).cloned()
+        self.0.get().get(name).cloned()
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::SystemTime;
 
 use runtime::clock;
+use tls::Reloaded;
 use tracing::info;
 
 use crate::internal::{INTERNAL_ROLE_PREFIX, InternalKeySource, InternalTokens};
@@ -14,7 +15,7 @@ use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
 use crate::token::{IssueError, TokenProvider, TokenSettings, other_roles};
-use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials};
+use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials, source};
 
 /// The enabled providers and their settings.
 #[derive(Clone, Debug, Default)]
@@ -68,8 +69,8 @@ struct Inner {
 
 /// An authentication provider.
 enum Provider {
-    Token(TokenProvider),
-    Basic(Passwords),
+    Token(Reloaded<TokenProvider>),
+    Basic(Reloaded<Passwords>),
     Tls,
     OpenId(OpenId),
 }
@@ -81,8 +82,19 @@ impl Provider {
     fn new(class: &str, settings: &Settings) -> Result<Self, BadSettings> {
         let unsupported = |why| BadSettings::Provider(class.to_owned(), why);
         match class.strip_prefix(PACKAGE) {
-            Some("AuthenticationProviderToken") => TokenProvider::new(&settings.token).map(Self::Token),
-            Some("AuthenticationProviderBasic") => Passwords::new(&settings.basic).map(Self::Basic),
+            Some("AuthenticationProviderToken") => {
+                let mut token = settings.token.clone();
+                token.secret_key = source::pinned(&token.secret_key);
+                token.public_key = source::pinned(&token.public_key);
+                let files =
+                    source::file(&token.secret_key).into_iter().chain(source::file(&token.public_key)).collect();
+                Reloaded::new("token key", files, None, move || TokenProvider::new(&token)).map(Self::Token)
+            }
+            Some("AuthenticationProviderBasic") => {
+                let value = source::pinned(&settings.basic);
+                let files = Vec::from_iter(source::file(&value));
+                Reloaded::new("password", files, None, move || Passwords::new(&value)).map(Self::Basic)
+            }
             Some("AuthenticationProviderTls") => Ok(Self::Tls),
             Some("oidc.AuthenticationProviderOpenID") => OpenId::new(&settings.open_id).map(Self::OpenId),
             Some("AuthenticationProviderSasl") => Err(unsupported("Kerberos (SASL) is not supported")),
@@ -112,8 +124,8 @@ impl Provider {
 
     async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
         match self {
-            Self::Token(tokens) => tokens.check(presented.data, now()),
-            Self::Basic(passwords) => passwords.check(presented.data).await,
+            Self::Token(tokens) => tokens.get().check(presented.data, now()),
+            Self::Basic(passwords) => passwords.get().check(presented.data).await,
             Self::OpenId(issuers) => issuers.check(presented.data).await,
             Self::Tls => presented
                 .certificate
@@ -125,7 +137,7 @@ impl Provider {
 }
 
 impl Authenticator {
-    /// Creates the providers, reading their keys and password files.
+    /// Creates the providers, reading their keys and password files. These are read again when they change.
     ///
     /// # Errors
     /// No client could authenticate with these settings, or they cannot be applied as written. The process must not
@@ -255,7 +267,7 @@ impl Authenticator {
 
     /// Returns whether [`Self::issue_token`] has a key to sign with, which is `tokenSecretKey`.
     pub fn can_issue_tokens(&self) -> bool {
-        self.token_provider().and_then(TokenProvider::signing_key).is_some()
+        self.token_provider().and_then(|tokens| tokens.signing_key()).is_some()
     }
 
     /// Creates a JWT for `role` that is accepted until `expires`.
@@ -277,8 +289,11 @@ impl Authenticator {
         Ok(Identity { other_roles: other_roles(presented.data, claim, &identity.role)?, ..identity })
     }
 
-    fn token_provider(&self) -> Option<&TokenProvider> {
-        self.inner.providers.iter().find_map(|one| if let Provider::Token(tokens) = one { Some(tokens) } else { None })
+    fn token_provider(&self) -> Option<Arc<TokenProvider>> {
+        self.inner
+            .providers
+            .iter()
+            .find_map(|one| if let Provider::Token(tokens) = one { Some(tokens.get()) } else { None })
     }
 
     fn supports_method(&self, method: &str) -> bool {

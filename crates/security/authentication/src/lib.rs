@@ -42,6 +42,7 @@ pub use open_id::client::{Grant, Granted, OpenIdClient, OpenIdClientSettings, Si
 pub use open_id::{KeyCacheSettings, OpenIdSettings};
 pub use proxies::{ProxySettings, SelfAsPrincipal};
 pub use source::BadSource;
+pub use tls::Reloaded;
 pub use token::{IssueError, TokenSettings};
 
 /// The maximum size of credentials in bytes, well above that of any real ones.

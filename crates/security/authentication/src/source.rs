@@ -35,16 +35,28 @@ pub(crate) fn read(value: &str) -> Result<Vec<u8>, BadSource> {
         let is_base64 = form.split(';').skip(1).any(|part| part == "base64");
         return if is_base64 { decode(data).ok_or(BadSource::Data) } else { Ok(data.as_bytes().to_vec()) };
     }
-    if let Some(rest) = value.strip_prefix("file:") {
-        return read_file(&unescaped(rest.strip_prefix("//").unwrap_or(rest)));
-    }
-    if Path::new(value).is_file() {
-        return read_file(Path::new(value));
+    if let Some(path) = file(value) {
+        return read_file(&path);
     }
     if looks_like_path(value) {
         return Err(BadSource::NoFile);
     }
     decode(value).ok_or(BadSource::Neither)
+}
+
+/// Returns the file that `value` names, if it names one.
+pub(crate) fn file(value: &str) -> Option<PathBuf> {
+    let value = value.trim();
+    match value.strip_prefix("file:") {
+        Some(rest) => Some(unescaped(rest.strip_prefix("//").unwrap_or(rest))),
+        None => Some(PathBuf::from(value)).filter(|path| path.is_file()),
+    }
+}
+
+/// Turns the path of a file into a URL, so that the path is not taken for a key in base64 if the file disappears.
+pub(crate) fn pinned(value: &str) -> String {
+    file(value)
+        .map_or_else(|| value.to_owned(), |path| format!("file://{}", path.to_string_lossy().replace('%', "%25")))
 }
 
 /// Many paths are also valid base64. Without this check, the path of a volume that is not mounted would become a key

@@ -14,7 +14,6 @@ use tokio_rustls::TlsConnector;
 use crate::expiry::Sources;
 use crate::pinned::Pinned;
 use crate::reload::Reloader;
-use crate::server::now;
 use crate::trust::{AnyCertificate, NoHostnameCheck};
 use crate::x509_v1::Version1Verifier;
 use crate::{Identity, ProtocolSettings, TlsError, files};
@@ -32,8 +31,8 @@ pub struct ClientSettings {
     /// Whether to accept any server certificate. This allows man-in-the-middle attacks and is meant for testing.
     pub allow_insecure: bool,
     pub protocol_settings: ProtocolSettings,
-    /// The minimum interval between checks for changed files, which run when a connection is made. `None` disables
-    /// reloading.
+    /// The minimum interval between checks for changed files, which run when a connection is made. `None` stands
+    /// for one second.
     pub refresh: Option<Duration>,
     /// The ALPN protocols in order of preference, such as `h2`. If empty, none is negotiated.
     pub protocols: Vec<Vec<u8>>,
@@ -48,7 +47,7 @@ impl Default for ClientSettings {
             checks_host: true,
             allow_insecure: false,
             protocol_settings: ProtocolSettings::default(),
-            refresh: Some(Duration::from_secs(300)),
+            refresh: None,
             protocols: Vec::new(),
         }
     }
@@ -65,13 +64,13 @@ impl ClientTls {
     /// previous ones stay in use.
     pub fn new(settings: ClientSettings) -> Result<ClientTls, TlsError> {
         let sources = Sources { identity: settings.identity.clone(), trusted: settings.trusted.clone() };
-        let current = Reloader::start(sources, settings.refresh, now(), move || connector(&settings))?;
+        let current = Reloader::start(sources, settings.refresh, move || connector(&settings))?;
         Ok(ClientTls { current })
     }
 
     /// Returns the connector for the next handshake. The caller must apply a timeout.
     pub fn connector(&self) -> TlsConnector {
-        self.current.get(now())
+        self.current.get()
     }
 }
 

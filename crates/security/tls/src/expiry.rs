@@ -128,7 +128,7 @@ mod tests {
         write("key", key.serialize_pem());
         write("chain", pem(&key, &[2032, 2031]));
         write("trusted", pem(&key, &[2020, 2040]));
-        let (reloading, fixed) = (open(Some(Duration::ZERO)).unwrap(), open(None).unwrap());
+        let (reloading, fixed) = (open(Some(Duration::ZERO)).unwrap(), open(Some(Duration::MAX)).unwrap());
         assert_eq!(years(), [2031, 2040]);
 
         write("chain", pem(&key, &[2035]));

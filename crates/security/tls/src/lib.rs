@@ -11,6 +11,7 @@
 //!
 //! - TLS versions and cipher suites: `protocol_settings`.
 //! - Loading PEM files: `files`; JKS and PKCS12: `key_store`; reloading them: `reload`.
+//! - Noticing changed files, also those of token keys and passwords: [`Reloaded`].
 //! - Certificate verification: `server` and `client`; its relaxed forms: `trust`; X.509 version 1 certificates:
 //!   `x509_v1`; self-signed certificates: `pinned`.
 //! - Reading the fields of certificates: `x509`; when those in use end: `expiry`.
@@ -28,6 +29,7 @@ mod large_reads;
 mod pinned;
 mod protocol_settings;
 mod reload;
+mod reloaded;
 mod server;
 mod trust;
 mod x509;
@@ -40,6 +42,7 @@ pub use self::files::{Identity, pem_text};
 pub use self::key_store::{KeyStoreError, read_store_password, set_store_password};
 pub use self::large_reads::LargeReads;
 pub use self::protocol_settings::ProtocolSettings;
+pub use self::reloaded::Reloaded;
 pub use self::server::{ClientAuth, ServerSettings, ServerTls};
 pub use self::x509::common_name;
 

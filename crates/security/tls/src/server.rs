@@ -3,9 +3,8 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use runtime::clock;
 use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoClientAuth, WebPkiClientVerifier};
@@ -28,8 +27,8 @@ pub struct ServerSettings {
     pub trusted: Option<PathBuf>,
     pub clients: ClientAuth,
     pub protocol_settings: ProtocolSettings,
-    /// The minimum interval between checks for changed files, which run when a client connects. `None` disables
-    /// reloading.
+    /// The minimum interval between checks for changed files, which run when a client connects. `None` stands
+    /// for one second.
     pub refresh: Option<Duration>,
     /// The ALPN protocols in order of preference, such as `http/1.1`. If empty, none is negotiated.
     pub protocols: Vec<Vec<u8>>,
@@ -71,13 +70,13 @@ impl ServerTls {
     /// previous ones stay in use.
     pub fn new(settings: ServerSettings) -> Result<ServerTls, TlsError> {
         let sources = Sources { identity: Some(settings.identity.clone()), trusted: settings.trusted.clone() };
-        let current = Reloader::start(sources, settings.refresh, now(), move || LoadedServer::load(&settings))?;
+        let current = Reloader::start(sources, settings.refresh, move || LoadedServer::load(&settings))?;
         Ok(ServerTls { current })
     }
 
     /// Returns the acceptor for the next handshake. The caller must apply a timeout.
     pub fn acceptor(&self) -> TlsAcceptor {
-        self.current.get(now()).acceptor
+        self.current.get().acceptor
     }
 
     /// Returns the client's certificate in DER if a trusted CA has issued it.
@@ -85,7 +84,7 @@ impl ServerTls {
     /// Call this once, after the handshake. With [`ClientAuth::Any`], a certificate on the connection is not
     /// necessarily trusted.
     pub fn peer_certificate(&self, connection: &ServerConnection) -> Option<Vec<u8>> {
-        let loaded = self.current.get(now());
+        let loaded = self.current.get();
         let (certificate, chain) = connection.peer_certificates()?.split_first()?;
         let is_trusted = match &loaded.deferred_verifier {
             Some(verifier) => verifier.verify_client_cert(certificate, chain, UnixTime::now()).is_ok(),
@@ -137,8 +136,4 @@ impl LoadedServer {
         let verifies_in_handshake = !matches!(settings.clients, ClientAuth::Any { .. });
         Ok(LoadedServer { acceptor: TlsAcceptor::from(Arc::new(config)), deferred_verifier, verifies_in_handshake })
     }
-}
-
-pub(crate) fn now() -> Instant {
-    clock::now()
 }

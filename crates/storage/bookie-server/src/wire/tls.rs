@@ -24,7 +24,7 @@ pub struct TlsConfig {
     /// `tlsEnabledCipherSuites`: comma-separated cipher suites. Empty allows all.
     pub ciphers: String,
     /// `tlsCertFilesRefreshDurationSeconds`: how often the files are checked for changes, when a client connects.
-    /// `None` means never.
+    /// `None` stands for one second.
     pub refresh: Option<Duration>,
 }
 
