@@ -12,6 +12,7 @@ mod diagnosis;
 mod growth;
 mod joining;
 mod removal;
+mod reset;
 mod settings;
 pub(crate) mod status;
 mod watchdog;
@@ -131,6 +132,17 @@ enum Command {
         /// Remove a running node even if the others are too few to keep all replicas
         #[arg(long)]
         accept_fewer_replicas: bool,
+        /// Succeed also if the cluster has no such node
+        #[arg(long)]
+        if_member: bool,
+        #[command(flatten)]
+        sources: Sources,
+    },
+    /// Empty the directories of a removed node, so that it can join again; those of any other node stay as they are
+    Reset {
+        /// The data directory of the node
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
         #[command(flatten)]
         sources: Sources,
     },
@@ -163,6 +175,7 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
     let (Command::Grow { sources, .. }
     | Command::Status { sources, .. }
     | Command::Remove { sources, .. }
+    | Command::Reset { sources, .. }
     | Command::Abandon { sources, .. }) = command;
     let mut values = Values::read(listeners::known_keys(), ProcessKind::Node, sources.conf.as_deref(), &sources.sets)?;
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
@@ -177,7 +190,12 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
             Command::Status { wait: false, .. } => status::print(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Status { wait: true, .. } => status::wait(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Abandon { nodes, yes, .. } => abandoning::abandon(&store, &keys, nodes, *yes).await,
-            Command::Remove { node, accept_fewer_replicas, .. } => {
+            Command::Reset { data_dir, .. } => reset::reset(&*store, &keys, data_dir).await,
+            Command::Remove { node, accept_fewer_replicas, if_member, .. } => {
+                if *if_member && !store.exists(&LedgersRoot::default().cookie(node)).await? {
+                    cli_tools::print_line(&format!("the cluster has no node {node}"));
+                    return Ok(());
+                }
                 removal::remove(&store, &keys, node, *accept_fewer_replicas).await
             }
         }

@@ -306,7 +306,7 @@ def test_a_node_is_drained_and_a_lost_disk_is_replaced(tmp_path):
             nodes.run("remove", first.id)
             assert first.process.wait(120) == 0
             assert holders(nodes, ledger) == [second, third, fourth]
-            assert "knows no such bookie" in refusal(first.command())
+            assert "hulse node reset" in refusal(first.command())
 
             second.kill9()
             shutil.rmtree(second.folder)

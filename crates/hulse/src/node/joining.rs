@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a node that has data initializes nothing. To it, an empty store is a lost store or a wrong address.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,11 @@ pub(super) enum JoinError {
         "the cluster knows the node {0}, but its data directory is empty: mount its disk, or check --data-dir. If this is a further node, give it an advertisedAddress of its own. If the disk is lost, run `hulse node remove {0}`, or `hulse node abandon` if several are, and start the node again"
     )]
     EmptyFolder(BookieId),
+    #[error(
+        "this node was removed from the cluster, which needs nothing in {} any more: leave it stopped, or run `hulse node reset` with its --data-dir and configuration to let it join as a new node. In Kubernetes, a new pod does that by itself",
+        .0.display()
+    )]
+    Removed(PathBuf),
 }
 
 /// Returns the name of the cluster.
@@ -53,6 +59,10 @@ pub(super) async fn join(
         while metadata_backup::is_being_filled(&**store).await? {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+    super::removal::wait_for_end(&**store, id).await?;
+    if let Some(folder) = super::reset::left_over(&**store, &settings.bookie, &settings.folder).await? {
+        return Err(JoinError::Removed(folder).into());
     }
     let (root, configured) = (LedgersRoot::default(), settings.broker.keys.cluster_name.as_str());
     let is_new = !crate::bookie::has_cookie(&settings.bookie);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use auto_recovery::fragments::Presence;
 use auto_recovery::{CONCURRENT_COPIES, Catalog, Decommission, Locks, RESTARTING, Repairer, UnderReplication};
 use bookie_server::cluster::{self, Cluster, LayoutMode};
-use bookie_server::continuity::node_path;
+use bookie_server::continuity::{node_path, removal};
 use bookie_server::health::Health;
 use bookkeeper_proto::BookieId;
 use bytes::Bytes;
@@ -86,6 +86,18 @@ pub(super) async fn follow(store: Arc<dyn MetadataStore>, id: BookieId, health: 
     }
 }
 
+/// Holds back a node that its supervisor has started again while its removal is being completed.
+pub(super) async fn wait_for_end(store: &dyn MetadataStore, id: &BookieId) -> Result<(), MetadataError> {
+    let request = format!("{REQUESTS}/stop-{id}");
+    if store.exists(&request).await? {
+        info!("waiting until the removal of this node has ended");
+        while store.exists(&request).await? {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn remove(
     store: &Arc<dyn MetadataStore>,
     keys: &BookieKeys,
@@ -116,6 +128,7 @@ pub(super) async fn remove(
     if survey.is_running || survey.ledgers_named > 0 {
         return Err(RemovalError::StillNeeded(id.clone()).into());
     }
+    removal::record(&**store, &cluster, id).await?;
     forget(&**store, &cluster, id).await?;
     cli_tools::print_line(&format!("removed {id}; its data directory may be deleted"));
     Ok(())

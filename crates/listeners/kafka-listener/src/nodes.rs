@@ -1,7 +1,8 @@
 //! The brokers of the cluster as Kafka clients know them: a node id, and an address for each listener name.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker::api::Lookup;
@@ -32,6 +33,15 @@ pub(crate) struct Node {
     pub(crate) host: StrBytes,
     pub(crate) port: i32,
     pub(crate) is_local: bool,
+}
+
+/// How a client has reached this broker, which decides the addresses that it is given.
+#[derive(Clone, Default)]
+pub(crate) struct Entrance {
+    /// The name of the listener.
+    pub(crate) name: Arc<str>,
+    /// The address that the client connected to, if it cannot use the advertised one.
+    pub(crate) direct: Option<SocketAddr>,
 }
 
 /// This broker's addresses, and the way to those of the others.
@@ -80,7 +90,7 @@ impl Nodes {
     }
 
     /// Like [`Self::all`], followed by the brokers that have just left, unless another has taken their address.
-    pub(crate) async fn all_and_departed(&self, listener: &str) -> Vec<Node> {
+    pub(crate) async fn all_and_departed(&self, listener: &Entrance) -> Vec<Node> {
         self.refresh().await;
         let mut all = self.all(listener).await;
         for node in self.recent.lock().iter().flatten().filter_map(|(_, (member, _))| self.other(member, listener)) {
@@ -96,7 +106,7 @@ impl Nodes {
     }
 
     /// Returns the brokers that have a listener of this name, ordered by id.
-    pub(crate) async fn all(&self, listener: &str) -> Vec<Node> {
+    pub(crate) async fn all(&self, listener: &Entrance) -> Vec<Node> {
         let mut all = Vec::from_iter(self.node(self.own_id, &self.own, listener));
         // Without the metadata store, clients can still use the partitions that are served here.
         if let Some(peers) = &self.peers
@@ -109,7 +119,7 @@ impl Nodes {
     }
 
     /// Returns the broker that a lookup has found.
-    pub(crate) async fn of(&self, found: &Lookup, listener: &str) -> Result<Node, Refusal> {
+    pub(crate) async fn of(&self, found: &Lookup, listener: &Entrance) -> Result<Node, Refusal> {
         let node = match self.peers.as_ref().zip(Owner::other(found)) {
             Some((peers, owner)) => peers
                 .members()
@@ -120,17 +130,21 @@ impl Nodes {
             None => self.node(self.own_id, &self.own, listener),
         };
         node.ok_or_else(|| {
-            let message = format!("the owner, {}, has no Kafka listener named {listener}", found.web_service_url);
+            let message =
+                format!("the owner, {}, has no Kafka listener named {}", found.web_service_url, listener.name);
             Refusal::new(Code::ListenerNotFound, message)
         })
     }
 
-    fn other(&self, member: &Member, listener: &str) -> Option<Node> {
+    fn other(&self, member: &Member, listener: &Entrance) -> Option<Node> {
         self.node(node_id(&member.id), member.offer(&SERVICE).filter(|_| member.is_serving)?, listener)
     }
 
-    fn node(&self, id: i32, offer: &Offer, listener: &str) -> Option<Node> {
-        let Address { host, port } = offer.advertised.get(listener)?;
+    fn node(&self, id: i32, offer: &Offer, listener: &Entrance) -> Option<Node> {
+        if let Some(direct) = listener.direct.filter(|_| id == self.own_id) {
+            return Some(Node { id, host: text(direct.ip().to_string()), port: direct.port().into(), is_local: true });
+        }
+        let Address { host, port } = offer.advertised.get(&*listener.name)?;
         Some(Node { id, host: text(host), port: i32::from(*port), is_local: id == self.own_id })
     }
 }

@@ -12,6 +12,7 @@
 //! | `running/<bookie>` | The bookie has not stopped cleanly, so its disks may have come further than that. |
 //! | `doubt/<bookie>` | The bookie has not compared its ledgers with the other replicas yet; see [`Doubt`]. |
 //! | `absent-1/<bookie>` | The other bookies that are not writable, which decides for whom that comparison waits. |
+//! | `removed-1/<bookie>` | The serial number of its mark when its ledgers had been moved away; see [`removal`]. |
 //! | `requests/<bookie>` | A process waits for this bookie's check. The bookie deletes the node if the check passes. |
 //! | `older` | A bookie found that the store went back in time. The value is its evidence. |
 //! | `accepted` | Rewritten whenever an operator accepts an older store. |
@@ -21,6 +22,7 @@ mod checked;
 mod claim;
 mod mark;
 mod progress;
+pub mod removal;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -289,6 +289,11 @@ impl Mark {
     }
 }
 
+/// Returns the serial number in `folder`, if it belongs to this `node` of the store.
+pub(super) fn serial_in(folder: &Path, node: &str) -> Option<u64> {
+    read_file(&folder.join(FILE)).ok()?.filter(|mark| mark.node == node).map(|mark| mark.serial)
+}
+
 fn read_file(path: &Path) -> io::Result<Option<StoredMark>> {
     let mark: StoredMark = match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
