@@ -24,9 +24,17 @@ RUN apt-get update \
     && pip install --no-cache-dir --break-system-packages 'pulsar-client[avro]==3.13.0'
 
 FROM system
+# Any user may write to /data, and the server keeps its own directory there private.
+# /pulsar is laid out as in Pulsar's image, and the links let `bin/pulsar-admin` be found from the working directory.
 RUN groupadd --gid 10000 hulse && useradd --uid 10000 --gid 10000 --home-dir /data hulse \
-    && install --directory --owner hulse --group hulse --mode 700 /data \
-    && for tool in admin client perf; do ln -s hulse /usr/bin/pulsar-$tool; done
+    && mkdir --parents /pulsar/bin \
+    && install --directory --mode 1777 /data /pulsar/data \
+    && install --directory --owner hulse --mode 775 /pulsar/conf \
+    && for name in standalone broker bookkeeper proxy client; do install --owner hulse --mode 664 /dev/null /pulsar/conf/$name.conf; done \
+    && for tool in admin client perf; do ln -s hulse /usr/bin/pulsar-$tool; done \
+    && for name in pulsar pulsar-admin pulsar-client pulsar-perf apply-config-from-env.py; do ln -s /bin/hulse /pulsar/bin/$name; done \
+    && ln -s /pulsar/bin /pulsar/conf /data/ \
+    && chown --no-dereference hulse:hulse /data /data/*
 COPY --from=binaries / /usr/bin/
 
 ENV HULSE_CONTAINER_VOLUME=/data

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::{
-    autorecovery, backup, bookie, broker, cluster_init, completion, config_command, functions, health_command,
-    java_runtime, listeners, logging, metadata_command, node, process_list, proxy, shell, sql, standalone,
+    autorecovery, backup, bookie, broker, cluster_init, completion, config_command, container, functions,
+    health_command, java_runtime, listeners, logging, metadata_command, node, process_list, proxy, shell, sql,
+    standalone,
 };
 
 /// Apache Pulsar and Apache BookKeeper in one small, fast binary, which also serves Kafka, MQTT, AMQP and RocketMQ clients.
@@ -84,6 +85,9 @@ pub(crate) enum Command {
     FunctionSandbox {
         stage: String,
     },
+    /// Prepare a new pod for its server; only the Helm chart runs this
+    #[command(hide = true)]
+    PreparePod(container::pod::Args),
     Completion(completion::Args),
     /// Show, check and explain a configuration without starting anything
     #[command(subcommand)]
@@ -102,7 +106,11 @@ pub(crate) struct AdminArgs {
 /// Runs the command that the arguments of the process name. `commit` is that of the sources, or empty.
 pub fn main(commit: &str) -> ExitCode {
     crate::release::set_commit(commit);
-    let words = cli_tools::long_options(cli_tools::expand_program_name(process_list::take_arguments()));
+    let words = process_list::take_arguments();
+    if let Some(result) = container::entry::run(&words) {
+        return exit_code(result);
+    }
+    let words = cli_tools::long_options(cli_tools::expand_program_name(words));
     match Cli::parse_from(&words).command {
         Command::Standalone(args) => exit_code(standalone::run(args)),
         Command::Node(args) => exit_code(node::run(args)),
@@ -173,6 +181,10 @@ pub fn main(commit: &str) -> ExitCode {
         }
         Command::InstallJavaRuntime(args) => exit_code(java_runtime::run(args)),
         Command::FunctionSandbox { stage } => function_runtime::sandbox::run(&stage),
+        Command::PreparePod(args) => {
+            logging::start_for_tool();
+            exit_code(container::pod::run(&args))
+        }
         Command::Completion(args) => {
             cli_tools::print_line(&completion::text::<Cli>(args));
             ExitCode::SUCCESS
@@ -205,7 +217,11 @@ fn exit_code(result: Result<(), Box<dyn std::error::Error + Send + Sync>>) -> Ex
         // Printing would wait for ever.
         Err(_) if !is_log_read => ExitCode::FAILURE,
         Err(error) => {
-            cli_tools::print_error(&format!("hulse: {}", cli_tools::chain(&*error)));
+            let message = cli_tools::chain(&*error);
+            cli_tools::print_error(&format!("hulse: {message}"));
+            if let Some(advice) = container::advice(&message) {
+                cli_tools::print_error(&advice);
+            }
             ExitCode::FAILURE
         }
     }

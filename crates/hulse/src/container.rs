@@ -2,8 +2,19 @@
 //!
 //! They follow from a variable, because a user who adds an option replaces the whole command of the image.
 
+#[cfg(feature = "cli")]
+pub(crate) mod entry;
+#[cfg(feature = "cli")]
+pub(crate) mod pod;
+
 use std::env;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+
+const VOLUME_VARIABLE: &str = "HULSE_CONTAINER_VOLUME";
+
+/// The directory that has `bin`, `conf` and `data` in Pulsar's image, and in Hulse's.
+const PULSAR_HOME: &str = "/pulsar";
 
 /// Returns the default data directory of the command `name`.
 pub(crate) fn default_data_dir(name: &str) -> PathBuf {
@@ -17,6 +28,30 @@ pub(crate) fn has_published_ports() -> bool {
     volume().is_some() && env::var_os("KUBERNETES_SERVICE_HOST").is_none()
 }
 
+/// Whether a client is in another container of the same network, where `localhost` does not lead to this one. Clients of
+/// a published port come from the gateway or through it.
+pub(crate) fn is_sibling(peer: IpAddr) -> bool {
+    has_published_ports() && matches!(peer, IpAddr::V4(peer) if platform::sockets::is_neighbour(peer))
+}
+
+/// Whether this is one of the links with which a new volume begins, so that `bin/pulsar-admin` is found from there.
+pub(crate) fn is_link_of_image(path: &Path) -> bool {
+    path.read_link().is_ok_and(|to| ["bin", "conf"].iter().any(|name| to == Path::new(PULSAR_HOME).join(name)))
+}
+
+/// Returns the way out, if the message of an error says that the volume may not be used.
+pub(crate) fn advice(error: &str) -> Option<String> {
+    let volume = volume()?.display().to_string();
+    let user = format!("{}:{}", rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    (error.contains("Permission denied") && error.contains(&volume)).then(|| {
+        format!(
+            "The container runs as the user {user}. On the host, give that user the directory that is mounted at \
+             {volume} with `sudo chown -R {user} DIRECTORY`, or run the container as its owner with `--user`. With \
+             SELinux, also add `:Z` to the mount."
+        )
+    })
+}
+
 fn volume() -> Option<PathBuf> {
-    env::var_os("HULSE_CONTAINER_VOLUME").filter(|path| !path.is_empty()).map(PathBuf::from)
+    env::var_os(VOLUME_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }

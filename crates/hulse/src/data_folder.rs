@@ -137,7 +137,7 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
     }
 }
 
-/// Returns the sorted names in a directory, without what a new file system has.
+/// Returns the sorted names in a directory, without what a new file system or a new volume of a container has.
 pub(crate) fn names_in(root: &Path) -> io::Result<Vec<String>> {
     // The files that `fsck` has put there may be those of a data directory, which must not seem to be new.
     let is_of_mkfs = |entry: &DirEntry| {
@@ -153,7 +153,8 @@ pub(crate) fn names_in(root: &Path) -> io::Result<Vec<String>> {
         entry.file_name() == LOST_AND_FOUND && has_no_folders() && has_no_files()
     };
     let entries: Vec<DirEntry> = fs::read_dir(root)?.collect::<io::Result<_>>()?;
-    let others = entries.iter().filter(|entry| !is_of_mkfs(entry));
+    let others =
+        entries.iter().filter(|entry| !is_of_mkfs(entry) && !crate::container::is_link_of_image(&entry.path()));
     let mut names = Vec::from_iter(others.map(|entry| entry.file_name().to_string_lossy().into_owned()));
     names.sort();
     Ok(names)

@@ -62,7 +62,7 @@ pub use policies::{
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
-pub use tenancy::{BookieInfo, BookieRacks};
+pub use tenancy::{BookieInfo, BookieRacks, move_to_rack};
 pub use tenant_budget::{
     Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget, TenantPermits,
 };

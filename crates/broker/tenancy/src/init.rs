@@ -49,13 +49,7 @@ pub async fn initialize_cluster(
             _ => {}
         }
     }
-    let limits = TenancyLimits {
-        default_bundles: DEFAULT_BUNDLES,
-        max_tenants: None,
-        max_namespaces_per_tenant: None,
-        threads: 1,
-    };
-    let tenancy = Tenancy::new(configuration, cluster.name.clone(), limits);
+    let tenancy = Tenancy::new(configuration, cluster.name.clone(), limits_of_tools());
     let name = &cluster.name;
     tenancy.create_object(&format!("/admin/clusters/{name}"), &cluster.data).await?;
     // Replicated namespaces belong to the `global` cluster.
@@ -120,6 +114,11 @@ pub struct ClusterUrls<'a> {
     pub service_url: &'a str,
     pub web_service_url_tls: Option<&'a str>,
     pub service_url_tls: Option<&'a str>,
+}
+
+/// The limits of a command that writes to the store without a broker.
+pub(crate) fn limits_of_tools() -> TenancyLimits {
+    TenancyLimits { default_bundles: DEFAULT_BUNDLES, max_tenants: None, max_namespaces_per_tenant: None, threads: 1 }
 }
 
 impl Tenancy {

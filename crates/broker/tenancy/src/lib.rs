@@ -51,7 +51,7 @@ pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, P
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::ChangedNamespaces;
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
-pub use self::racks::{BookieInfo, BookieRacks};
+pub use self::racks::{BookieInfo, BookieRacks, move_to_rack};
 pub use self::stored_info::StoredTopicInfo;
 pub use self::tenant_limits::TENANT_LIMITS;
 

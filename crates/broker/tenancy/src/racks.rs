@@ -1,9 +1,10 @@
 //! The racks that operators have assigned to bookies. Ledger placement reads the same metadata node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use broker_types::BrokerError;
-use metadata::Expected;
+use metadata::{Expected, MetadataStore};
 use serde::{Deserialize, Serialize};
 
 use crate::{Tenancy, metadata_error};
@@ -23,6 +24,14 @@ pub struct BookieInfo {
 
 /// Rack assignments, keyed by bookie group (a name that the operator chooses) and then by bookie id.
 pub type BookieRacks = BTreeMap<String, BTreeMap<String, BookieInfo>>;
+
+/// Sets the rack of a bookie without a broker. The bookie keeps its group and its host name.
+pub async fn move_to_rack(store: Arc<dyn MetadataStore>, bookie: &str, rack: &str) -> Result<(), BrokerError> {
+    let tenancy = Tenancy::new(store, String::new(), crate::init::limits_of_tools());
+    let found = tenancy.racks().await?.into_iter().find_map(|(group, mut all)| Some((group, all.remove(bookie)?)));
+    let (group, info) = found.unwrap_or_else(|| ("default".to_owned(), BookieInfo::default()));
+    tenancy.set_rack(bookie, Some((&group, BookieInfo { rack: Some(rack.to_owned()), ..info }))).await.map(drop)
+}
 
 impl Tenancy {
     /// Returns all rack assignments.

@@ -23,6 +23,7 @@ use crate::process::AnyError;
 
 /// The port that a standalone opens without being asked to, if it runs on [`DEFAULT_PULSAR_PORTS`].
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9092);
+const DEFAULT_NAME: &str = "PLAINTEXT";
 
 /// The defaults of `brokerServicePort` and `webServicePort`.
 const DEFAULT_PULSAR_PORTS: (u16, u16) = (6650, 8080);
@@ -220,7 +221,12 @@ impl Listener for Kafka {
             [] => ("listeners", &keys.old_listeners.0[..]),
             listeners => ("kafkaListeners", listeners),
         };
-        if keys.advertised.0.iter().any(|one| listeners.iter().all(|bound| bound.name != one.name)) {
+        let is_unset = values.text("kafkaListeners").or(values.text("listeners")).is_none();
+        let may_open_default_port = is_unset && values.process() == ProcessKind::Standalone;
+        let is_bound = |name: &str| {
+            listeners.iter().any(|bound| bound.name == name) || may_open_default_port && name == DEFAULT_NAME
+        };
+        if !keys.advertised.0.iter().all(|one| is_bound(&one.name)) {
             return Err(values.bad_value("kafkaAdvertisedListeners", "only names that kafkaListeners has"));
         }
         let port = |bound: &Address| {
@@ -239,8 +245,7 @@ impl Listener for Kafka {
         if ports.iter().any(|port| port.protocol.has_tls) {
             check_no_key_stores(values)?;
         }
-        let is_unset = values.text("kafkaListeners").or(values.text("listeners")).is_none();
-        Ok(Kafka { keys, ports, may_open_default_port: is_unset && values.process() == ProcessKind::Standalone })
+        Ok(Kafka { keys, ports, may_open_default_port })
     }
 
     fn runtime(&self) -> &[(&'static str, String)] {
@@ -264,7 +269,7 @@ impl Listener for Kafka {
         };
         let Binding { serving, config, .. } = binding;
         let has_default_ports = (serving.broker_service_port, serving.web_service_port) == DEFAULT_PULSAR_PORTS;
-        if !(self.may_open_default_port && has_default_ports) {
+        if !self.may_open_default_port || !has_default_ports && self.keys.advertised.0.is_empty() {
             return open(&self.ports);
         }
         if !(config.has_plaintext_port && config.has_plaintext_web_port) {
@@ -285,17 +290,26 @@ impl Listener for Kafka {
 
     async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
         let configured = if self.may_open_default_port {
-            ports.iter().map(|port| KafkaPort::plaintext(port.address)).collect()
+            let advertised = || self.keys.advertised.0.first().cloned();
+            ports
+                .iter()
+                .map(|port| KafkaPort { advertised: advertised(), ..KafkaPort::plaintext(port.address) })
+                .collect()
         } else {
             self.ports.clone()
         };
         let endpoint = |(KafkaPort { bound, advertised, protocol }, Bound { address, port, .. })| {
+            // An operator who sets both keys may want all clients to pass through a proxy.
+            let is_exact = advertised.is_some() && !self.may_open_default_port;
             let Address { name, host: given, port: number } = advertised.unwrap_or(bound);
             let is_wildcard = given.is_empty() || given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+            let host = if is_wildcard { services.host.trim_matches(['[', ']']).to_owned() } else { given };
+            let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
             Endpoint {
                 name,
                 port,
-                advertised_host: if is_wildcard { services.host.trim_matches(['[', ']']).to_owned() } else { given },
+                connects_directly: if is_loopback && !is_exact { crate::container::is_sibling } else { |_| false },
+                advertised_host: host,
                 advertised_port: if number == 0 { address.port() } else { number },
                 accepts_certificates: !protocol.has_sasl,
             }
@@ -315,7 +329,7 @@ impl KafkaPort {
     fn plaintext(address: SocketAddr) -> KafkaPort {
         let (host, port) = (address.ip().to_string(), address.port());
         let protocol = SecurityProtocol { has_tls: false, has_sasl: false };
-        KafkaPort { bound: Address { name: "PLAINTEXT".to_owned(), host, port }, advertised: None, protocol }
+        KafkaPort { bound: Address { name: DEFAULT_NAME.to_owned(), host, port }, advertised: None, protocol }
     }
 }
 
@@ -400,6 +414,7 @@ mod tests {
         for (sets, expected) in [
             ("", "default"),
             ("kafkaListeners=", ""),
+            ("kafkaAdvertisedListeners=PLAINTEXT://localhost:1", "default"),
             ("listeners=SASL_SSL://[::1]:1", "::1 1 - tls=true sasl=true;"),
             (
                 "kafkaListeners=in://a:1,SSL://:2 kafkaProtocolMap=in:SASL_PLAINTEXT kafkaAdvertisedListeners=SSL://b:3",

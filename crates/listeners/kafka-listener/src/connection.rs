@@ -196,7 +196,7 @@ impl Connection {
     pub(crate) fn new(port: &KafkaPort, transport: Transport<KafkaFraming>) -> Connection {
         let (shared, address, now) = (Arc::clone(&port.shared), transport.remote(), Instant::now());
         let caller = Caller::new(None, None, Some(address));
-        let client = Arc::new(Client::new(&shared, caller, address, Arc::clone(&port.name), None));
+        let client = Arc::new(Client::new(&shared, caller, address, port.entrance(&transport), None));
         let mut areas = ConnectionAreas::default();
         areas.sasl.certificate = transport.certificate().filter(|_| port.accepts_certificates).map(<[u8]>::to_vec);
         Connection {

@@ -9,6 +9,7 @@ use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
 use crate::names::{self, Namespaces};
+use crate::nodes::Entrance;
 use crate::{Code, Node, Refusal, Shared, Topic};
 
 /// The permission to know that a topic exists, where it is served and how it is configured.
@@ -35,8 +36,8 @@ pub(crate) struct Client {
     pub(crate) namespace: NamespaceName,
     /// The namespace of `__consumer_offsets` and `__transaction_state`.
     pub(crate) metadata_namespace: NamespaceName,
-    /// The name of the listener that the client connected to.
-    pub(crate) listener: Arc<str>,
+    /// The listener that the client connected to.
+    pub(crate) listener: Entrance,
 }
 
 impl Client {
@@ -45,7 +46,7 @@ impl Client {
         shared: &Shared,
         caller: Caller,
         address: SocketAddr,
-        listener: Arc<str>,
+        listener: Entrance,
         namespace: Option<NamespaceName>,
     ) -> Client {
         let settings = &shared.settings;

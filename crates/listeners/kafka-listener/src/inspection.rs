@@ -58,7 +58,7 @@ impl Cx {
     pub(crate) fn of_operator(shared: &Arc<Shared>, question: &Question, namespace: &NamespaceName) -> Cx {
         let caller = question.caller();
         let address = caller.address().unwrap_or(SocketAddr::from(([0; 4], 0)));
-        let client = Client::new(shared, caller, address, "".into(), Some(namespace.clone()));
+        let client = Client::new(shared, caller, address, Default::default(), Some(namespace.clone()));
         Cx { shared: Arc::clone(shared), client: Arc::new(client), version: 0, client_id: Default::default() }
     }
 

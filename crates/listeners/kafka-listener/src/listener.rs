@@ -1,6 +1,7 @@
 //! Starts and stops the Kafka ports.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use broker::api::TenantBudget;
@@ -12,7 +13,7 @@ use runtime::TaskKind;
 use crate::catalog::Catalog;
 use crate::connection::{Connection, KafkaFraming};
 use crate::metrics::{self, Requests};
-use crate::nodes::{Nodes, SERVICE};
+use crate::nodes::{Entrance, Nodes, SERVICE};
 use crate::transactions::answer_broker;
 use crate::{Areas, Sample, Settings, Shared};
 
@@ -24,6 +25,8 @@ pub struct Endpoint {
     /// A host name or an IP address, without brackets.
     pub advertised_host: String,
     pub advertised_port: u16,
+    /// Selects the clients on other hosts that are given the address that they connected to instead.
+    pub connects_directly: fn(IpAddr) -> bool,
     /// Whether a client certificate alone may authenticate a client. Otherwise it has to use SASL.
     pub accepts_certificates: bool,
 }
@@ -39,7 +42,8 @@ pub struct KafkaListener {
 /// What the connections of one port share.
 pub(crate) struct KafkaPort {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) name: Arc<str>,
+    name: Arc<str>,
+    connects_directly: fn(IpAddr) -> bool,
     pub(crate) accepts_certificates: bool,
 }
 
@@ -80,8 +84,9 @@ impl KafkaListener {
             let weak = Arc::downgrade(&shared);
             shared.broker.spawn(TaskKind::Critical("Kafka brokers"), move || crate::nodes::follow(weak));
         }
-        let serve = |Endpoint { name, port, accepts_certificates, .. }| {
-            let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
+        let serve = |Endpoint { name, port, connects_directly, accepts_certificates, .. }| {
+            let protocol =
+                KafkaPort { shared: Arc::clone(&shared), name: name.into(), connects_directly, accepts_certificates };
             Listener::serve(network, Arc::new(protocol), vec![port])
         };
         let for_calls = Arc::clone(&shared);
@@ -121,6 +126,15 @@ impl KafkaListener {
         futures_util::future::join_all(self.listeners.into_iter().chain(self.for_brokers).map(Listener::stop)).await;
         self.shared.areas.stop().await;
         self.shared.catalog.stop();
+    }
+}
+
+impl KafkaPort {
+    pub(crate) fn entrance(&self, transport: &Transport<KafkaFraming>) -> Entrance {
+        let peer = transport.remote().ip();
+        // Rootless engines forward a published port from the container's own address.
+        let direct = (self.connects_directly)(peer).then(|| transport.local_address()).flatten();
+        Entrance { name: Arc::clone(&self.name), direct: direct.filter(|local| local.ip() != peer) }
     }
 }
 

@@ -296,7 +296,7 @@ fn finish(state: &mut ConnectionState, outcome: Outcome) -> Option<Bytes> {
         None => {
             let caller =
                 Caller::new(Some(role_list(&identity.role, &identity.other_roles)), None, Some(client.address));
-            let listener = Arc::clone(&client.listener);
+            let listener = client.listener.clone();
             state.client = Arc::new(Client::new(&state.shared, caller, client.address, listener, namespace));
         }
     }

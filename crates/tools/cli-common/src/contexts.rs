@@ -62,7 +62,7 @@ pub fn choose(file: Option<&Path>, context: Option<&str>, variables: &[&str]) ->
     };
     match name {
         Some(name) => contexts.read(&name),
-        None => Ok(with_default_addresses(ClientConf::find(file, variables)?)),
+        None => Ok(with_default_addresses(with_pod_name(ClientConf::find(file, variables)?))),
     }
 }
 
@@ -127,6 +127,14 @@ impl Contexts {
         let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         ContextError::Unknown { name: name.to_owned(), known }
     }
+}
+
+/// Replaces `${POD_NAME}` in the addresses, so that the pods of a StatefulSet can share one file.
+fn with_pod_name(mut conf: ClientConf) -> ClientConf {
+    for key in ["brokerServiceUrl", "webServiceUrl"] {
+        conf.set(key, conf.value(key).zip(variable("POD_NAME")).map(|(url, pod)| url.replace("${POD_NAME}", &pod)));
+    }
+    conf
 }
 
 /// Adds the addresses of a standalone server, unless the configuration has an address of another server.

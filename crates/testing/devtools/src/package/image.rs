@@ -36,7 +36,16 @@ pub(super) fn image(programs: &[Program], ca_certificates: &str) -> Result<Vec<u
     for name in PULSAR_TOOL_NAMES {
         files.link(&format!("bin/{name}"), "hulse")?;
     }
-    files.folder("data/", 0o700, USER)?;
+    for folder in ["pulsar/", "pulsar/bin/"] {
+        files.folder(folder, 0o755, 0)?;
+    }
+    for name in PULSAR_TOOL_NAMES.into_iter().chain(["pulsar"]) {
+        files.link(&format!("pulsar/bin/{name}"), "/bin/hulse")?;
+    }
+    files.folder("pulsar/data/", 0o1777, 0)?;
+    // Any user may run the server, which keeps its own directory private.
+    files.folder("data/", 0o1777, 0)?;
+    files.link("data/bin", "/pulsar/bin")?;
     files.folder("tmp/", 0o1777, 0)?;
     files.folder("etc/", 0o755, 0)?;
     files.add("etc/passwd", format!("hulse:x:{USER}:{USER}::/data:/bin/false\n").as_bytes(), 0o644)?;

@@ -72,7 +72,7 @@ fn context(shared: &Arc<Shared>, caller: Caller, topic: &TopicName, update: &Upd
         ),
     };
     let address = caller.address().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-    let client = Arc::new(Client::new(shared, caller, address, Arc::default(), namespace));
+    let client = Arc::new(Client::new(shared, caller, address, Default::default(), namespace));
     Ok(Cx { shared: Arc::clone(shared), client, version: 0, client_id: Default::default() })
 }
 
