@@ -5,6 +5,7 @@
 
 mod assigning;
 mod pauses;
+mod polling;
 mod searches;
 
 use std::future::Future;
@@ -22,6 +23,7 @@ use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy}
 use tokio::time::{sleep, timeout};
 
 use self::pauses::Pauses;
+use self::polling::Polled;
 use self::searches::Searches;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
@@ -89,6 +91,7 @@ pub struct Owners {
     /// Set while this broker cannot reach the bookies although another one can.
     is_without_bookies: AtomicBool,
     pauses: Mutex<Pauses>,
+    polled: Mutex<Polled>,
     searches: Searches<Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>>,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
@@ -116,6 +119,7 @@ impl Owners {
             is_leaving: AtomicBool::new(false),
             is_without_bookies: AtomicBool::new(false),
             pauses: Mutex::default(),
+            polled: Mutex::default(),
             searches: Searches::new(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),

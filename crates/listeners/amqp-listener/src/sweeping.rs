@@ -199,7 +199,7 @@ pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &A
 }
 
 async fn is_swept_here(vhost: &VirtualHost, queue: &Queue) -> bool {
-    queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local(vhost, queue).await
+    queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local_now(vhost, queue).await
 }
 
 async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
@@ -229,7 +229,13 @@ async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
     }
 }
 
+/// Whether periodic work on a queue falls to this broker. A queue that has lost its owner gets one within seconds.
 pub(crate) async fn is_local(vhost: &VirtualHost, queue: &Queue) -> bool {
+    !vhost.is_clustered()
+        || vhost.broker().owners().is_worth_polling(&queue.topic).await && is_local_now(vhost, queue).await
+}
+
+async fn is_local_now(vhost: &VirtualHost, queue: &Queue) -> bool {
     !vhost.is_clustered() || vhost.broker().lookup(&queue.topic).await.is_ok_and(|owner| owner.local)
 }
 
