@@ -19,7 +19,7 @@ use runtime::clock::since_start;
 use rustc_hash::FxHashMap;
 
 use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
-use super::failed_batches::{FOLLOWERS_ARRIVE_WITHIN, FailedBatches, MAX_FAILURES};
+use super::failed_batches::{FailedBatches, behind_failure};
 use super::partition::{Failure, PartitionKey, TopicKey};
 use super::produce_response;
 use super::requests::{ProduceRequest, first_produced};
@@ -52,7 +52,6 @@ pub(super) struct Producing {
     early: Vec<Outgoing>,
     next_ticket: u64,
     failed: FailedBatches,
-    retries: Retries,
     /// The ids of the producers that a batch with acks=0 has left with a debt above [`MAX_THROTTLE`].
     in_debt: Vec<u64>,
 }
@@ -68,13 +67,6 @@ struct Request {
     unanswered: usize,
     throttle: Duration,
 }
-
-/// When each partition last refused a batch that its idempotent producer will send again.
-///
-/// The batches that are in flight behind that one are out of order. librdkafka gives up its transaction when it is told
-/// so, which ends applications such as Quix Streams. They are therefore answered with an error that it retries.
-#[derive(Default)]
-struct Retries(HashMap<PartitionKey, Duration>);
 
 pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
     let is_oversized = std::mem::take(&mut state.areas.records.is_oversized);
@@ -146,7 +138,6 @@ impl Producing {
             early: Vec::new(),
             next_ticket: 0,
             failed: FailedBatches::default(),
-            retries: Retries::default(),
             in_debt: Vec::new(),
         }
     }
@@ -258,10 +249,7 @@ impl Producing {
             }
             part.stage = match (std::mem::replace(&mut part.stage, Stage::Sent), &part.target) {
                 (Stage::Ready(_), Some(target)) if target.is_closed.load(Relaxed) => Stage::failed(Failure::moved()),
-                (Stage::Ready(_), _) if follows_failure(&mut self.failed, part) => Stage::failed(Failure::new(
-                    Code::NotLeaderOrFollower,
-                    "an earlier batch of this producer was not stored",
-                )),
+                (Stage::Ready(_), _) if follows_failure(&mut self.failed, part) => Stage::failed(behind_failure()),
                 (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > MAX_THROTTLE => {
                     request.throttle = request.throttle.max(MAX_THROTTLE);
                     Stage::failed(Failure::new(
@@ -290,7 +278,6 @@ impl Producing {
                     request.throttle = request.throttle.max(QUOTA_PAUSE);
                 }
                 note_failure(&mut self.failed, part);
-                self.retries.on_failure(part);
             }
         }
         if !request.throttle.is_zero() {
@@ -366,7 +353,6 @@ impl Producing {
             target.partition.counters.messages_in.fetch_add(header.count.into(), Relaxed);
         } else {
             note_failure(&mut self.failed, part);
-            self.retries.on_failure(part);
         }
     }
 }
@@ -374,25 +360,6 @@ impl Producing {
 impl Drop for Producing {
     fn drop(&mut self) {
         self.outbox.close();
-    }
-}
-
-impl Retries {
-    #[cold]
-    fn on_failure(&mut self, part: &mut Part) {
-        let Stage::Failed(failure) = &mut part.stage else { return };
-        let (code, now) = (failure.refusal.code, since_start());
-        if code == Code::OutOfOrderSequenceNumber {
-            // This answer does not extend the time, so that a real gap is reported in the end.
-            if self.0.get(&part.key).is_some_and(|at| now < *at + FOLLOWERS_ARRIVE_WITHIN) {
-                **failure = Failure::new(Code::NotLeaderOrFollower, "an earlier batch of this producer was not stored");
-            }
-        } else if code.is_retriable() && part.header.is_some_and(|header| header.producer.is_some()) {
-            if self.0.len() >= MAX_FAILURES {
-                self.0.clear();
-            }
-            self.0.insert(part.key.detached(), now);
-        }
     }
 }
 
@@ -429,12 +396,10 @@ fn send_refusal(kind: BrokerErrorKind, message: &str) -> Refusal {
     Refusal::new(code, message)
 }
 
-/// Remembers a failed batch that begins its producer's sequence, or that its producer will send again.
 #[cold]
-fn note_failure(failed: &mut FailedBatches, part: &Part) {
-    let Some(batch) = part.header.and_then(|header| header.producer) else { return };
-    if batch.sequence == 0 || matches!(&part.stage, Stage::Failed(failure) if failure.refusal.code.is_retriable()) {
-        failed.note(&part.key, batch, since_start());
+fn note_failure(failed: &mut FailedBatches, part: &mut Part) {
+    if let (Some(batch), Stage::Failed(failure)) = (part.header.and_then(|header| header.producer), &mut part.stage) {
+        failed.note(&part.key, batch, failure, since_start());
     }
 }
 
