@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use broker::api::ClusterVersion;
 use bytes::Bytes;
@@ -165,7 +166,7 @@ struct Rule {
     /// Set if it is retired.
     until_ms: Option<u64>,
     policy: Policy,
-    pattern: Pattern,
+    pattern: Arc<Pattern>,
     effects: Effects,
 }
 
@@ -330,7 +331,7 @@ impl Policy {
         if !(1..=255).contains(&name.len()) {
             return Err(invalid("a name has 1 to 255 bytes"));
         }
-        let has_look_around = matches!(Rule::of((level, name, None, self))?.pattern, Pattern::Backtracking(_));
+        let has_look_around = matches!(*Rule::of((level, name, None, self), None)?.pattern, Pattern::Backtracking(_));
         if level == Level::Tenant {
             return Ok(has_look_around.then_some("this pattern's look-around"));
         }
@@ -358,10 +359,17 @@ impl Policy {
 }
 
 impl Policies {
-    pub(crate) fn compile(settings: HostSettings) -> Result<Policies, Exception> {
+    /// Returns the policies of other settings. Only new patterns are compiled, because each can take milliseconds.
+    pub(crate) fn with(&self, settings: HostSettings) -> Result<Policies, Exception> {
         let mut sorted = Vec::from_iter(settings.all());
         sorted.sort_by_key(|(_, name, _, policy)| (Reverse(policy.priority), *name));
-        let rules = sorted.into_iter().map(Rule::of).collect::<Result<_, _>>()?;
+        let mut known = BTreeMap::from_iter(self.rules.iter().map(|rule| (&rule.policy.pattern, rule.pattern.clone())));
+        let mut rules = Vec::new();
+        for listed @ (.., policy) in sorted {
+            let rule = Rule::of(listed, known.get(&policy.pattern).cloned())?;
+            known.insert(&policy.pattern, rule.pattern.clone());
+            rules.push(rule);
+        }
         Ok(Policies { settings, rules })
     }
 
@@ -451,8 +459,11 @@ impl Policies {
 }
 
 impl Rule {
-    fn of((level, name, until_ms, policy): (Level, &str, Option<u64>, &Policy)) -> Result<Rule, Exception> {
-        let pattern = Pattern::compile(&policy.pattern)?;
+    fn of(
+        (level, name, until_ms, policy): (Level, &str, Option<u64>, &Policy),
+        known: Option<Arc<Pattern>>,
+    ) -> Result<Rule, Exception> {
+        let pattern = known.map_or_else(|| Pattern::compile(&policy.pattern).map(Arc::new), Ok)?;
         let effects = Effects::parse(&policy.definition)?;
         Ok(Rule { level, name: name.to_owned(), until_ms, policy: policy.clone(), pattern, effects })
     }
@@ -564,7 +575,7 @@ mod tests {
     }
 
     fn applied(changes: &[Change<'_>], arguments: Value) -> Option<Applied> {
-        Policies::compile(changed(changes)).unwrap().of_queue("q", &queue(arguments))
+        Policies::default().with(changed(changes)).unwrap().of_queue("q", &queue(arguments))
     }
 
     fn queue(arguments: Value) -> QueueSpec {
@@ -646,7 +657,7 @@ mod tests {
         let mut settings = changed(&changes);
         settings.make_room(usize::MAX);
         assert!(settings.retired.len() <= MAX_POLICIES);
-        let spec = Policies::compile(settings).unwrap().of_queue("q", &queue(json!({}))).unwrap().spec;
+        let spec = Policies::default().with(settings).unwrap().of_queue("q", &queue(json!({}))).unwrap().spec;
         assert_eq!(
             [10, 599, 600].map(|time| spec.earlier_ttls.at(time, spec.arguments.message_ttl_ms)),
             [None, None, Some(1)]
@@ -695,7 +706,7 @@ mod tests {
 
     #[test]
     fn only_limits_without_a_dead_letter_exchange_of_the_client_are_enforced_as_the_administrator() {
-        let policies = Policies::compile(HostSettings::decode(GOLDEN.as_bytes()).unwrap()).unwrap();
+        let policies = Policies::default().with(HostSettings::decode(GOLDEN.as_bytes()).unwrap()).unwrap();
         let role = |name, arguments| policies.of_queue(name, &queue(arguments)).map(|applied| applied.spec.role);
         assert_eq!(role("q", json!({"x-queue-type": "quorum"})), Some(Some("admin".to_owned())));
         assert_eq!(role("q", json!({"x-queue-type": "quorum", "x-dead-letter-exchange": "x"})), Some(None));
@@ -704,7 +715,7 @@ mod tests {
 
     #[test]
     fn a_policy_leaves_the_dead_letter_exchange_that_an_earlier_import_has_stored() {
-        let policies = Policies::compile(HostSettings::decode(GOLDEN.as_bytes()).unwrap()).unwrap();
+        let policies = Policies::default().with(HostSettings::decode(GOLDEN.as_bytes()).unwrap()).unwrap();
         let before_policy = Some(Box::new(queue(json!({"x-queue-type": "quorum"})).arguments));
         let stored =
             QueueSpec { before_policy, ..queue(json!({"x-queue-type": "quorum", "x-dead-letter-exchange": "x"})) };
@@ -751,5 +762,17 @@ mod tests {
         {
             assert!(Effects::parse(wrong.as_object().unwrap()).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_change_compiles_no_known_pattern_again() {
+        let policy =
+            |pattern| serde_json::from_value(json!({"pattern": pattern, "definition": {"message-ttl": 1}})).unwrap();
+        let mut settings = HostSettings::default();
+        settings.set_policy(Level::Tenant, "p", &policy("a"), Some(1));
+        let before = Policies::default().with(settings.clone()).unwrap();
+        settings.set_policy(Level::Tenant, "p", &policy("b"), Some(2));
+        let [present, retired] = &before.with(settings).unwrap().rules[..] else { panic!("expected two rules") };
+        assert!(present.pattern.matches("b") && Arc::ptr_eq(&retired.pattern, &before.rules[0].pattern));
     }
 }

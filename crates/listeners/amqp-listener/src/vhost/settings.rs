@@ -101,10 +101,11 @@ impl VirtualHost {
     /// The caller holds `reloading`, so no queue or exchange is added meanwhile.
     pub(super) async fn load_settings(self: &Arc<Self>, node: Option<Node>) -> Result<(), Exception> {
         let settings = self.decode_settings(node)?;
-        if settings == self.policies().settings {
+        let former = self.policies();
+        if settings == former.settings {
             return Ok(());
         }
-        let compiled = runtime::blocking("AMQP policies", move || Policies::compile(settings)).await;
+        let compiled = runtime::blocking("AMQP policies", move || former.with(settings)).await;
         let compiled = compiled.map_err(|_| Code::InternalError.because("the broker is stopping"))?;
         let policies = Arc::new(compiled.map_err(|why| unreadable(&self.path_of_settings(), &why.text))?);
         for name in self.exchange_names() {
