@@ -1,6 +1,7 @@
 //! Extractors for request bodies and query parameters. They follow the lenient parsing of Pulsar's JSON library, and
 //! Pulsar's error responses.
 
+use authorization::Caller;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -11,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use crate::Admin;
 use crate::reply::{self, Refusal};
 
 /// A JSON request body, which holds `None` if it is empty.
@@ -105,8 +107,6 @@ pub(crate) fn whole_number(value: &Value) -> Option<i64> {
 pub(crate) struct ForceQuery {
     #[serde(default, deserialize_with = "flag")]
     force: Option<bool>,
-    /// The label of the reason, from a broker that forwards the deletion of a topic or subscription.
-    reason: Option<String>,
 }
 
 impl ForceQuery {
@@ -115,16 +115,27 @@ impl ForceQuery {
         self.force.unwrap_or(false)
     }
 
-    pub(crate) fn reason(&self) -> Reason {
-        self.reason.as_deref().and_then(ReasonKind::from_label).map_or(Reason::Requested, Reason::Decided)
-    }
-
     /// Returns the query of a forwarded deletion.
     pub(crate) fn encode(force: bool, reason: ReasonKind) -> String {
         match reason {
             ReasonKind::Requested => format!("?force={force}"),
             _ => format!("?force={force}&reason={}", reason.label()),
         }
+    }
+}
+
+/// Why a topic or a subscription is deleted. Only the parameter `reason` of another broker can say that a policy has
+/// decided it, so that no client hides its deletions in the metrics.
+pub(crate) struct DeletionReason(pub Reason);
+
+impl FromRequestParts<Admin> for DeletionReason {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Self::Rejection> {
+        let label = parts.uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("reason="));
+        let Some(kind) = label.and_then(ReasonKind::from_label) else { return Ok(Self(Reason::Requested)) };
+        let session = admin.broker.session(parts.extensions.get::<Caller>().cloned().unwrap_or_default());
+        Ok(Self(if session.is_superuser().await { Reason::Decided(kind) } else { Reason::Requested }))
     }
 }
 

@@ -22,7 +22,7 @@ use crate::audit::Unaudited;
 use crate::path::{ServedTopic, Subscription, Topic};
 use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::Body;
+use crate::request::{Body, DeletionReason};
 use crate::scalable::classic::{self, IsScalable};
 use crate::{Admin, producing, stored_message};
 
@@ -208,12 +208,13 @@ async fn remove(
     State(admin): State<Admin>,
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
+    DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
 ) -> Answer {
     if is_scalable {
         return classic::unsubscribe(&admin, &topic, &name, query.force()).await;
     }
-    admin.broker.discard_subscription(&topic, &name, query.force(), query.reason()).await?;
+    admin.broker.discard_subscription(&topic, &name, query.force(), reason).await?;
     reply::no_content()
 }
 

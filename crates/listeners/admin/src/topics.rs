@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::path::{self, ServedTopic, Topic};
 use crate::permission_checks::{Routes, get, post, put};
 use crate::reply::{self, Answer, ForceQuery, OverrideError, Refusal};
-use crate::request::{QueryParams, flag};
+use crate::request::{DeletionReason, QueryParams, flag};
 use crate::scalable::classic::IsScalable;
 use crate::{Admin, policies};
 
@@ -230,6 +230,7 @@ async fn remove_property(State(admin): State<Admin>, Topic(topic): Topic, Query(
 async fn remove(
     State(admin): State<Admin>,
     ServedTopic(topic): ServedTopic,
+    DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
 ) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
@@ -239,7 +240,7 @@ async fn remove(
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.discard_topic(&topic, query.force(), query.reason()).await?;
+    admin.broker.discard_topic(&topic, query.force(), reason).await?;
     reply::no_content()
 }
 

@@ -15,7 +15,7 @@ use crate::Admin;
 use crate::path::{PathParams, redirect_to_owner};
 use crate::permission_checks::{Routes, get, post, put};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::{Body, QueryParams};
+use crate::request::{Body, DeletionReason, QueryParams};
 
 /// Where Pulsar takes a forwarded request about a segment.
 pub(crate) struct SegmentPath {
@@ -87,8 +87,13 @@ async fn create(State(admin): State<Admin>, Owned(segment, _): Owned, body: Body
     reply::no_content()
 }
 
-async fn remove(State(admin): State<Admin>, Owned(segment, _): Owned, Query(query): Query<ForceQuery>) -> Answer {
-    admin.broker.scalable().delete_segment(&segment, query.force(), query.reason()).await?;
+async fn remove(
+    State(admin): State<Admin>,
+    Owned(segment, _): Owned,
+    DeletionReason(reason): DeletionReason,
+    Query(query): Query<ForceQuery>,
+) -> Answer {
+    admin.broker.scalable().delete_segment(&segment, query.force(), reason).await?;
     reply::no_content()
 }
 
