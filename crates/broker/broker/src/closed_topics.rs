@@ -181,7 +181,7 @@ impl ClosedTopics {
             evicted.remove(topic);
             return Ok(None);
         };
-        let figures = self.read_figures(&mut log, tenure, policies, purpose).await.inspect_err(failed).ok();
+        let figures = self.read_figures(topic, &mut log, tenure, policies, purpose).await.inspect_err(failed).ok();
         if purpose == Purpose::Backlog && !has_record && figures.as_ref().is_some_and(|all| all.backlog.is_none()) {
             return Ok(None);
         }
@@ -193,13 +193,14 @@ impl ClosedTopics {
 
     async fn read_figures(
         &self,
+        topic: &TopicName,
         log: &mut UnloadedLog,
         tenure: u64,
         policies: &Effective,
         purpose: Purpose,
     ) -> Result<Figures, OpenError> {
         log.measure(&self.storage).await?;
-        let backlog = ClosedBacklog::read(log, policies, &self.storage).await?;
+        let backlog = ClosedBacklog::read(topic, log, policies, &self.storage).await?;
         let offsets =
             if purpose == Purpose::Offsets { ClosedOffsets::read(log, policies, &self.storage).await? } else { None };
         Ok(Figures { tenure, backlog: backlog.map(Arc::new), offsets: offsets.map(Arc::new) })

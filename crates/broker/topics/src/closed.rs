@@ -20,9 +20,8 @@ use crate::fetching::LogOffsets;
 use crate::formats::cleaning::{CompactionRecord, LOG_START};
 use crate::formats::properties::OPEN_FROM;
 use crate::is_reserved;
-use crate::options::TopicFlag;
 use crate::stats::{BacklogQuotaMetrics, SubscriptionMetrics, TopicMetrics};
-use crate::topic::bytes_after;
+use crate::topic::{bytes_after, unread_dead_letters};
 
 /// The answer to a question about the offsets of a closed topic.
 #[derive(Clone, Debug)]
@@ -157,7 +156,12 @@ impl ClosedOffsets {
 
 impl ClosedBacklog {
     /// Returns `None` if it has neither a backlog nor dead letters. To be called after [`UnloadedLog::measure`].
-    pub async fn read(log: &UnloadedLog, policies: &Effective, storage: &Context) -> Result<Option<Self>, OpenError> {
+    pub async fn read(
+        topic: &TopicName,
+        log: &UnloadedLog,
+        policies: &Effective,
+        storage: &Context,
+    ) -> Result<Option<Self>, OpenError> {
         let (mut subscriptions, mut slowest) = (Vec::new(), Position::LATEST);
         for cursor in log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name)) {
             if let Some(found) = log.backlog(storage, cursor).await? {
@@ -166,12 +170,7 @@ impl ClosedBacklog {
                 subscriptions.push(SubscriptionBacklog { name, entries: found.entries, since_ms: found.since_ms });
             }
         }
-        let readers = log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name)).count();
-        let unread = match subscriptions.iter().map(|one| one.entries).min() {
-            _ if log.property(TopicFlag::DeadLetters.key()).is_none() || subscriptions.len() < readers => 0,
-            Some(least) => least,
-            None => log.ledgers().map(|ledger| ledger.entries).sum(),
-        };
+        let unread = unread_dead_letters(topic, log, &subscriptions, policies, storage).await?;
         let backlog = Self::new(subscriptions, bytes_after(&Vec::from_iter(log.ledgers()), slowest), policies);
         Ok(Self::with_dead_letters(backlog, unread))
     }

@@ -16,7 +16,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use broker_types::HOLDING_CURSOR;
-use managed_ledger::discarding::{Gate, ReasonKind};
+use managed_ledger::discarding::ReasonKind;
 use managed_ledger::unloaded::UnloadedLog;
 use managed_ledger::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
 use parking_lot::Mutex;
@@ -28,6 +28,7 @@ use tokio::sync::Notify;
 use crate::closed::{ClosedBacklog, ClosedOffsets};
 use crate::is_reserved;
 use crate::options::TopicFlag;
+use crate::topic::gate_of;
 
 /// The memory of a record besides the text of its name, in a tree whose nodes are half full.
 const RECORD_BYTES: usize = 2 * size_of::<(TopicName, Record)>() + 32;
@@ -149,9 +150,7 @@ impl EvictedTopic {
     ) -> Self {
         let subscriptions = || log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name));
         let is_held = subscriptions().any(|cursor| cursor.name == HOLDING_CURSOR);
-        let ttl = policies
-            .message_ttl
-            .filter(|_| Gate::default().in_doubt_if(policies.is_in_doubt).held_if(is_held).allows(ReasonKind::Ttl));
+        let ttl = policies.message_ttl.filter(|_| gate_of(policies, is_held).allows(ReasonKind::Ttl));
         let since_ms = subscriptions().filter_map(|cursor| log.backlog_since_ms(cursor.mark_delete)).min();
         let expiry_ms = since_ms.zip(ttl).map(|(since_ms, ttl)| managed_ledger::after(since_ms, ttl));
         // The default keeps nothing, but nobody has asked for that. A TTL concerns only subscriptions.

@@ -2,7 +2,7 @@
 //!
 //! A request carries a [`Reason`] with the fact on which it rests. The topic or its log asks its [`Gate`] in the step that
 //! discards, and uses the permit once. Work that waits keeps the reason, and passes the gate again. The gate is the one
-//! place that decides what doubt and hold suspend. Listeners get neither gates nor permits.
+//! place that decides what doubt and hold suspend. The broker and the listeners get neither gates nor permits.
 //!
 //! `docs/decisions/discarding.md` lists the proofs that these types cannot express.
 
@@ -78,7 +78,7 @@ pub enum ReasonKind {
 }
 
 /// What is known about a topic that can make its policies wrong.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gate {
     /// The stored policies may be newer than those in effect, and cannot be read.
     is_in_doubt: bool,
@@ -175,9 +175,13 @@ impl ReasonKind {
 }
 
 impl Gate {
+    /// The gate of a log until its topic sets one.
+    pub(crate) const OPEN: Gate = Gate { is_in_doubt: false, is_held: false };
+
+    /// Only a topic may call this, because no other part knows its state. `crates/clippy.toml` enforces that.
     #[must_use]
-    pub fn in_doubt_if(self, is_in_doubt: bool) -> Gate {
-        Gate { is_in_doubt: self.is_in_doubt || is_in_doubt, ..self }
+    pub fn in_doubt_if(is_in_doubt: bool) -> Gate {
+        Gate { is_in_doubt, is_held: false }
     }
 
     #[must_use]
@@ -284,8 +288,7 @@ mod tests {
             (Reason::InactiveTopic { inactive: long, limit: short }, "o"),
             (Reason::InactiveTopic { inactive: short, limit: long }, ""),
         ] {
-            let passes =
-                |at: &char| Gate::default().in_doubt_if(*at == 'd').held_if(*at == 'h').pass("t", reason).is_some();
+            let passes = |at: &char| Gate { is_in_doubt: *at == 'd', is_held: *at == 'h' }.pass("t", reason).is_some();
             assert_eq!("odh".chars().filter(passes).collect::<String>(), expected, "{reason:?}");
             assert_eq!(reason.if_due().is_some(), expected == "odh", "{reason:?}");
             assert_eq!(ReasonKind::from_label(reason.kind().label()), Some(reason.kind()));

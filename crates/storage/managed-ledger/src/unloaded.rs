@@ -292,6 +292,19 @@ impl UnloadedLog {
         }))
     }
 
+    /// Returns a cursor's numeric properties, also those that only its ledger has.
+    ///
+    /// # Errors
+    /// The cursor's ledger cannot be read now.
+    pub async fn cursor_properties(
+        &self,
+        context: &Context,
+        cursor: &UnloadedCursor,
+    ) -> Result<Vec<(String, i64)>, OpenError> {
+        let (_, properties) = self.state_of(context, cursor, WithoutLac::Estimate).await?;
+        Ok(properties.into_iter().map(|property| (property.name, property.value)).collect())
+    }
+
     /// Returns a cursor's properties, and passes the entries after its mark-delete position to `visit`, in order.
     /// Ledgers that have left the bookies are skipped. Unlike the counts, this is no estimate.
     ///

@@ -297,7 +297,7 @@ fn what_keeps_a_ledger_whole() {
         ("nothing", |_| {}, with_last(&FEW)),
         ("retention", |log| log.configure(|config| config.retention = Retention::from_policy(60, -1)), vec![]),
         ("the policy", |log| log.configure(|config| config.carrying = Carrying::Never), vec![]),
-        ("doubt", |log| log.ml.set_gate(Gate::default().in_doubt_if(true), &Arc::default()), vec![]),
+        ("doubt", |log| log.ml.set_gate(gate_in_doubt(), &Arc::default()), vec![]),
         ("an older broker", |log| log.fixture.context.ledgers.compatibility().note_oldest_broker(V0_5), vec![]),
         ("a reader", |log| log.create_cursor("reader", false), vec![]),
         ("a resuming reader", |log| log.ml.keep_after(Position::EARLIEST, Retention::from_policy(-1, -1)), vec![]),
@@ -344,4 +344,9 @@ fn a_ledger_with_the_marker_of_a_transaction_stays_whole() {
     log.ack_all_but("s", &FEW);
     log.pass();
     assert_eq!(log.numbers(), with_last(&Vec::from_iter((0..PER_LEDGER).chain([22]))));
+}
+
+#[expect(clippy::disallowed_methods, reason = "the test stands for the topic")]
+fn gate_in_doubt() -> Gate {
+    Gate::in_doubt_if(true)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broker_types::BrokerError;
-use managed_ledger::discarding::{Gate, Reason, ReasonKind};
+use managed_ledger::discarding::Reason;
 use metadata::Expected;
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
@@ -57,8 +57,7 @@ impl ScalableTopics {
     pub(super) async fn expire_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<(), BrokerError> {
         let (policies, path) = (self.followed.effective_policies(topic).await?, groups_path(topic));
         // The hold is among the subscriptions, and leaves none of them unused.
-        let gate = Gate::default().in_doubt_if(policies.is_in_doubt);
-        if !gate.allows(ReasonKind::UnusedSubscription) {
+        if policies.is_in_doubt {
             return Ok(());
         }
         let limit = policies.subscription_expiration.unwrap_or_default();
@@ -71,9 +70,8 @@ impl ScalableTopics {
         }
         for name in unused {
             let unused = self.add_unused_time(topic, &name).await?;
-            let reason = Reason::UnusedSubscription { unused, limit };
-            if gate.admits(reason) {
-                self.delete_unused(topic, layout, &name, reason).await?;
+            if unused >= limit {
+                self.delete_unused(topic, layout, &name, Reason::UnusedSubscription { unused, limit }).await?;
             }
         }
         Ok(())

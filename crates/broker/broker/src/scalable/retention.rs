@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use broker_types::BrokerError;
-use managed_ledger::discarding::{Gate, ReasonKind};
 use managed_ledger::{Retention, RetentionSize, RetentionTime, TrimKeeps};
 use pulsar_proto::TopicName;
 use runtime::clock::unix_ms;
@@ -29,9 +28,8 @@ impl ScalableTopics {
     ) -> Result<BTreeSet<SegmentId>, BrokerError> {
         let policies = self.followed.effective_policies(topic).await?;
         // A hold is a subscription of each segment, whose backlog keeps it.
-        let gate = Gate::default().in_doubt_if(policies.is_in_doubt);
         // Kafka's rules for a migrated topic keep messages without a subscription.
-        if !gate.allows(ReasonKind::Retention) || policies.log.is_some() {
+        if policies.is_in_doubt || policies.log.is_some() {
             return Ok(BTreeSet::new());
         }
         let retention = match &policies.retention {

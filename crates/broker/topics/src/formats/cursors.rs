@@ -178,6 +178,27 @@ impl CursorRecord for ReportsApplied {
     }
 }
 
+/// The last dead letter that a subscription has missed, because it began at the end.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct MissedThrough(pub Position);
+
+/// `LEDGER:ENTRY` follows.
+const MISSED_THROUGH: &str = "hulse.missed-through.";
+
+impl CursorRecord for MissedThrough {
+    fn owns(name: &str) -> bool {
+        name.starts_with(MISSED_THROUGH)
+    }
+
+    fn decode(properties: &[Property]) -> Option<Self> {
+        names_after(properties, MISSED_THROUGH).find_map(|text| position(text, ':')).map(Self)
+    }
+
+    fn encode(&self) -> Vec<Property> {
+        vec![(format!("{MISSED_THROUGH}{}", self.0), VERSION)]
+    }
+}
+
 /// The topic's epoch, in the cursor of a replicator; see [`replication::SourcePosition::epoch`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReplicationEpoch(pub u64);
@@ -245,6 +266,7 @@ mod tests {
     #[test]
     fn stored_forms_are_stable() {
         check(&[("hulse.unused-ms", 9), ("hulse.unused-entry", -1)], UnusedRecord { unused_ms: 9, entry: -1 });
+        check(&[("hulse.missed-through.3:7", 1)], MissedThrough(Position::new(3, 7)));
         check(&[("hulse.head-copied.3:7", 1)], HeadCopied(Position::new(3, 7)));
         check(&[("hulse.replication-epoch", 8)], ReplicationEpoch(8));
     }

@@ -9,6 +9,7 @@ use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger,
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
+use super::dead_letters::forget_missed;
 use super::delayed::user_properties;
 use super::followers::Followers;
 use super::followers::compaction::trimmed;
@@ -255,6 +256,7 @@ impl Topic {
         self.close_consumers(&name, ReconnectHint::AtOnce, ctx);
         let token = self.token(PendingOperation::Join { request, reply });
         let mark_delete = last.unwrap_or_else(|| self.ledger.start());
+        forget_missed(&mut self.ledger, cursor, ctx);
         self.ledger.reset_cursor(ctx.now, cursor, mark_delete, Some(token), ctx.effects);
     }
 

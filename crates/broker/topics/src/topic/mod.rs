@@ -90,12 +90,12 @@ use crate::links::Remotes;
 use crate::mailbox::{Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::{Charge, TopicMemory};
 use crate::moves::MoveEnd;
-use crate::options::TopicFlag;
 use crate::outbound::{OutboundBudget, Outboxes};
 use crate::placement::{ShardPin, ShardPlacement};
 
 pub(crate) use self::backlog_quota::bytes_after;
 pub use self::dead_letters::has_dead_letter_name;
+pub(crate) use self::dead_letters::unread_dead_letters;
 pub(crate) use self::followers::compaction::{CompactedReader, Compaction, CountedQuery, TrimmedBacklog};
 pub use self::followers::deduplication::{StoredIds, stored_sequence_ids};
 pub use self::followers::is_reserved;
@@ -108,6 +108,7 @@ pub(crate) use self::pending_acks::PendingAckState;
 pub use self::publishing::ProducerNames;
 pub(crate) use self::rates::Rates;
 pub(crate) use self::rates::Window;
+pub(crate) use self::restoring::gate_of;
 pub(crate) use self::stats::{DropRate, log_stats};
 pub use self::storage_metrics::{
     PUBLISH_US, PublishCounts, PublishLatencies, ReadRate, StorageMetrics, WindowHistogram,
@@ -374,14 +375,8 @@ impl Topic {
             // The result is ignored. If the write fails, the topic is opened again.
             self.change_properties(fact.to_changes(), oneshot::channel().0, ctx);
         }
-        let least = ctx.env.config.dead_letter_retention;
-        let has_lost_flag = !least.is_zero() && dead_letters::DeadLetters::of(self).has_lost_flag();
-        if has_lost_flag && matches!(self.state, State::Open) {
-            // The result is ignored, as above.
-            self.change_properties(TopicFlag::DeadLetters.to_changes(), oneshot::channel().0, ctx);
-        }
-        if has_lost_flag || !least.is_zero() && self.ledger.has(TopicFlag::DeadLetters) {
-            config = dead_letters::with_least_retention(&config, least);
+        if dead_letters::DeadLetters::of(self).are_kept() {
+            config = dead_letters::keep(self, Arc::unwrap_or_clone(config), ctx);
         }
         self.ledger.set_config(config);
         self.policies = policies;

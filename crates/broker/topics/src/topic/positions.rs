@@ -8,6 +8,7 @@ use managed_ledger::discarding::{Reason, Unit};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 use tokio::sync::oneshot;
 
+use super::dead_letters::forget_missed;
 use super::dispatch::count_unacked;
 use super::followers::compaction::{self, CountedQuery, trimmed};
 use super::followers::{Follower, Followers};
@@ -215,6 +216,7 @@ impl Topic {
         }
         self.close_consumers(name, ReconnectHint::AtOnce, ctx);
         self.ledger.forget_reader(reader);
+        forget_missed(&mut self.ledger, cursor, ctx);
         let mark_delete = match position {
             Position::EARLIEST => self.ledger.start(),
             Position::LATEST => self.ledger.last_confirmed(),
@@ -270,6 +272,9 @@ impl Topic {
             Ok(permit) => permit,
             Err(error) => return drop(reply.send(Err(error))),
         };
+        if let Some(subscription) = self.consuming.subscriptions.get(name) {
+            forget_missed(&mut self.ledger, subscription.cursor, ctx);
+        }
         if let Some(queue) = self.consuming.subscriptions.get_mut(name).filter(|one| one.may_have_held_entries()) {
             if let Some(waiting) = queue.waiting_purges() {
                 return waiting.push(reply);

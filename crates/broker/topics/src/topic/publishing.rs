@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
-use managed_ledger::{AddError, NewEntry, Position};
+use managed_ledger::{AddError, ManagedLedgerConfig, NewEntry, Position};
 use pulsar_proto::EntryFacts;
 use pulsar_proto::message_metadata::{MetadataPeek, delay_of};
 use small_collections::{OnDemand, SmallMap};
 use tokio::sync::oneshot;
 
 use self::access::Access;
-use super::dead_letters::DeadLetters;
+use super::dead_letters::{self, DeadLetters};
 use super::followers::Followers;
 use super::followers::replication::shadows;
 use super::followers::time_indexing::EntryTimes;
@@ -32,7 +32,7 @@ use super::{Rates, ShardContext, State, Topic, answer};
 use crate::formats::time_index::ALL_NOTED;
 use crate::idempotence::Sequencing;
 use crate::moves::{MoveEnd, Moved};
-use crate::options::{PublishOptions, TopicFlag};
+use crate::options::PublishOptions;
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
@@ -371,12 +371,11 @@ impl Topic {
         }
         if is_first
             && let Some(producer) = self.publishing.producers.get(&key)
-            && let Some(config) =
-                DeadLetters::of(self).config_for(producer, &publish, ctx.env.config.dead_letter_retention)
+            && DeadLetters::of(self).is_exposed(producer, &publish)
+            && let Some(config) = self.ledger.managed().map(|log| ManagedLedgerConfig::clone(log.config()))
         {
+            let config = dead_letters::keep(self, config, ctx);
             self.ledger.set_config(config);
-            // The result is ignored. If the write fails, the topic is opened again, and the producer begins anew.
-            self.change_properties(TopicFlag::DeadLetters.to_changes(), oneshot::channel().0, ctx);
         }
         if publish.deliver_at_ms > 0 {
             self.maintenance.longest_delay.note(publish.deliver_at_ms, self.policies.message_ttl, ctx.now.unix_ms);

@@ -11,6 +11,12 @@ use pulsar_proto::TopicName;
 use super::subscriptions::Consuming;
 use super::{ShardContext, Topic};
 
+/// Returns the gate of a topic, whether that is open or closed.
+#[expect(clippy::disallowed_methods, reason = "this is the one place that makes a gate")]
+pub(crate) fn gate_of(policies: &Effective, is_held: bool) -> Gate {
+    Gate::in_doubt_if(policies.is_in_doubt).held_if(is_held)
+}
+
 impl Consuming {
     /// Whether the topic was restored, and the operator has not accepted that yet. What discards asks [`Self::gate`].
     pub(super) fn is_held(&self) -> bool {
@@ -19,7 +25,7 @@ impl Consuming {
 
     /// The gate of the topic that has these subscriptions and policies.
     pub(super) fn gate(&self, policies: &Effective) -> Gate {
-        Gate::default().in_doubt_if(policies.is_in_doubt).held_if(self.is_held())
+        gate_of(policies, self.is_held())
     }
 
     /// Asks the topic's gate, in the step that discards.

@@ -10,6 +10,7 @@ use rustc_hash::FxHashMap;
 use small_collections::{OnDemand, SmallMap};
 use transactions::TxnId;
 
+use super::dead_letters::DeadLetters;
 use super::delayed::user_properties;
 use super::followers::Followers;
 use super::peeks::TimeSearch;
@@ -261,6 +262,7 @@ impl Topic {
         self.consuming.creating.insert(name.clone(), vec![joining]);
         let properties = new.cursor_properties.iter().cloned().collect();
         let token = self.token(PendingOperation::Create { name, durable: new.durable, properties, reply: None });
+        let new = DeadLetters::of(self).note_missed(new);
         self.ledger.create_cursor(ctx.now, new, token, ctx.effects);
     }
 
@@ -350,6 +352,7 @@ impl Topic {
         self.consuming.creating.insert(name.clone(), Vec::new());
         let create = PendingOperation::Create { name, durable: true, properties: start.properties, reply: Some(reply) };
         let token = self.token(create);
+        let new = DeadLetters::of(self).note_missed(new);
         self.ledger.create_cursor(ctx.now, new, token, ctx.effects);
     }
 

@@ -162,6 +162,42 @@ fn dead_letters_are_a_condition_until_they_are_consumed() {
 }
 
 #[test]
+fn a_subscription_at_the_end_has_not_read_the_dead_letters_before_it() {
+    for way_out in ["skip_all", "resetcursor/1"] {
+        script(async move || {
+            let (server, condition) = (standalone("").await, "HulseDeadLettersUnread");
+            server.publish("t-s-DLQ", ["missed"]).await;
+            let options = ConsumerOptions { initial_position: InitialPosition::Latest, ..ConsumerOptions::default() };
+            let consumer = server.subscribe_with("t-s-DLQ", "s", options).await;
+            server.publish("t-s-DLQ", ["read"]).await;
+            assert_eq!(consumer.take(1).await, ["read"]);
+            assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
+            consumer.close().await;
+            Server::close_pulsar_clients().await;
+            server.crash().await;
+            wait(60 * SECOND).await;
+            assert_eq!(reported(&server, condition).await, "persistent://public/default/t-s-DLQ");
+            server.post(&topic(&format!("t-s-DLQ/subscription/s/{way_out}")), ()).await;
+            let _consumer = server.subscribe("t-s-DLQ", "s").await;
+            assert_eq!(reported(&server, condition).await, Value::Null);
+        });
+    }
+}
+
+#[test]
+fn dead_letters_in_a_backlog_are_a_condition_also_after_a_restart() {
+    script(async || {
+        let server = standalone("").await;
+        server.subscribe("t-s-DLQ", "initial").await.close().await;
+        server.publish("t-s-DLQ", ["dead"]).await;
+        Server::close_pulsar_clients().await;
+        server.crash().await;
+        wait(60 * SECOND).await;
+        assert_eq!(reported(&server, "HulseDeadLettersUnread").await, "persistent://public/default/t-s-DLQ");
+    });
+}
+
+#[test]
 fn a_delay_beyond_the_ttl_is_a_condition_until_the_ttl_is_raised() {
     script(async || {
         let (server, condition) = (standalone("").await, "HulseDelaysExceedTtl");

@@ -112,7 +112,7 @@ impl ManagedLedger {
 impl Trimmer {
     pub(super) fn new() -> Trimmer {
         Trimmer {
-            gate: Gate::default(),
+            gate: Gate::OPEN,
             discards: None,
             requests: OnDemand::default(),
             kept_after: None,
