@@ -69,6 +69,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     drop(starting_up);
     let monitor = monitoring::start_for_process(&identity.id.0);
     monitoring::check_store(monitor, &*store);
+    recovery_daemon::check_marks(monitor, &store, &cluster.root, &stats);
     let metrics_stats = stats.clone();
     let pages = AutoRecoveryHttpContext {
         store: store.clone(),

@@ -372,6 +372,7 @@ pub(crate) async fn serve(
     let disks = DiskForecast::start(&storage, keys.disk_usage_threshold.0, spaces);
     let (of_disks, of_etcd) = (disks.clone(), [etcd.clone()]);
     let monitor = monitoring::start(&identity.id.0);
+    recovery_daemon::check_marks(&monitor, &store, &cluster.root, &recovery_stats);
     // A node has its conditions on the broker's port.
     let checks = setup.node.is_none().then(|| monitor.clone());
     let more_metrics = move || {

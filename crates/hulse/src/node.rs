@@ -294,11 +294,14 @@ async fn serve_broker(
     let ((repairer, locks), narrow_ledgers) =
         (repair_tools(&store, &settings.bookie, &id, recovery_stats.clone())?, Arc::<AtomicU64>::default());
     let (has_widened, is_caught_up) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+    let lacking_ledgers = Arc::<AtomicU64>::default();
     let widener = Widener {
         catalog: catalog(&store),
         repairer: repairer.another(),
         locks,
         narrow_ledgers: narrow_ledgers.clone(),
+        lacking_ledgers: lacking_ledgers.clone(),
+        writers_roll_over: writers_roll_over(&*store).await?,
         has_caught_up: has_widened.clone(),
         removal_lock: removal::LOCK,
     };
@@ -311,6 +314,7 @@ async fn serve_broker(
     let filling = runtime::spawn(TaskKind::Critical("copying missed entries"), filling);
     let (own_id, own_gaps) = (id.0.clone(), gaps.clone());
     monitor.add("the replicas", monitoring::SHORT_PERIOD, move |found: &mut Findings| {
+        found.judge(&list::UNDER_REPLICATED, lacking_ledgers.load(Ordering::Relaxed) as f64, &[]);
         found.judge(&list::REPLICA_LAG, own_gaps.missing_bytes.load(Ordering::Relaxed) as f64, &[("bookie", &own_id)]);
     });
     let catching_up = note_catch_up(gaps.clone(), has_widened, recovery_stats, is_caught_up.clone());
@@ -372,6 +376,11 @@ async fn note_catch_up(
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     is_caught_up.store(true, Ordering::Relaxed);
+}
+
+/// Whether all brokers close the ledgers that they have opened without a node when it is back. Those of 0.6 do not.
+async fn writers_roll_over(store: &dyn MetadataStore) -> Result<bool, cluster_version::VersionError> {
+    Ok(cluster_version::stored(store).await? >= cluster_version::ClusterVersion::V0_7)
 }
 
 fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {

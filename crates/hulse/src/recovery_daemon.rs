@@ -14,6 +14,7 @@ use auto_recovery::{
 };
 use bookie_server::http::{BookieRemoval, Family, RemovalRefused, Summary};
 use bookkeeper_proto::{BookieId, LedgersRoot};
+use conditions::{Findings, Monitor, list};
 use hulse_config::{Bookie as Keys, PolicyClass};
 use ledger::directory::RemoteBookies;
 use ledger::placement::{Minimum, Policy};
@@ -86,6 +87,27 @@ pub(crate) async fn start(
 ) -> Result<Daemon, auto_recovery::NodeError> {
     let bookies = RemoteBookies::new(store.clone(), root.clone(), remote, Handle::current());
     Daemon::start(store.clone(), root.clone(), Arc::new(bookies), config, stats.clone()).await
+}
+
+/// Counts the ledgers that are marked as under-replicated, while this process is the auditor.
+pub(crate) fn check_marks(monitor: &Monitor, store: &Arc<dyn MetadataStore>, root: &LedgersRoot, stats: &Arc<Stats>) {
+    let check = MarkedLedgers { marks: UnderReplication::new(store.clone(), root), stats: stats.clone() };
+    monitor.add("the under-replicated ledgers", crate::monitoring::LONG_PERIOD, check);
+}
+
+struct MarkedLedgers {
+    marks: UnderReplication,
+    stats: Arc<Stats>,
+}
+
+impl conditions::Check for MarkedLedgers {
+    async fn run(&mut self, found: &mut Findings) -> Result<(), String> {
+        if self.stats.auditor.is_auditor.load(Ordering::Relaxed) > 0 {
+            let count = self.marks.count().await.map_err(|error| error.to_string())?;
+            found.judge(&list::UNDER_REPLICATED, count as f64, &[]);
+        }
+        Ok(())
+    }
 }
 
 /// Recovers and decommissions bookies on request of the admin API.

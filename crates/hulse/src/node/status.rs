@@ -105,6 +105,7 @@ impl Status {
             };
             Ok((ledger, metadata, !gaps.is_empty(), bytes, unchecked))
         };
+        let writers_roll_over = super::writers_roll_over(&*catalog.store).await?;
         let mut ledgers = pin!(catalog.all().await?.map_ok(look).try_buffer_unordered(CONCURRENT_LEDGERS));
         while let Some((ledger, metadata, has_gaps, bytes, unchecked)) = ledgers.try_next().await? {
             status.unchecked.extend(unchecked);
@@ -113,6 +114,7 @@ impl Status {
                 lacks |= registered.presence(bookie) == Presence::Gone;
                 status.nodes.entry(bookie.clone()).and_modify(|(_, count)| *count += 1);
             }
+            lacks |= writers_roll_over && is_narrow(&metadata) && status.nodes.len() > metadata.write_quorum as usize;
             status.ledgers += 1;
             match metadata.state {
                 _ if !lacks && !is_narrow(&metadata) => {}

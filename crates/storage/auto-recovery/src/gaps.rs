@@ -18,9 +18,9 @@ use ledger::directory::RETURNS;
 use ledger::placement::Groups;
 use ledger::{ErrorChain, wanted_replicas};
 use parking_lot::Mutex;
-use runtime::Backoff;
+use runtime::{BackgroundJob, Backoff};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info};
+use tracing::info;
 
 use crate::bookies::Bookies;
 use crate::catalog::{BATCHED_READS, CONCURRENT_READS, VersionedMetadata};
@@ -50,7 +50,8 @@ const WRITERS_RETURN: Duration = Duration::from_secs(12);
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a search takes beyond this time lengthens the next pause [`PAUSE_FACTOR`] times, up to [`LONGEST_PAUSE`].
+/// What a search takes beyond this time lengthens the next pause [`PAUSE_FACTOR`] times, up to [`LONGEST_PAUSE`]. That
+/// holds only if it has found all in order, and until the bookie returns, because timeouts make a search long too.
 const SHORT_SEARCH: Duration = Duration::from_secs(6);
 const PAUSE_FACTOR: u32 = 20;
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
@@ -108,11 +109,15 @@ struct Searched {
     skips_listing: bool,
     /// The open ledgers that did not name the bookie.
     foreign: Vec<LedgerId>,
-    /// The narrow ledgers that were open without the bookie at its first search. They do not count, because every
-    /// restart would otherwise raise an alert until they roll over, which may take hours.
-    open_at_start: BTreeSet<LedgerId>,
     /// The size of the narrow ledgers that the bookie lacked at the last search.
     narrow_bytes: u64,
+}
+
+impl Searched {
+    /// Whether the last search has seen everything, and found nothing missing.
+    fn is_settled(&self) -> bool {
+        self.was_thorough && self.was_whole && self.narrow_bytes == 0
+    }
 }
 
 impl<'a> GapSearch<'a> {
@@ -184,16 +189,21 @@ pub async fn fill_gaps(
     let mut registrations = store.watch(&root.writable_bookie(&bookie));
     let (mut backoff, mut searched) = (Backoff::new(FIRST_INTERVAL, USUAL_INTERVAL), Searched::default());
     let (started, mut listed) = (Instant::now(), Instant::now());
+    let mut job = BackgroundJob::new("copy the entries that its bookie has missed");
+    let mut pause = Duration::ZERO;
     loop {
         let interval = backoff.next_delay();
         sleep(FIRST_INTERVAL).await;
-        // All branches are cancel-safe. An event comes first, because the timer may be due at once.
-        let has_returned = runtime::select! {
-            biased;
-            Some(_) = returns.next() => true,
-            Some(_) = registrations.next() => true,
-            () = sleep(interval.saturating_sub(FIRST_INTERVAL)) => false,
+        // Both branches are cancel-safe, and lead to the same search.
+        let returned = async {
+            runtime::select! {
+                biased;
+                Some(_) = returns.next() => {}
+                Some(_) = registrations.next() => {}
+                else => std::future::pending().await,
+            }
         };
+        let has_returned = job.wait_or(pause + interval.saturating_sub(FIRST_INTERVAL), returned).await.is_some();
         if has_returned {
             while returns.try_next().or_else(|| registrations.try_next()).is_some() {}
             backoff.reset();
@@ -201,39 +211,48 @@ pub async fn fill_gaps(
         }
         let began = Instant::now();
         // Only a listing finds the next ledger that is opened without a bookie that is behind.
-        let is_usual = !has_returned && interval == USUAL_INTERVAL && searched.was_whole && searched.narrow_bytes == 0;
+        let is_usual = !has_returned && interval == USUAL_INTERVAL && searched.is_settled();
         searched.skips_listing = is_usual && began - listed < LISTING_INTERVAL;
         if !searched.skips_listing {
             listed = began;
         }
-        let (due, due_bytes) = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
+        let (due, due_bytes) = match measure(&repairer, &bookie, &stored, &mut searched, &progress).await {
+            Ok(found) => found,
+            Err(error) => {
+                job.failed(&ErrorChain(&error));
+                searched.waited = Duration::ZERO;
+                continue;
+            }
+        };
         let (took, waited) = (began.elapsed(), std::mem::take(&mut searched.waited));
-        let pause = LONGEST_PAUSE.min(took.saturating_sub(waited + SHORT_SEARCH) * PAUSE_FACTOR).saturating_sub(waited);
+        let excess = if searched.is_settled() { took.saturating_sub(waited + SHORT_SEARCH) } else { Duration::ZERO };
+        pause = LONGEST_PAUSE.min(excess * PAUSE_FACTOR).saturating_sub(waited);
         let is_caught_up = searched.was_thorough && (due.is_empty() || began - started >= WRITERS_RETURN);
         let mut has_measured_again = false;
         let measuring = async {
             loop {
                 sleep(MEASURING_INTERVAL.max(took * PAUSE_FACTOR)).await;
                 searched.skips_listing = searched.count > 0;
-                measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
+                // After a failure the last value stays.
+                let _ = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
                 has_measured_again = true;
             }
         };
         // A search only reads, so it may be dropped.
-        let left_bytes = runtime::select! {
+        let (left_bytes, copied) = runtime::select! {
             biased;
-            left_bytes = fill_all(&repairer, due, due_bytes) => left_bytes,
+            left = fill_all(&repairer, due, due_bytes) => left,
             () = measuring => continue,
         };
         // More may have been missed during a long copy.
         if has_measured_again {
             backoff.reset();
         } else {
-            // The narrow ledgers remain, and so does the last value after a search that has failed.
+            // The narrow ledgers remain.
             progress.missing_bytes.fetch_sub(due_bytes - left_bytes, Ordering::Relaxed);
         }
         progress.has_caught_up.fetch_or(is_caught_up && left_bytes == 0, Ordering::Relaxed);
-        sleep(pause).await;
+        job.record(copied);
     }
 }
 
@@ -244,22 +263,15 @@ async fn measure(
     stored: impl Fn() -> Vec<LedgerId>,
     searched: &mut Searched,
     progress: &GapProgress,
-) -> (Vec<Due>, u64) {
-    match search(repairer, bookie, stored, searched).await {
-        Ok(due) => {
-            let due_bytes: u64 = due.iter().map(|due| due.bytes).sum();
-            progress.missing_bytes.store(due_bytes + searched.narrow_bytes, Ordering::Relaxed);
-            (due, due_bytes)
-        }
-        Err(error) => {
-            debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
-            (Vec::new(), 0)
-        }
-    }
+) -> Result<(Vec<Due>, u64), RepairError> {
+    let due = search(repairer, bookie, stored, searched).await?;
+    let due_bytes: u64 = due.iter().map(|due| due.bytes).sum();
+    progress.missing_bytes.store(due_bytes + searched.narrow_bytes, Ordering::Relaxed);
+    Ok((due, due_bytes))
 }
 
-/// Returns the bytes that could not be copied.
-async fn fill_all(repairer: &Repairer, due: Vec<Due>, bytes: u64) -> u64 {
+/// Returns the bytes that could not be copied, and one of the reasons.
+async fn fill_all(repairer: &Repairer, due: Vec<Due>, bytes: u64) -> (u64, Result<(), String>) {
     if !due.is_empty() {
         info!(ledgers = due.len(), bytes, "this bookie lacks entries that the others have; copying them");
     }
@@ -267,16 +279,16 @@ async fn fill_all(repairer: &Repairer, due: Vec<Due>, bytes: u64) -> u64 {
         match repairer.fill(ledger, &metadata, gaps).await {
             Ok(entries) => {
                 info!(%ledger, entries, "copied the entries that this bookie had missed");
-                0
+                (0, Ok(()))
             }
             Err(error) => {
                 info!(%ledger, error = %ErrorChain(&error), "cannot copy missed entries yet; retrying");
-                bytes
+                (bytes, Err(format!("ledger {ledger}: {}", ErrorChain(&error))))
             }
         }
     };
-    let left: Vec<u64> = stream::iter(due).map(fill).buffer_unordered(CONCURRENT_COPIES).collect().await;
-    left.into_iter().sum()
+    let left: Vec<_> = stream::iter(due).map(fill).buffer_unordered(CONCURRENT_COPIES).collect().await;
+    (left.iter().map(|(bytes, _)| bytes).sum(), left.into_iter().try_for_each(|(_, result)| result))
 }
 
 async fn search(
@@ -311,15 +323,14 @@ async fn search(
         ledger.0 as usize % turns != searched.count % turns && searched.foreign.binary_search(ledger).is_ok()
     };
     let (mut foreign, others): (Vec<_>, Vec<_>) = others.into_iter().partition(may_wait);
-    let (writable, is_first, exempt) = (&writable, searched.count == 0, &searched.open_at_start);
-    let (mut open_at_start, mut narrow_bytes) = (BTreeSet::new(), 0);
+    let writable = &writable;
+    let mut narrow_bytes = 0;
     let look = |(ledger, found): (LedgerId, Result<Option<VersionedMetadata>, CatalogError>)| async move {
         let Some(found) = found? else { return Ok(None) };
         let Some(gaps) = search.gaps(ledger, &found.metadata, bookie).await else { return Ok(None) };
-        let is_exempt = exempt.contains(&ledger) || is_first && !is_closed(&found.metadata);
         let bytes = if !gaps.is_empty() {
             search.bytes(ledger, &found.metadata, Some(&gaps)).await
-        } else if !is_exempt && awaits(repairer, &found.metadata, bookie, writable).await? {
+        } else if awaits(repairer, &found.metadata, bookie, writable).await? {
             search.bytes(ledger, &found.metadata, None).await
         } else {
             0
@@ -343,9 +354,6 @@ async fn search(
                 Ok(Some(Due { ledger, metadata, .. }))
                     if !metadata.segments.iter().any(|it| it.bookies.contains(bookie)) =>
                 {
-                    if is_first && is_narrow(&metadata) {
-                        open_at_start.insert(ledger);
-                    }
                     foreign.push(ledger);
                 }
                 // The auditor reports unreadable metadata.
@@ -358,14 +366,12 @@ async fn search(
     known.sort_unstable();
     foreign.sort_unstable();
     unfinished.retain(|ledger| known.binary_search(ledger).is_err());
-    open_at_start.append(&mut searched.open_at_start);
     *searched = Searched {
         count: searched.count + 1,
         was_whole: due.is_empty(),
         complete: known,
         unfinished,
         foreign,
-        open_at_start,
         narrow_bytes,
         ..*searched
     };

@@ -88,6 +88,11 @@ impl UnderReplication {
         Ok(found)
     }
 
+    /// Returns the number of marked ledgers, without reading their markers.
+    pub async fn count(&self) -> Result<usize, NodeError> {
+        Ok(self.below(self.directories().await?).await?.len())
+    }
+
     /// Marks the ledger as under-replicated and adds `missing` to the bookies in its marker. Idempotent.
     ///
     /// `now_ms` is the time in milliseconds since 1970. `None` omits it, for readers older than BookKeeper 4.10.

@@ -1,7 +1,7 @@
 //! Gives *narrow* ledgers, which were written while the cluster had too few bookies, their remaining replicas.
 //!
-//! Several processes may do this at once, and the ledgers' locks divide the work. An open ledger is left to its writer
-//! unless it has only one replica.
+//! Several processes may do this at once, and the ledgers' locks divide the work. An open ledger is left to its writer,
+//! which rolls it over, unless it has only one replica or [seems to have no writer](OpenLedgers).
 //!
 //! Only the removal of a node takes replicas from a ledger. So a ledger that has them all is read again after a removal,
 //! but not when a bookie merely comes or goes.
@@ -12,21 +12,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState};
+use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt as _, stream};
 use ledger::directory::RETURNS;
+use ledger::placement::RackMap;
 use ledger::{ErrorChain, wanted_replicas};
 use metadata::Event;
+use runtime::BackgroundJob;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, timeout};
-use tracing::{debug, info, warn};
+use tracing::info;
 
 use crate::catalog::{self, BATCHED_READS};
+use crate::replica_placement::ReplicaPlacement;
 use crate::{CONCURRENT_COPIES, Catalog, CatalogError, Locks, RepairError, Repairer, UnderReplication};
 
 /// The pause between two passes grows from the first of these to the second, and starts again when the bookies change.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+
+/// The longest pause while a ledger could gain a replica.
+const BUSY_PAUSE: Duration = Duration::from_secs(15);
 
 /// Every pass lists the complete ledgers and reads the narrow ones. Unless a bookie has come, it waits one more second
 /// for each this many. That leaves the store to the failover when a node has gone.
@@ -35,6 +41,9 @@ const READ_PER_SECOND: usize = 250;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Writers have had their turn when none has closed a ledger for this long. An idle topic looks every 16 seconds.
+const WRITERS_TURN: Duration = Duration::from_secs(40);
+
 /// The task that widens ledgers.
 pub struct Widener {
     pub catalog: Catalog,
@@ -42,21 +51,50 @@ pub struct Widener {
     pub locks: Locks,
     /// Receives the number of narrow ledgers, except the open ones that have several replicas.
     pub narrow_ledgers: Arc<AtomicU64>,
+    /// Receives the number of narrow ledgers for which the cluster has another bookie, even if that is down.
+    pub lacking_ledgers: Arc<AtomicU64>,
+    /// Whether all brokers roll their narrow ledgers over. Otherwise an open one is neither waited for nor closed.
+    pub writers_roll_over: bool,
     /// Is set once a pass has found nothing to do.
     pub has_caught_up: Arc<AtomicBool>,
     /// The path of the ephemeral node that exists while a command removes or abandons nodes.
     pub removal_lock: &'static str,
 }
 
-/// The ledgers that had all their replicas when they were read.
+/// What the earlier passes have found.
 #[derive(Default)]
-struct Complete {
-    /// In ascending order.
-    ledgers: Vec<LedgerId>,
+struct Progress {
+    /// The ledgers that had all their replicas when they were read, in ascending order.
+    complete: Vec<LedgerId>,
     /// Whether a removal may have narrowed some of them since.
     is_outdated: bool,
     /// The number of other ledgers that could not gain a replica yet.
     waiting: usize,
+    open: OpenLedgers,
+    /// Whether the last pass has found a ledger that could gain a replica.
+    is_busy: bool,
+}
+
+/// Decides which open ledgers are closed by recovery, because a crash or a lost session has left them without a writer.
+///
+/// A writer that cannot reach the free bookie looks the same, and closing its ledger interrupts it. So only ledgers that
+/// were open when a bookie registered are closed, and not their successors.
+#[derive(Default)]
+struct OpenLedgers {
+    /// Those of them that are still open, and when their number last changed. `None` after a registration.
+    suspects: Option<(BTreeSet<LedgerId>, Instant)>,
+}
+
+impl OpenLedgers {
+    /// Takes the open ledgers that could gain a replica, and returns those to close.
+    fn overdue(&mut self, now: Instant, open: &BTreeSet<LedgerId>) -> Vec<LedgerId> {
+        let (suspects, since) = self.suspects.get_or_insert_with(|| (open.clone(), now));
+        if !suspects.is_subset(open) {
+            suspects.retain(|ledger| open.contains(ledger));
+            *since = now;
+        }
+        if now - *since >= WRITERS_TURN { suspects.iter().copied().collect() } else { Vec::new() }
+    }
 }
 
 impl Widener {
@@ -67,15 +105,20 @@ impl Widener {
         // A removal that has lost its session goes on without the lock, and deletes the cookie at its end.
         let mut cookies = store.watch(&root.cookies());
         let (mut arrivals, mut returns) = (store.watch(&root.available()), store.watch(RETURNS));
-        let (mut first_pass, mut pause, mut complete) = (Some(first_pass), FIRST_PAUSE, Complete::default());
+        let (mut first_pass, mut pause, mut progress) = (Some(first_pass), FIRST_PAUSE, Progress::default());
         // A lost connection reaches all watches. The other two also begin with this event on ZooKeeper.
         let has_missed_events = |event: Event| event == Event::Resync;
         let has_removed = |event: Event| matches!(event, Event::Deleted { .. });
         let may_have_come = |event: Event| matches!(event, Event::Created { .. } | Event::Resync);
+        let mut job = BackgroundJob::new("add replicas to ledgers");
         loop {
-            while arrivals.try_next().or_else(|| returns.try_next()).is_some() {}
-            if let Err(error) = self.pass(&mut complete, pause).await {
-                debug!(error = %ErrorChain(&error), "cannot look for ledgers that lack replicas; retrying");
+            while returns.try_next().is_some() {}
+            if iter::from_fn(|| arrivals.try_next()).map(may_have_come).max() == Some(true) {
+                progress.open = OpenLedgers::default();
+            }
+            job.record(self.pass(&mut progress).await.map_err(|error| ErrorChain(&error).to_string()));
+            if progress.is_busy {
+                pause = pause.min(BUSY_PAUSE);
             }
             first_pass.take();
             // All branches are cancel-safe, and their order does not matter.
@@ -87,37 +130,38 @@ impl Widener {
                     event = returns.next() => event.map(|_| false),
                 }
             };
-            match timeout(pause, change).await {
-                Err(_) => pause = LONGEST_PAUSE.min(pause * 3 / 2),
-                Ok(None) => return,
-                Ok(Some(first)) => {
+            match job.wait_or(pause, change).await {
+                None => pause = LONGEST_PAUSE.min(pause * 3 / 2),
+                Some(None) => return,
+                Some(Some(first)) => {
                     let missed = iter::from_fn(|| registrations.try_next()).map(has_missed_events);
                     let removed = iter::from_fn(|| lock.try_next().or_else(|| cookies.try_next())).map(has_removed);
-                    missed.chain(removed).chain([first]).for_each(|outdates| complete.is_outdated |= outdates);
+                    missed.chain(removed).chain([first]).for_each(|outdates| progress.is_outdated |= outdates);
                     pause = FIRST_PAUSE;
                 }
             }
-            if let seconds @ 1.. = complete.ledgers.len() / LISTED_PER_SECOND + complete.waiting / READ_PER_SECOND {
+            if let seconds @ 1.. = progress.complete.len() / LISTED_PER_SECOND + progress.waiting / READ_PER_SECOND {
                 let arrival = async { while !arrivals.next().await.is_none_or(may_have_come) {} };
-                // The next pass follows either way.
-                let _ = timeout(LONGEST_PAUSE.min(Duration::from_secs(seconds as u64)), arrival).await;
+                if timeout(LONGEST_PAUSE.min(Duration::from_secs(seconds as u64)), arrival).await.is_ok() {
+                    progress.open = OpenLedgers::default();
+                }
             }
         }
     }
 
-    async fn pass(&mut self, complete: &mut Complete, pause: Duration) -> Result<(), RepairError> {
+    async fn pass(&mut self, progress: &mut Progress) -> Result<(), RepairError> {
         self.locks.release_all().await?;
-        self.forget_after_removal(complete).await?;
-        let due = self.scan(complete).await?;
+        self.forget_after_removal(progress).await?;
+        let due = self.scan(progress).await?;
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
         let (total, mut reported, mut done, mut failed) = (due.len(), Instant::now(), 0, None);
-        if total == 0 || !settings.is_enabled().await? {
+        if !progress.is_busy || !settings.is_enabled().await? {
             self.has_caught_up.store(true, Ordering::Relaxed);
             return Ok(());
         }
         // Writers leave their single replica before the copying, which may take long.
-        for &(ledger, is_open) in &due {
-            if is_open {
+        for &(ledger, is_urgent) in &due {
+            if is_urgent {
                 failed = self.repairer.close(ledger).await.err().or(failed);
             }
         }
@@ -154,35 +198,35 @@ impl Widener {
                 reported = Instant::now();
             }
         }
-        match failed {
-            // Failures are normal for a while after the bookies have changed.
-            Some(error) if pause > PROGRESS_INTERVAL => {
-                warn!(done, total, error = %ErrorChain(&error), "cannot add all replicas; `hulse verify` finds damaged ledgers")
-            }
-            Some(error) => info!(done, total, error = %ErrorChain(&error), "cannot add all replicas yet; retrying"),
-            None if done > 0 => info!(done, total, "added replicas to ledgers"),
-            None => {}
+        if done > 0 {
+            info!(done, total, "added replicas to ledgers");
         }
-        Ok(())
+        if let Some(error) = &failed {
+            info!(done, total, error = %ErrorChain(error), "cannot add all replicas yet; `hulse verify` finds damaged ledgers");
+        }
+        failed.map_or(Ok(()), Err)
     }
 
     /// Forgets the complete ledgers once a removal has ended, so that each removal causes one scan of all ledgers.
-    async fn forget_after_removal(&self, complete: &mut Complete) -> Result<(), CatalogError> {
+    async fn forget_after_removal(&self, progress: &mut Progress) -> Result<(), CatalogError> {
         let lock = self.removal_lock;
         if self.catalog.store.exists(lock).await.map_err(catalog::failed("read", lock))? {
-            complete.is_outdated = true;
-        } else if complete.is_outdated {
-            *complete = Complete::default();
+            progress.is_outdated = true;
+        } else if progress.is_outdated {
+            *progress = Progress::default();
         }
         Ok(())
     }
 
-    /// Returns the ledgers that can gain a replica now, each with whether it is open.
-    async fn scan(&self, complete: &mut Complete) -> Result<Vec<(LedgerId, bool)>, CatalogError> {
+    /// Returns the ledgers that can gain a replica now, each with whether it is being written with only one.
+    async fn scan(&self, progress: &mut Progress) -> Result<Vec<(LedgerId, bool)>, CatalogError> {
         let (catalog, mut due, mut narrow, mut open) = (&self.catalog, Vec::new(), 0, 0);
         let (mut known, others): (Vec<_>, Vec<_>) =
-            catalog.ledgers().await?.into_iter().partition(|ledger| complete.ledgers.binary_search(ledger).is_ok());
-        let writable = if others.is_empty() { BTreeSet::new() } else { catalog.registered().await?.writable };
+            catalog.ledgers().await?.into_iter().partition(|ledger| progress.complete.binary_search(ledger).is_ok());
+        let bookies = if others.is_empty() { SpareBookies::default() } else { SpareBookies::read(catalog).await? };
+        let sites = ReplicaPlacement { policy: &self.repairer.policy, racks: &bookies.racks };
+        let mut awaited = BTreeSet::new();
+        let mut lacking = 0;
         let read = |ledger: LedgerId| async move { (ledger, catalog.find(ledger).await) };
         let mut reads = stream::iter(others).map(read).buffered(BATCHED_READS);
         while let Some((ledger, found)) = reads.next().await {
@@ -195,19 +239,48 @@ impl Widener {
             let is_open = !matches!(metadata.state, LedgerState::Closed { .. });
             if !is_narrow(&metadata) {
                 known.push(ledger);
-            } else if !is_open || metadata.write_quorum == 1 {
+                continue;
+            }
+            let has_spare =
+                |among| sites.admitted(&metadata, among).iter().any(|it| !metadata.last_segment().bookies.contains(it));
+            lacking += u64::from(has_spare(&bookies.members));
+            if !is_open || metadata.write_quorum == 1 {
                 narrow += 1;
-                if writable.iter().any(|bookie| !metadata.last_segment().bookies.contains(bookie)) {
-                    due.push((ledger, is_open));
-                }
+                due.extend(has_spare(&bookies.writable).then_some((ledger, is_open)));
             } else {
                 open += 1;
+                awaited.extend((self.writers_roll_over && has_spare(&bookies.writable)).then_some(ledger));
             }
         }
         known.sort_unstable();
-        (complete.ledgers, complete.waiting) = (known, open + narrow - due.len());
-        self.narrow_ledgers.store(narrow as u64, Ordering::Relaxed);
+        (progress.complete, progress.waiting) = (known, open + narrow - due.len());
+        progress.is_busy = !due.is_empty() || !awaited.is_empty();
+        let overdue = progress.open.overdue(Instant::now(), &awaited);
+        self.narrow_ledgers.store((narrow + overdue.len()) as u64, Ordering::Relaxed);
+        self.lacking_ledgers.store(lacking, Ordering::Relaxed);
+        due.extend(overdue.into_iter().map(|ledger| (ledger, false)));
         Ok(due)
+    }
+}
+
+/// Where further replicas could go.
+#[derive(Default)]
+struct SpareBookies {
+    writable: BTreeSet<BookieId>,
+    /// All bookies, including those that are down.
+    members: BTreeSet<BookieId>,
+    racks: RackMap,
+}
+
+impl SpareBookies {
+    async fn read(catalog: &Catalog) -> Result<Self, CatalogError> {
+        let cookies = catalog.root.cookies();
+        let members = catalog.store.children(&cookies).await.map_err(catalog::failed("list", &cookies))?;
+        Ok(SpareBookies {
+            writable: catalog.registered().await?.writable,
+            members: members.into_iter().map(BookieId).collect(),
+            racks: catalog.racks().await?,
+        })
     }
 }
 
@@ -218,7 +291,7 @@ pub fn is_narrow(metadata: &LedgerMetadata) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use bookkeeper_proto::{BookieId, EntryId, LedgersRoot, Segment};
+    use bookkeeper_proto::{EntryId, LedgersRoot, Segment};
     use bytes::Bytes;
     use metadata::{Expected, MetadataStore};
     use tokio::time::sleep;
@@ -258,11 +331,30 @@ pub(crate) mod tests {
             locks: Locks::new(UnderReplication::new(store.clone(), &root), "host".to_owned(), 0),
             catalog,
             narrow_ledgers: Arc::clone(&narrow_ledgers),
+            lacking_ledgers: Arc::default(),
+            writers_roll_over: true,
             has_caught_up: Arc::default(),
             removal_lock: LOCK,
         };
         tokio::spawn(widener.run(oneshot::channel().0));
         narrow_ledgers
+    }
+
+    #[test]
+    fn open_ledgers_are_closed_when_writers_have_had_their_turn_and_their_successors_never() {
+        let began = Instant::now();
+        let mut ledgers = OpenLedgers::default();
+        for (second, open, expected) in [
+            (0, [1, 2], None),
+            (30, [2, 3], None),
+            (69, [2, 3], None),
+            (70, [2, 3], Some(2)),
+            (71, [3, 4], None),
+            (999, [3, 4], None),
+        ] {
+            let overdue = ledgers.overdue(began + Duration::from_secs(second), &open.map(LedgerId).into());
+            assert_eq!(overdue, Vec::from_iter(expected.map(LedgerId)), "second {second}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -162,7 +162,7 @@ fn a_slow_replica_delays_nothing_and_shows_what_it_lacks() {
 }
 
 #[test]
-fn a_ledger_that_is_opened_without_a_slow_node_counts_as_missing_there() {
+fn a_ledger_that_is_opened_without_a_slow_node_counts_as_missing_until_it_is_copied() {
     script(async || {
         let create = async |server: &Server| {
             create_topic(server).await;
@@ -173,8 +173,6 @@ fn a_ledger_that_is_opened_without_a_slow_node_counts_as_missing_there() {
             let (status, _) = slow.call("PUT", &topic("t-partition-0/unload"), ()).await;
             assert_eq!(status, 204, "the topic was not unloaded");
         };
-        // Open ledgers that a node finds in its first search do not count.
-        wait(3 * SECOND).await;
         slow.set_disk_speed(Speed { bytes_per_second: 20_000, ..SLOW });
         until(async || {
             producer.publish(texts(5, 10_000)).await;
@@ -184,16 +182,12 @@ fn a_ledger_that_is_opened_without_a_slow_node_counts_as_missing_there() {
         producer.close().await;
         unload().await;
         slow.publish("t-partition-0", texts(50, 10_000)).await;
-        slow.set_disk_speed(Speed::CLOUD_VOLUME);
-        // The node catches up with the first ledger, and searches again.
-        wait(30 * SECOND).await;
+        let written = slow.disk().counts().written_bytes;
         let missing = async || slow.metric("hulse_missing_replica_bytes", &[]).await;
-        let (shown, written) = (missing().await, slow.disk().counts().written_bytes);
-        assert!(
-            (500_000.0..550_000.0).contains(&shown),
-            "the gauge shows {shown} for an open ledger of 500 000 bytes; the slow node has written {written} in all"
-        );
-        unload().await;
+        until(async || missing().await >= 500_000.0).await;
+        let shown = missing().await;
+        assert!(shown < 700_000.0, "the gauge shows {shown} for a ledger of 500 000 bytes and the end of another");
+        slow.set_disk_speed(Speed::CLOUD_VOLUME);
         until_equal(missing, 0.0).await;
         let copied = slow.disk().counts().written_bytes - written;
         assert!(copied >= 500_000, "the gauge is 0, but the node has received only {copied} bytes of the ledger");
