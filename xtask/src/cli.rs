@@ -107,6 +107,7 @@ const SOAKS: Kinds = Kinds { placeholder: "SCENARIO", has_default: true, rows: &
     ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),
     ("disk-use", Script("disk_use"), "Write ten times a bookie's disk quota to the compose cluster, across a rolling restart"),
     ("small-disk", Script("small_disk"), "Write 20 GB of mixed traffic to a standalone whose disk of 2 GB is 70 % live, without a refused write"),
+    ("incidents", Script("incidents"), "Cause outages on the reference deployment, and check the alerts of a real Prometheus"),
     ("geo-replication", Script("geo_replication"), "Replicate between clusters under faults, and measure failover, CPU and throughput"),
     ("scalable", Script("scalable_load"), "Check scalable topics under splits, merges and kills, and beside Pulsar 5"),
     ("million", Script("million"), "Send a million messages through every subscription type and queue size"),
