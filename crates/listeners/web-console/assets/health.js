@@ -41,6 +41,8 @@ function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenan
   if (tenant !== undefined) return link(tenant, "tenants", { filter: tenant });
   if (name.startsWith("HulseMetadataStore")) return link("Metadata store", "bookies");
   if (name === "HulseUpgradeNotFinalized") return h("code", {}, "hulse admin cluster-version finalize");
+  if (name === "HulseAuthenticationFailures") return "The log of the brokers";
+  if (["HulseBrokersUnbalanced", "HulseBundlesMoveOften"].includes(name)) return link("Brokers", "brokers");
   if (!broker) return link(bookie ?? "Bookies", "bookies");
   return name.startsWith("HulsePublish") ? link("Slow publishes", "traces", { tab: "notable" }) : link(broker, "brokers");
 }
