@@ -89,7 +89,7 @@ pub enum History {
     Compacted,
     /// It is left alone, for this reason.
     Kept(String),
-    /// It should be compacted, but etcd does not let this user do that. From 3.6 on, only `root` may.
+    /// It should be compacted, or nobody has ever compacted it, but etcd does not let this user. In 3.6.18, only `root` may.
     Refused,
 }
 
@@ -160,7 +160,7 @@ impl EtcdUpkeep {
         let etcd = self.members[self.current].1.clone();
         let status = status(&etcd).await?;
         let survey = match &self.survey {
-            Some(survey) if survey.at.elapsed() < survey.lifetime() => survey.clone(),
+            Some(survey) if survey.at.elapsed() < survey.lifetime(status.db_size_in_use as u64) => survey.clone(),
             _ => self.survey(&etcd).await?,
         };
         let mut usage = EtcdUsage::new(&status, survey);
@@ -209,6 +209,9 @@ impl EtcdUpkeep {
             let first = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
             let found = match in_time(etcd.range(first)).await {
                 Err(status) if status.code() == Code::PermissionDenied => {
+                    if was_never_compacted(etcd).await && refuses_compaction(etcd).await {
+                        return Ok(History::Refused);
+                    }
                     return Ok(History::Kept("the etcd user cannot see whether other programs have keys".to_owned()));
                 }
                 answer => answer?.kvs,
@@ -300,9 +303,10 @@ impl EtcdMembers {
 }
 
 impl Survey {
-    /// An operator who has granted the right to compact soon sees the effect.
-    fn lifetime(&self) -> Duration {
-        if self.history == History::Refused { LONGEST_PAUSE } else { PERIOD }
+    /// An operator who has granted the right to compact, or has raised a tight quota, soon sees the effect.
+    fn lifetime(&self, used_bytes: u64) -> Duration {
+        let is_tight = self.quota_bytes.is_some_and(|quota_bytes| used_bytes > quota_bytes / 2);
+        if is_tight || self.history == History::Refused { LONGEST_PAUSE } else { PERIOD }
     }
 }
 
@@ -350,6 +354,10 @@ async fn status(etcd: &Etcd) -> Result<StatusResponse, Status> {
 
 fn is_full(status: &StatusResponse) -> bool {
     status.errors.iter().any(|error| error.contains("NOSPACE"))
+}
+
+async fn was_never_compacted(etcd: &Etcd) -> bool {
+    in_time(etcd.range(RangeRequest { key: key(MARKER), revision: 1, ..RangeRequest::default() })).await.is_ok()
 }
 
 /// Asks for a compaction that can have no effect. etcd checks the user before it looks at the revision.
