@@ -183,6 +183,8 @@ pub(crate) fn open(
     check_for_missing_segments(&state_machine, tail.as_ref())?;
     state_machine.write_state().drop_runs_of_deleted();
     state_machine.write_state().fence_suspects();
+    // The first commit can come before the first collection, and must already leave the space for a merge.
+    shared.measure_headroom();
     recovered.segments = found.len();
     recovered.sorted_segments = shared.state.read().segment_set().sorted.len();
     recovered.ledgers = shared.state.read().ledgers().count();

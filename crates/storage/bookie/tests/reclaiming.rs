@@ -398,6 +398,17 @@ fn the_reserve_takes_flagged_entries_and_keeps_the_space_for_merges() {
 }
 
 #[test]
+fn a_restart_does_not_open_the_reserve_to_other_entries() {
+    let mut log = sixteenth();
+    log.fill(16);
+    for restart in 0..3 {
+        log = log.after_crash(restart);
+        assert!(!log.add_mixed(16), "restart {restart}");
+    }
+    assert!(add_to_reserve(&mut log, 3, 15_000));
+}
+
+#[test]
 fn a_full_disk_takes_flagged_entries_for_as_long_as_they_are_deleted_again() {
     let mut log = sixteenth();
     log.fill(16);
