@@ -35,6 +35,7 @@ histogram_quantile(0.99, sum by (namespace, le) (rate(hulse_write_latency_second
 
 Each open [condition](../operating/operations.md#conditions) adds a series `hulse_condition`, with the labels `condition` and those of its subject, and with its figure as the value.
 A time that is left is negative. Each loaded file of certificates adds `hulse_certificate_expiry_timestamp_seconds`, with the label `file`.
+Each [background job](../operating/operations.md#background-jobs) that has succeeded adds `hulse_job_last_success_timestamp_seconds`, with the label `task`.
 A node also serves these metrics of its bookie on the broker's port: `auditor_…`, `replication_worker_…`, `hulse_garbage_…`, `bookie_SERVER_STATUS`, and the latencies of adds and reads.
 
 As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
@@ -51,6 +52,8 @@ def table(title, text):
             labels.update(re.findall(r'(\w+)="', line))
     # Whether a condition is open depends on the machine.
     families.pop(("hulse_condition", "gauge"), None)
+    # Whether a job has run yet depends on the moment.
+    families.pop(("hulse_job_last_success_timestamp_seconds", "gauge"), None)
     rows = "".join(f"| `{name}` | {kind} | {', '.join(sorted(labels))} |\n" for (name, kind), labels in sorted(families.items()))
     return f"\n## {title}\n\n| name | type | labels |\n|--|--|--|\n{rows}"
 

@@ -283,7 +283,13 @@ CASES = {
         ([series("hulse_missing_replica_bytes", 2 << 20)], WARNING),
         ([series("hulse_missing_replica_bytes", 0)], QUIET),
     ],
+    "HulseJobFailing": [
+        (condition("JobFailing", 301, server="s", task="t"), WARNING),
+        (condition("JobFailing", "301x9", server="s", task="t"), QUIET),
+    ],
     "HulseLedgersUnderReplicated": [
+        (condition("LedgersUnderReplicated", 3), BOTH),
+        ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", growing(1)), series("hulse_open_conditions", 0)], QUIET),
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", growing(1))], BOTH),
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x400 7x20")], WARNING),
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x300 7x120")], QUIET),
