@@ -67,7 +67,7 @@ class ZooKeeper:
 class Bookie(Server):
     """One `hulse bookie`; its log is scanned as a server's is."""
 
-    HEALTH = "/api/v1/bookie/is_ready", "OK"
+    HEALTH = "/heartbeat", "OK\n"
     OUTPUT = {"stdout": subprocess.PIPE}
 
     def __init__(self, folder, uri, host=HERE, binary=BINARY, **settings):

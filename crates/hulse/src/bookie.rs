@@ -53,6 +53,7 @@ pub(crate) use self::settings::{Budget, ClusterSettings, remote_config};
 pub(crate) use self::web::{HttpPorts, process_metrics};
 use crate::capacity::etcd::EtcdForecast;
 use crate::capacity::{self, DiskForecast};
+use crate::lifecycle::arrival::Arrival;
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::recovery_daemon::BookieDecommissioner;
@@ -405,6 +406,8 @@ pub(crate) async fn serve(
     monitoring::storage::check_bookie(&monitor, &identity.id.0, pages.wire.clone(), &pages.garbage);
     monitoring::check_store(&monitor, &*store);
     etcd.add_check_to(&monitor);
+    // The broker of a node asks for both.
+    let arriving = setup.node.is_none().then(|| start_arrival(store.clone(), &identity.id, lifecycle.clone()));
     let running = Running {
         id: identity.id.clone(),
         store,
@@ -442,6 +445,7 @@ pub(crate) async fn serve(
     monitor.stop();
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
     comparing.abort();
+    arriving.inspect(|task| task.abort());
     self_repair.abort();
     if let Some(recovery) = recovery {
         recovery.stop().await;
@@ -463,6 +467,20 @@ pub(crate) async fn serve(
     }
     info!("server stopped");
     failure.map_or(Ok(()), Err)
+}
+
+/// Keeps the bookie from counting as ready until the brokers reach it.
+fn start_arrival(
+    store: Arc<dyn MetadataStore>,
+    id: &BookieId,
+    lifecycle: Arc<Lifecycle>,
+) -> tokio::task::JoinHandle<()> {
+    let arrival = Arrival { broker: None, bookie: Some(id.0.clone()) };
+    lifecycle.is_unreached.store(true, Ordering::Relaxed);
+    runtime::spawn(runtime::TaskKind::Critical("start of the bookie"), async move {
+        arrival.until_confirmed(&*store).await;
+        lifecycle.is_unreached.store(false, Ordering::Relaxed);
+    })
 }
 
 /// Runs only the storage and the port, so nothing is registered or collected.

@@ -16,7 +16,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use admin::Sample;
+use auto_recovery::Catalog;
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
+use bookkeeper_proto::{BookieId, LedgersRoot};
 use broker::api::ClusterData;
 use clap::Parser;
 use conditions::Monitor;
@@ -29,6 +31,7 @@ use ledger::directory::LocalBookie;
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use metadata::Expected;
 use runtime::TaskKind;
+use tokio::task::JoinHandle;
 use tracing::info;
 
 pub(crate) use self::bookies::{max_lag_bytes, peak_add_bytes};
@@ -37,6 +40,8 @@ use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
 use crate::frontend::{self, BookieMetrics, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
+use crate::lifecycle::arrival::{Arrival, Witness};
+use crate::lifecycle::departure::Departure;
 use crate::listeners;
 use crate::logging::Console;
 use crate::machine::{Machine, RealMachine};
@@ -268,6 +273,7 @@ pub(crate) async fn serve(
         }
     }
     drop(starting);
+    let arrivals = start_lifecycle(&running, &stores, &bookies, node.map(|node| &node.bookie.id));
     let heartbeats = running.peers.as_ref().filter(|_| keys.fast_failover).map(peers::Peers::dial_heartbeats);
     let failover = heartbeats.map(|heartbeats| running.broker.enable_fast_failover(heartbeats));
     let failover = failover.map(|watching| runtime::spawn(TaskKind::Critical("fast failover"), watching));
@@ -295,6 +301,7 @@ pub(crate) async fn serve(
         let _ = tokio::time::timeout(NOTE_TIMEOUT, stores.bookkeeper.put(&path, "".into(), Expected::Any)).await;
     }
     running.stop().await;
+    arrivals.abort();
     load_manager.abort();
     failover.inspect(|task| task.abort());
     stores.close().await;
@@ -303,6 +310,40 @@ pub(crate) async fn serve(
         info!("server stopped");
     }
     result
+}
+
+/// Gives the broker its check for a stop. The returned task ends its start, and confirms those of other servers.
+fn start_lifecycle(
+    running: &Frontend,
+    stores: &Stores,
+    bookies: &bookies::Bookies,
+    bookie: Option<&BookieId>,
+) -> JoinHandle<()> {
+    let broker = running.broker.clone();
+    let id = broker.config().broker_id.clone();
+    let peers = running.peers.clone().expect("a broker of a cluster has peers");
+    let store = stores.all.clone();
+    let ledgers = bookies.ledgers.clone();
+    let departure = Departure {
+        broker: id.clone(),
+        store: store.clone(),
+        peers: peers.clone(),
+        bookie: bookie.cloned(),
+        catalog: Catalog { store: stores.bookkeeper.clone(), root: LedgersRoot::default() },
+        ack_quorum: ledgers.quorums().ack(),
+    };
+    broker.lifecycle().set_stop_check(departure.into_check());
+    let arrival = Arrival { broker: Some(id.clone()), bookie: bookie.map(|id| id.0.clone()) };
+    let witness = Witness { id, store: store.clone(), peers, bookies: bookies.directory.clone() };
+    let arriving = async move {
+        ledgers.until_bookies_answer().await;
+        broker.lifecycle().note_awaited("the other brokers to reach it");
+        arrival.until_confirmed(&*store).await;
+        broker.begin_serving().await;
+    };
+    runtime::spawn(TaskKind::Critical("starts of servers"), async move {
+        tokio::join!(Box::pin(arriving), witness.run());
+    })
 }
 
 /// Returns the host that is advertised to clients and other brokers.

@@ -151,8 +151,8 @@ pub(crate) struct Frontend {
     pub(crate) protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
-    /// Answers the consoles of the other brokers.
-    inspections: Option<network::Listener>,
+    /// They answer the other brokers about this one.
+    inspections: Vec<network::Listener>,
     /// The lines of the ready message for the ports of `bindAddresses`.
     more_ports: Vec<String>,
     pub(crate) peers: Option<Peers>,
@@ -390,7 +390,8 @@ impl Frontend {
         };
         let protocols = ports.protocols.serve(&services).await?;
         let protocol_samples = protocols.samples_source();
-        let inspections = network.serve_inspections();
+        let stage = crate::lifecycle::serve(&network, monitor.clone(), deployment.is_caught_up.clone());
+        let inspections = network.serve_inspections().into_iter().chain(stage).collect();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,
@@ -507,7 +508,7 @@ impl Frontend {
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
         self.monitor.stop();
-        let Frontend { broker, protocols, registration, inspections, web, stop_web, sockets, worker, .. } = self;
+        let Frontend { broker, mut protocols, registration, inspections, web, stop_web, sockets, worker, .. } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -516,10 +517,13 @@ impl Frontend {
             if let Some(sockets) = sockets {
                 sockets.close().await;
             }
+            if broker.hand_over().await {
+                protocols.stop_early().await;
+            }
             broker.close_clients().await;
             protocols.stop().await;
-            if let Some(inspections) = inspections {
-                inspections.stop().await;
+            for listener in inspections {
+                listener.stop().await;
             }
             if let Some(registration) = registration {
                 registration.withdraw().await;

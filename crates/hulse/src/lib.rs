@@ -28,6 +28,7 @@
 // - The commands: `cli`; a server inside another program: `embedded`.
 // - The Cargo features: `features`; what takes the place of a module that is not built: `not_built`.
 // - Startup and shutdown order of a process: `standalone`, `node`, `broker`, `bookie`, `proxy`, `autorecovery`.
+// - When a server is ready, and whether it can be stopped: `lifecycle`.
 // - Ports and listeners that standalone and broker share: `frontend`; their certificates: `tls_ports`; TLS to
 //   bookies and other brokers: `outbound_tls`.
 // - The REST API, WebSockets and console of a broker: `http_api`.
@@ -93,6 +94,7 @@ mod http_api;
 mod ipv6;
 #[cfg(feature = "cli")]
 mod java_runtime;
+mod lifecycle;
 mod listeners;
 mod logging;
 mod machine;

@@ -49,7 +49,7 @@ use crate::tls_ports::{self, TlsPortError};
 const LISTENERS: &[Entry] = &[
     Entry { is_primary: true, ..Entry::of::<pulsar::Pulsar>(5) },
     #[cfg(feature = "amqp")]
-    Entry::of::<amqp::Amqp>(3),
+    Entry { stops_early: true, ..Entry::of::<amqp::Amqp>(3) },
     #[cfg(feature = "kafka")]
     Entry::of::<kafka::Kafka>(4),
     #[cfg(feature = "mqtt")]
@@ -177,6 +177,8 @@ struct Entry {
     start_rank: u8,
     /// Its ports are the broker's own address. It is started also without a port.
     is_primary: bool,
+    /// Closing its connections deletes topics, for which the broker must still accept work.
+    stops_early: bool,
 }
 
 #[derive(Clone)]
@@ -198,7 +200,13 @@ pub(crate) fn peak_publish_bytes(buffer_bytes: usize, max_message_bytes: usize) 
 
 impl Entry {
     const fn of<L: Listener + 'static>(start_rank: u8) -> Entry {
-        Entry { protocol: L::protocol, parse: |values| Ok(Arc::new(L::parse(values)?)), start_rank, is_primary: false }
+        Entry {
+            protocol: L::protocol,
+            parse: |values| Ok(Arc::new(L::parse(values)?)),
+            start_rank,
+            is_primary: false,
+            stops_early: false,
+        }
     }
 }
 
@@ -321,6 +329,14 @@ impl RunningListeners {
     pub(crate) fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + use<> {
         let sources: Vec<_> = self.0.iter().map(|(_, served)| Arc::clone(&served.samples)).collect();
         move || sources.iter().flat_map(|samples| samples()).collect()
+    }
+
+    /// Stops the listeners that need a working broker for that. Call it only when other brokers have all topics.
+    pub(crate) async fn stop_early(&mut self) {
+        let is_early = |name: &str| LISTENERS.iter().any(|entry| entry.stops_early && (entry.protocol)().name == name);
+        for (_, served) in self.0.extract_if(.., |(name, _)| is_early(name)) {
+            served.stop.await;
+        }
     }
 
     pub(crate) async fn stop(self) {

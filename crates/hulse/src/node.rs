@@ -124,6 +124,8 @@ enum Command {
         #[command(flatten)]
         sources: Sources,
     },
+    /// Ask a running node or broker whether it can be stopped now without interrupting clients
+    CanStop(Box<crate::lifecycle::command::Args>),
     /// Move the ledgers and topics of a node to the others, stop it, and remove it from the cluster
     Remove {
         /// The id of the node's bookie, as `hulse node status` shows it
@@ -172,11 +174,14 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 }
 
 async fn administer(command: &Command) -> Result<(), AnyError> {
-    let (Command::Grow { sources, .. }
-    | Command::Status { sources, .. }
-    | Command::Remove { sources, .. }
-    | Command::Reset { sources, .. }
-    | Command::Abandon { sources, .. }) = command;
+    let sources = match command {
+        Command::CanStop(args) => return crate::lifecycle::command::run(args).await,
+        Command::Grow { sources, .. }
+        | Command::Status { sources, .. }
+        | Command::Remove { sources, .. }
+        | Command::Reset { sources, .. }
+        | Command::Abandon { sources, .. } => sources,
+    };
     let mut values = Values::read(listeners::known_keys(), ProcessKind::Node, sources.conf.as_deref(), &sources.sets)?;
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
     let keys = BookieKeys::parse(&values)?;
@@ -185,6 +190,7 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
     let working = async {
         cluster_version::stored(&*store).await?;
         match command {
+            Command::CanStop(_) => unreachable!("this command needs no metadata store"),
             Command::Grow { .. } if !has_one_store => Err(AnyError::from(growth::GrowthError::SeveralStores)),
             Command::Grow { data_dir, .. } => growth::grow(data_dir, &values, &store).await,
             Command::Status { wait: false, .. } => status::print(&catalog(&store), &bookies(&store, &keys)?).await,

@@ -74,6 +74,7 @@ mod deletion;
 mod dynamic_settings;
 mod fetching;
 mod input_limits;
+mod lifecycle;
 mod liveness;
 mod load_manager;
 mod migration;
@@ -113,6 +114,7 @@ mod upkeep;
 mod usage;
 
 pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
+pub use self::lifecycle::{Lifecycle, Stage, StopCheck};
 pub use self::liveness::PeerLiveness;
 pub use self::load_manager::locality::NODE_BROKERS;
 pub use self::serving::Broker;

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::own_shards::watch_shards;
 use crate::load_manager::LoadManager;
-use crate::registration::REGISTRATIONS;
+use crate::registration::{REGISTRATIONS, is_of_hulse};
 
 /// The pause between two heartbeats, and between two looks at the registration of a silent broker.
 const INTERVAL: Duration = PeerLiveness::HEARTBEAT_INTERVAL;
@@ -173,7 +173,7 @@ impl PeerMonitor<'_> {
             };
             let brokers = reports.len();
             // A Java broker may pause for seconds to collect garbage, so it is left to its session.
-            reports.retain(|report| report.broker_version_string.as_ref().is_some_and(|it| it.starts_with("hulse")));
+            reports.retain(|report| is_of_hulse(report));
             self.ledgers.allow_overlap(reports.len() == brokers);
             registered.send_replace(reports);
             loop {

@@ -28,7 +28,7 @@ use crate::dynamic_settings::Settings;
 use crate::parts::Resources;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
-use crate::registration::{REGISTRATIONS, Registration};
+use crate::registration::{REGISTRATIONS, Registration, is_leaving};
 use crate::stats_collection::StatsCollector;
 
 pub(crate) use self::choosing::NONE_ALLOWED;
@@ -174,7 +174,7 @@ impl LoadManager {
         self.registration.election.as_ref().map_or(Role::Unknown, |election| election.role())
     }
 
-    /// Gives the balancer the brokers that are registered now, and the reports that have changed.
+    /// Gives the balancer the brokers that are registered now and not leaving, and the reports that have changed.
     async fn read_reports(&self) -> Result<&LoadView, BrokerError> {
         let (view, store) = (self.view(), &self.registration.store);
         let begun_before = view.reads_begun.load(Ordering::SeqCst);
@@ -199,6 +199,7 @@ impl LoadManager {
             let path = format!("{REGISTRATIONS}/{id}");
             let node = store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
             match node.map(|node| LoadReport::decode(&node.value)) {
+                Some(Ok(report)) if is_leaving(&report) => view.balancer.lock().remove_broker(&id),
                 Some(Ok(report)) => view.balancer.lock().set_report(&id, Arc::new(report)),
                 Some(Err(error)) => {
                     tracing::warn!(broker = id, %error, "cannot parse the load report of a broker; it gets no bundles");

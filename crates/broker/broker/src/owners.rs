@@ -27,6 +27,7 @@ use self::polling::Polled;
 use self::searches::Searches;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
+use crate::lifecycle::Lifecycle;
 use crate::load_manager::LoadManager;
 use crate::parts::Resources;
 use crate::peer_brokers::peer_url;
@@ -86,8 +87,7 @@ impl BundleOwners<'_> {
 pub struct Owners {
     /// Set if fast failover is enabled.
     failover: OnceLock<Arc<Failover>>,
-    /// Set once the broker has begun to hand its bundles over because it is stopping.
-    is_leaving: AtomicBool,
+    lifecycle: Arc<Lifecycle>,
     /// Set while this broker cannot reach the bookies although another one can.
     is_without_bookies: AtomicBool,
     pauses: Mutex<Pauses>,
@@ -116,7 +116,7 @@ impl Owners {
     ) -> Arc<Self> {
         Arc::new(Self {
             failover: OnceLock::new(),
-            is_leaving: AtomicBool::new(false),
+            lifecycle: resources.registration.lifecycle.clone(),
             is_without_bookies: AtomicBool::new(false),
             pauses: Mutex::default(),
             polled: Mutex::default(),
@@ -171,18 +171,13 @@ impl Owners {
         Err(not_ready(format!("{topic} cannot be loaded until this broker has its metadata session back")))
     }
 
-    /// Stops acquiring bundles. Returns false if that had happened before.
-    pub(crate) fn begin_leaving(&self) -> bool {
-        !self.is_leaving.swap(true, Ordering::Relaxed)
-    }
-
     fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::Relaxed) || self.is_without_bookies.load(Ordering::Relaxed)
+        self.lifecycle.is_leaving() || self.is_without_bookies.load(Ordering::Relaxed)
     }
 
     /// Returns why a broker that is leaving takes no bundle.
     fn refusal(&self) -> BrokerError {
-        match self.is_leaving.load(Ordering::Relaxed) {
+        match self.lifecycle.is_leaving() {
             true => BrokerError::stopping(),
             false => not_ready("this broker cannot reach the bookies".to_owned()),
         }

@@ -14,6 +14,7 @@ use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
 use crate::closed_topics::ClosedTopics;
 use crate::dynamic_settings::Settings;
+use crate::lifecycle::Lifecycle;
 use crate::load_manager::{LoadManager, Rebalancer};
 use crate::log_rules::LogRulesStore;
 use crate::migration::Migration;
@@ -68,6 +69,11 @@ impl Broker {
     /// Returns the part that finds the owners of bundles.
     pub fn owners(&self) -> &Owners {
         &self.inner().owners
+    }
+
+    /// Returns the part that knows whether this broker is starting, serving or leaving.
+    pub fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.inner().registration.lifecycle
     }
 
     /// Returns the part that unloads, moves and splits bundles.

@@ -8,7 +8,7 @@ mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle, WebAddress};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, WebAddress};
 use parking_lot::Mutex;
 use policies::{FailureDomain, IsolationPolicies, IsolationPolicy};
 use pulsar_proto::NamespaceName;
@@ -61,17 +61,6 @@ impl Placement {
             allowed.retain(|id| Some(load.count_near(id)) == fewest);
         }
         Ok(allowed)
-    }
-
-    /// Returns whether the isolation policies let this broker own the bundle.
-    pub(crate) async fn is_allowed_here(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
-        let (isolation, own_id) = (self.isolation().await?, self.config.broker_id.as_str());
-        if isolation.0.is_empty() {
-            return Ok(true);
-        }
-        let registered = with_metadata_timeout(self.tenancy.brokers()).await?;
-        let others = registered.iter().map(String::as_str).filter(|id| *id != own_id);
-        Ok(isolation.allowed(bundle.namespace(), &others.chain([own_id]).collect::<Vec<_>>()).contains(&own_id))
     }
 
     /// Collects the brokers that own bundles of the namespaces in the anti-affinity `group`, except the namespace

@@ -1,5 +1,8 @@
 //! Registers this broker in the metadata store, so that other brokers and tools can find it, and registers it again
 //! when the node is lost. The node's value is the broker's load report.
+//!
+//! The report shows the broker's [`Stage`] in two fields that all load managers obey, also Pulsar's: a starting broker
+//! enables no persistent topics, and a leaving one no topics at all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +17,9 @@ use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, Sessio
 use parking_lot::Mutex;
 use policies::LeaderBroker;
 use runtime::clock;
+use tokio::time::Instant;
+
+use crate::lifecycle::{Lifecycle, Stage};
 
 /// The parent of the nodes of all brokers.
 pub(crate) const REGISTRATIONS: &str = cluster_version::PULSAR_BROKERS;
@@ -33,8 +39,9 @@ pub(super) struct Registration {
     pub(super) store: Arc<dyn MetadataStore>,
     /// `None` for a standalone broker.
     pub(super) election: Option<Election>,
+    pub(super) lifecycle: Arc<Lifecycle>,
     path: String,
-    /// The report that was written last.
+    /// The report that was written last, without the stage.
     report: Mutex<Arc<LoadReport>>,
     /// Locked while the node is created, so that it does not come back after [`Self::unregister`].
     is_withdrawn: tokio::sync::Mutex<bool>,
@@ -65,8 +72,13 @@ impl Registration {
             let value = serde_json::to_vec(&own).expect("a struct of strings always encodes");
             Election::new(store.clone(), LEADER.to_owned(), value.into())
         });
+        let stage = match config.initializes_cluster {
+            true => Stage::Serving(Instant::now()),
+            false => Stage::Starting("an answer of the bookies"),
+        };
         Registration {
             store,
+            lifecycle: Arc::new(Lifecycle::new(stage)),
             election,
             path: format!("{REGISTRATIONS}/{}", config.broker_id),
             report: Mutex::new(Arc::new(report)),
@@ -101,7 +113,44 @@ impl Registration {
         if *is_withdrawn || self.absences.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
-        self.store.create(&self.path, self.report().encode().into(), CreateMode::Ephemeral).await.map(drop)
+        self.store.create(&self.path, self.encode(&self.report()), CreateMode::Ephemeral).await.map(drop)
+    }
+
+    fn encode(&self, report: &LoadReport) -> Bytes {
+        let non_persistent_topics_enabled = match self.lifecycle.stage() {
+            Stage::Serving(_) => return report.encode().into(),
+            Stage::Starting(_) => true,
+            Stage::Leaving => false,
+        };
+        LoadReport { persistent_topics_enabled: false, non_persistent_topics_enabled, ..report.clone() }.encode().into()
+    }
+
+    /// Ends the start, and returns when the other brokers can see that.
+    pub(super) async fn begin_serving(&self) {
+        self.lifecycle.advance(Stage::Serving(Instant::now()));
+        let mut job = runtime::BackgroundJob::new("tell the other brokers that this one is serving");
+        while job.record(self.write_stage().await).is_none() {
+            job.wait(RETRY_DELAY).await;
+        }
+    }
+
+    /// Tells the other brokers to send no more bundles here, and gives up the leadership.
+    pub(super) async fn announce_leaving(&self) {
+        if self.write_stage().await.is_err() {
+            // A full store still deletes.
+            self.unregister().await;
+        } else if let Some(election) = &self.election {
+            election.resign().await;
+        }
+    }
+
+    async fn write_stage(&self) -> Result<(), MetadataError> {
+        loop {
+            match self.write_report(self.report()).await {
+                Err(error) if error.is_bad_version() => {}
+                written => return written,
+            }
+        }
     }
 
     /// Registers again after each lost session, and whenever the node is deleted, until the returned future is dropped.
@@ -177,7 +226,7 @@ impl Registration {
         // The write needs a version: without one it would create a missing node as a persistent one.
         let node = self.store.get(&self.path).await?.filter(|node| node.stat.mine);
         let node = node.ok_or_else(|| MetadataError::NotFound { path: self.path.clone() })?;
-        self.store.put(&self.path, report.encode().into(), Expected::Version(node.stat.version)).await?;
+        self.store.put(&self.path, self.encode(&report), Expected::Version(node.stat.version)).await?;
         *self.report.lock() = report;
         Ok(())
     }
@@ -217,6 +266,15 @@ impl Registration {
             election.resign().await;
         }
     }
+}
+
+/// Whether this is the report of a broker in [`Stage::Leaving`].
+pub(crate) fn is_leaving(report: &LoadReport) -> bool {
+    is_of_hulse(report) && !report.persistent_topics_enabled && !report.non_persistent_topics_enabled
+}
+
+pub(crate) fn is_of_hulse(report: &LoadReport) -> bool {
+    report.broker_version_string.as_ref().is_some_and(|version| version.starts_with("hulse"))
 }
 
 /// Returns the listeners that other brokers are told. Pulsar 5 calls the default addresses `internal`, and its

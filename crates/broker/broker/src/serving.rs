@@ -483,16 +483,30 @@ impl Broker {
         })
     }
 
-    /// Hands the bundles over to other brokers, if there are any. Then stops accepting work and starts closing the
-    /// remaining topics.
+    /// Ends the start of a broker in a cluster, and returns when the others can see that.
+    pub async fn begin_serving(&self) {
+        self.inner.registration.begin_serving().await;
+    }
+
+    /// Begins to leave: hands the bundles over to other brokers, and gives the clients time to follow. Returns whether
+    /// this call has left all topics to other brokers. This one goes on answering requests.
+    pub async fn hand_over(&self) -> bool {
+        self.inner.ledgers.stop_waiting();
+        let is_replaced = self.inner.bundle_moves.leave_cluster().await;
+        if is_replaced {
+            self.lifecycle().wait_for_polling_clients(self.settings().shutdown_timeout / 4).await;
+        }
+        is_replaced
+    }
+
+    /// Calls [`Self::hand_over`]. Then stops accepting work and starts closing the remaining topics.
     ///
     /// On return the outboxes hold, for every client, the outcome of the messages it sent and the notice that its
     /// producers and consumers are closed. Stop the listeners after this call and not before, because clients resend
     /// messages for which they have no receipt. Closing takes one commit, or at most a few seconds if a bookie does
     /// not answer.
     pub async fn close_clients(&self) {
-        self.inner.ledgers.stop_waiting();
-        self.inner.bundle_moves.leave_cluster().await;
+        self.hand_over().await;
         self.inner.router.stop();
         let asked = self.inner.shards.all().iter().map(|shard| {
             let (reply, gone) = oneshot::channel();

@@ -44,8 +44,8 @@ use self::handshake::Identity;
 pub use self::heartbeats::HEARTBEATS;
 pub use self::member::{Address, Member, Offer, Owner, PeerPort};
 use self::member::{Offered, Record};
-pub use self::registry::Registration;
 use self::registry::Registry;
+pub use self::registry::{Registration, is_offering};
 pub use self::wire::{FIRST_BYTE, answer_header};
 
 /// Something that a listener does for the same listener on other brokers.
@@ -137,13 +137,13 @@ impl Peers {
         self.0.registry.members().await
     }
 
-    /// Returns the other brokers that offer a service, without those that are stopping or taken for dead.
+    /// Returns the other brokers that offer a service, if they are [serving](Member::is_serving).
     pub async fn offering(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
         let members = self.members().await?;
         Ok(members.iter().filter(|one| one.is_serving && one.offer(service).is_some()).map(Member::as_owner).collect())
     }
 
-    /// Like [`Self::offering`], but includes the brokers that are stopping.
+    /// Like [`Self::offering`], but includes the brokers that have withdrawn and still run.
     pub async fn running(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
         let is_dead = |Member { record, is_serving, .. }: &Member| {
             !*is_serving

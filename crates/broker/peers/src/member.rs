@@ -18,8 +18,9 @@ const VERSION: u32 = 1;
 #[derive(Clone, Debug)]
 pub struct Member {
     pub id: String,
-    /// Whether it is also registered for Pulsar's clients. A broker withdraws from that when it begins to stop, and
-    /// fast failover removes a dead one long before its session expires.
+    /// Whether it is also registered for Pulsar's clients. A broker withdraws from that when it has closed its
+    /// clients (up to 0.6.0, when it begins to stop), and fast failover removes a dead one long before its
+    /// session expires.
     pub is_serving: bool,
     pub(crate) record: Record,
 }

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::legacy;
 use crate::member::{Member, Record};
+use crate::{Service, legacy};
 
 /// Delay between attempts to register after a failure.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,6 +45,14 @@ struct Cache {
     records: BTreeMap<String, Record>,
     nodes: Watch,
     pulsar_nodes: Watch,
+}
+
+/// Reads whether a broker is registered with this service. The caller need not be a broker.
+pub async fn is_offering(store: &dyn MetadataStore, broker: &str, service: &Service) -> Result<bool, MetadataError> {
+    let node = store.get(&format!("{HULSE_BROKERS}/{broker}")).await?;
+    Ok(node
+        .and_then(|node| Record::decode(&node.value))
+        .is_some_and(|record| record.services.contains_key(service.name)))
 }
 
 impl Registry {

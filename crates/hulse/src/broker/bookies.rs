@@ -28,6 +28,7 @@ const HEADERS_BYTES: usize = 10 << 10;
 /// The broker's ledger client, with the thread that serves its connections to bookies.
 pub(super) struct Bookies {
     pub(super) ledgers: Arc<Ledgers>,
+    pub(super) directory: Arc<RegisteredBookies>,
     thread: ConnectionThread,
 }
 
@@ -109,8 +110,9 @@ pub(super) async fn connect(
     let bookies = RegisteredBookies::follow(stores.clone(), directory, remote, rng(), thread.thread.handle()).await?;
     let key = ledger::label_key(&*stores.racks, &random::uuid().to_string()).await;
     let key = key.map_err(|error| BookiesError::LabelKey(Box::new(error)))?;
-    let ledgers = Ledgers::with_bookies(stores.ledgers, Arc::new(bookies), config, rng()).with_label_key(key);
-    Ok(Bookies { ledgers: Arc::new(ledgers), thread })
+    let directory = Arc::new(bookies);
+    let ledgers = Ledgers::with_bookies(stores.ledgers, directory.clone(), config, rng()).with_label_key(key);
+    Ok(Bookies { ledgers: Arc::new(ledgers), directory, thread })
 }
 
 /// Builds the settings for speculative reads, or returns `None` if they are disabled.
@@ -156,7 +158,7 @@ fn directory(keys: &Keys, own_host: &str, node: Option<&InNode>) -> DirectoryCon
 impl Bookies {
     /// Closes the connections.
     pub(super) fn close(self) {
-        drop(self.ledgers);
+        drop((self.ledgers, self.directory));
         self.thread.stop();
     }
 }

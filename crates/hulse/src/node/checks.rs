@@ -34,6 +34,8 @@ const ANSWERS: &str = "/hulse/nodes-1/answers";
 
 /// The time for a lookup, for connecting, and for a response.
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A bookie's handshake includes TLS, and several reads of the metadata store.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -251,7 +253,11 @@ impl Answerer {
         let (mut socket, at) = connect(&target.address).await?;
         let is_reached = match target.expects {
             Expects::Nothing => true,
-            Expects::Bookie => disk_of(&self.bookies, &BookieId(target.node.clone())).await.is_ok(),
+            Expects::Bookie => {
+                let id = BookieId(target.node.clone());
+                let greeting = async { self.bookies.find(&id).await?.check_identity().await.ok() };
+                timeout(HANDSHAKE_TIMEOUT, greeting).await == Ok(Some(()))
+            }
             Expects::Greeting(number) => in_time(socket.read_u32()).await.is_ok_and(|read| read == number),
         };
         if is_reached { Ok(()) } else { Err(Failure::Stranger(at)) }

@@ -10,6 +10,7 @@ mod full_disks;
 mod inactivity;
 mod jobs;
 mod kafka;
+mod lifecycle;
 mod machines;
 mod mqtt;
 mod mqtt_absences;

@@ -24,6 +24,7 @@ pub(crate) fn routes() -> Routes {
         .route("/health", get(Permission::Broker(Do::HealthCheck), health_check))
         .route("/ready", get(Permission::Open, ready))
         .route("/shutdown", post(Permission::SuperUser, shut_down))
+        .route("/shutdown/check", get(Permission::Broker(Do::HealthCheck), check_shutdown))
         .route("/version", get(Permission::Open, version))
         .route("/leaderBroker", get(Permission::Broker(Do::GetLeaderBroker), leader))
         .route(
@@ -117,8 +118,26 @@ async fn shut_down(State(admin): State<Admin>, QueryParams(query): QueryParams<S
     reply::no_content()
 }
 
-async fn ready() -> Answer {
+/// Answers whether this broker can be stopped now. Pulsar does not have this.
+async fn check_shutdown(State(admin): State<Admin>) -> Answer {
+    let id = &admin.broker.config().broker_id;
+    let reasons = admin.broker.lifecycle().reasons_not_to_stop().await;
+    if !reasons.is_empty() {
+        return Err(Refusal::new(StatusCode::CONFLICT, format!("{id} cannot be stopped now: {}", reasons.join("; "))));
+    }
+    reply::json(json!({ "broker": id, "canStop": true }))
+}
+
+async fn ready(State(admin): State<Admin>) -> Answer {
+    check_serving(&admin)?;
     reply::bare_string("ok")
+}
+
+fn check_serving(admin: &Admin) -> Result<(), Refusal> {
+    match admin.broker.lifecycle().why_not_ready() {
+        Some(why) => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("this server {why}"))),
+        None => Ok(()),
+    }
 }
 
 async fn version(State(admin): State<Admin>) -> Answer {
@@ -207,8 +226,12 @@ async fn drain(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
     reply::json(json!({ "bundlesLeft": admin.broker.bundle_moves().drain().await? }))
 }
 
-/// With the query `replicas=complete`, a node is not OK until it has copied what it had missed before its start.
+/// With the query `state=serving`, a broker is not OK while it starts or leaves. With `replicas=complete`, a node must
+/// also have copied what it had missed before its start.
 async fn status(State(admin): State<Admin>, RawQuery(query): RawQuery) -> Answer {
+    if matches!(query.as_deref(), Some("state=serving" | "replicas=complete")) {
+        check_serving(&admin)?;
+    }
     let is_behind = admin.settings().is_caught_up.as_ref().is_some_and(|flag| !flag.load(Ordering::Relaxed));
     if query.is_some_and(|query| query == "replicas=complete") && is_behind {
         return Err(Refusal::new(

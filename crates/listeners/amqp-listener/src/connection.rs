@@ -59,6 +59,9 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping broker waits for the outcome of publishes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a stopping broker takes to delete the exclusive queues of a connection.
+const STOP_DELETION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long a close waits for consumers to rejoin a queue that has moved, and to pass on their acknowledgements.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -569,9 +572,13 @@ impl Connection {
             self.await_rejoining(|_| true).await;
         }
         numbers.into_iter().for_each(|number| self.release_channel(number));
-        // A stopping broker deletes its exclusive queues when it starts again, or the other brokers do.
         if !is_stopping {
-            self.delete_own_queues().await;
+            self.delete_exclusive_queues().await;
+            self.delete_abandoned_queues().await;
+        } else if !self.vhost().broker().is_closing_clients() {
+            // The client is about to declare them on another broker. What is left here is deleted by the other brokers,
+            // or when this one starts again.
+            let _ = timeout(STOP_DELETION_TIMEOUT, self.delete_exclusive_queues()).await;
         }
         self.listed.remove();
         say_goodbye(&mut self.transport, stop, self.method).await;
@@ -589,13 +596,12 @@ impl Connection {
         let _ = timeout(REJOIN_TIMEOUT, rejoined).await;
     }
 
-    async fn delete_own_queues(&mut self) {
+    async fn delete_exclusive_queues(&mut self) {
         for queue in std::mem::take(&mut self.exclusive_queues) {
             if let Err(error) = self.vhost().delete_queue(&queue).await {
                 info!(topic = %queue.topic, %error, "cannot delete an exclusive queue");
             }
         }
-        self.delete_abandoned_queues().await;
     }
 
     fn vhost(&self) -> &Arc<VirtualHost> {

@@ -124,6 +124,10 @@ async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> Metad
     // Version 0 has no null array, and asks for all topics with an empty one.
     let named = request.topics.take().filter(|topics| cx.version > 0 || !topics.is_empty());
     let is_listing = named.is_none();
+    // kafka-go lists the topics every few seconds, and gives up its sends if it misses one list after a move.
+    if is_listing && matches!(listed, Listed::Serving) {
+        cx.broker().lifecycle().note_polling_client();
+    }
     request.allow_auto_topic_creation &= !is_listing;
     let mut wanted = match named {
         Some(topics) => topics,
@@ -139,10 +143,13 @@ async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> Metad
         response.topics.retain(|topic| !is_gone(topic.error_code));
     }
     // The brokers are read last, so that they include an owner that has just registered.
-    let brokers = match listed {
-        Listed::Serving => cx.shared.nodes.all(&cx.client.listener).await,
-        Listed::AlsoDeparted => cx.shared.nodes.all_and_departed(&cx.client.listener).await,
-    };
+    let mut brokers = cx.shared.nodes.all(&cx.client.listener).await;
+    // A leader may have left since its lookup. kafka-go does not retry a send to one that is not listed.
+    let mut leaders = response.topics.iter().flat_map(|topic| &topic.partitions).map(|one| one.leader_id.0);
+    let is_missing = |id: i32| id >= 0 && brokers.binary_search_by_key(&id, |node| node.id).is_err();
+    if matches!(listed, Listed::AlsoDeparted) || leaders.any(is_missing) {
+        brokers = cx.shared.nodes.all_and_departed(&cx.client.listener).await;
+    }
     for Node { id, host, port, .. } in brokers {
         response.brokers.push(
             MetadataResponseBroker::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(None),

@@ -9,6 +9,7 @@ mod admin;
 mod classic;
 mod consumer;
 mod deleted_topics;
+mod forwarding;
 mod lag;
 mod machine;
 mod offsets;
@@ -33,7 +34,7 @@ use tracing::{debug, warn};
 pub(crate) use self::access::check_group_id;
 pub(crate) use self::machine::Tenure;
 use self::machine::{Machine, ask};
-pub(crate) use self::replication::{REPLICATE_OFFSETS, answer_broker};
+pub(crate) use self::replication::REPLICATE_OFFSETS;
 use crate::rights::Admission;
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Sample, Settings, Shared, api};
 
@@ -224,6 +225,14 @@ impl<'a> Group<'a> {
 impl From<GroupError> for Refusal {
     fn from(error: GroupError) -> Refusal {
         Refusal::new(code(error), error.to_string())
+    }
+}
+
+/// Returns `None` if the request of another broker is not about groups.
+pub(crate) async fn answer_broker(shared: &Arc<Shared>, request: &[u8]) -> Option<bytes::Bytes> {
+    match replication::answer_broker(shared, request).await {
+        None => forwarding::answer_broker(shared, request).await,
+        answer => answer,
     }
 }
 

@@ -72,6 +72,8 @@ pub struct BookieHttpContext {
 pub struct Lifecycle {
     /// The bookie serves its port and is registered in the cluster.
     pub is_ready: AtomicBool,
+    /// The brokers that were asked to connect to this bookie have not done so yet.
+    pub is_unreached: AtomicBool,
     /// Shutdown has been requested.
     pub is_stopping: AtomicBool,
 }
@@ -206,9 +208,10 @@ pub fn without_ledgers(router: Router) -> Router {
     Router::new().route("/api/v1/ledger/{*rest}", any(move || std::future::ready(refusal))).fallback_service(router)
 }
 
-/// Builds a router with only `/metrics`, like BookKeeper's separate metrics port.
+/// Builds a router with `/metrics`, like BookKeeper's separate metrics port, and the readiness probe.
 pub fn bookie_metrics(context: BookieHttpContext) -> Router {
     Router::new()
+        .route("/api/v1/bookie/is_ready", any(bookie::is_ready))
         .route("/metrics", any(metrics::get_metrics))
         .with_state(RouterState { context, window: Arc::default() })
 }

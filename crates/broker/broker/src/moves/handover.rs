@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use topics::MovingTopics;
 
 use super::BundleMoves;
+use crate::lifecycle::Stage;
 use crate::owners::{BrokerChoice, not_ready};
 
 /// Attempts to move a bundle that a Pulsar broker, or a request that was already under way, has placed elsewhere.
@@ -127,15 +128,18 @@ impl BundleMoves {
         })
     }
 
-    /// Withdraws this broker from the cluster and hands its bundles over, for at most half of the shutdown timeout.
-    /// Bundles that no other broker takes stay here, and are released when their topics are closed.
-    pub(crate) async fn leave_cluster(self: &Arc<Self>) {
-        if self.config.initializes_cluster || !self.owners.begin_leaving() {
-            return;
+    /// Enters [`Stage::Leaving`] and hands the bundles over, for at most half of the shutdown timeout.
+    /// Bundles that no other broker takes stay here, and are released when their topics are closed. Returns
+    /// whether this call has left all topics to other brokers.
+    pub(crate) async fn leave_cluster(self: &Arc<Self>) -> bool {
+        if !self.registration.lifecycle.advance(Stage::Leaving) || self.config.initializes_cluster {
+            return false;
         }
         let leave = async {
-            self.registration.unregister().await;
+            self.registration.announce_leaving().await;
             self.give_all_away(CONCURRENT_HANDOVERS).await;
+            self.movable_bundles().is_empty()
+                && self.load_manager.other_brokers().await.is_ok_and(|all| !all.is_empty())
         };
         // Without the metadata store, no other broker can take anything.
         let mut session = self.ownership.session();
@@ -146,10 +150,11 @@ impl BundleMoves {
         };
         // Either branch may be dropped half-way: closing the session removes what an unfinished handover leaves.
         runtime::select! {
-            result = timeout(self.settings.current().shutdown_timeout / 2, leave) => if result.is_err() {
+            result = timeout(self.settings.current().shutdown_timeout / 2, leave) => result.unwrap_or_else(|_| {
                 tracing::warn!("not all bundles were handed over in time; their clients look for the next owners themselves");
-            },
-            () = is_cut_off => {}
+                false
+            }),
+            () = is_cut_off => false,
         }
     }
 

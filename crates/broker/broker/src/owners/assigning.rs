@@ -38,7 +38,7 @@ impl Owners {
         }
         let is_balanced = self.settings.current().load_balancing.is_enabled;
         if choice == BrokerChoice::ThisBroker || !is_balanced && namespace.local.anti_affinity_group().is_none() {
-            match self.placement.is_allowed_here(bundle).await? {
+            match self.is_allowed_here(bundle).await? {
                 true => return Ok(None),
                 false if choice == BrokerChoice::ThisBroker => return Err(cannot_place(NONE_ALLOWED)),
                 false => {}
@@ -60,11 +60,7 @@ impl Owners {
             }
             let Some(id) = proposed.take() else {
                 // This broker is no candidate while its registration is missing.
-                return if self.placement.is_allowed_here(bundle).await? {
-                    Ok(None)
-                } else {
-                    Err(cannot_place(&reason))
-                };
+                return if self.is_allowed_here(bundle).await? { Ok(None) } else { Err(cannot_place(&reason)) };
             };
             if id == *own_id {
                 return Ok(None);
@@ -81,6 +77,17 @@ impl Owners {
                 }
             }
         }
+    }
+
+    /// Returns whether the isolation policies let this broker own the bundle.
+    async fn is_allowed_here(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
+        let (isolation, own_id) = (self.placement.isolation().await?, self.config.broker_id.as_str());
+        if isolation.0.is_empty() {
+            return Ok(true);
+        }
+        let registered = with_metadata_timeout(self.load_manager.read_addresses()).await?;
+        let others = registered.keys().map(String::as_str).filter(|id| *id != own_id);
+        Ok(isolation.allowed(bundle.namespace(), &others.chain([own_id]).collect::<Vec<_>>()).contains(&own_id))
     }
 
     /// Has another broker take an unowned bundle that a client has asked this stopping broker for.

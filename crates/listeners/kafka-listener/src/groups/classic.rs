@@ -118,6 +118,10 @@ pub(super) async fn sync(cx: Cx, request: SyncGroupRequest) -> SyncGroupResponse
 }
 
 pub(super) async fn heartbeat(cx: Cx, request: HeartbeatRequest) -> HeartbeatResponse {
+    // kafka-go sends this version, and looks for a new coordinator only when a heartbeat fails.
+    if cx.version == 0 {
+        cx.broker().lifecycle().note_polling_client();
+    }
     let answer = async {
         let identity = identity(&request.member_id, request.group_instance_id.as_ref())?;
         let member = Membership { identity, generation: request.generation_id };

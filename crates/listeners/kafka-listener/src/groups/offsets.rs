@@ -283,8 +283,8 @@ impl Group<'_> {
             self.check_any_topic().await?;
         }
         let timeout = self.cx.shared.settings.groups.commit_timeout;
-        let answer = tokio::time::timeout(timeout, self.ask(Call::Commit(commit))).await;
-        answer.map_err(|_| GroupError::CoordinatorNotAvailable)?.map(drop)
+        let answer = tokio::time::timeout(timeout, self.store_commit(commit)).await;
+        answer.map_err(|_| GroupError::CoordinatorNotAvailable)?
     }
 
     async fn delete_offsets(&self, topics: &mut ByTopic<Change>) -> Result<(), Refusal> {

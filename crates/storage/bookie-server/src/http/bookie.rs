@@ -58,6 +58,9 @@ pub(super) async fn is_ready(State(context): State<BookieHttpContext>, method: M
     if method != Method::GET {
         return not_found("Only support GET method check if bookie is ready.");
     }
+    if context.lifecycle.is_unreached.load(Ordering::Relaxed) {
+        return text(StatusCode::SERVICE_UNAVAILABLE, "Bookie is not fully started yet: the brokers do not reach it");
+    }
     if context.lifecycle.is_ready.load(Ordering::Relaxed) && !context.lifecycle.is_stopping.load(Ordering::Relaxed) {
         ok("OK")
     } else {

@@ -7,10 +7,25 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::sleep;
 
-use super::Directory;
+use super::{Directory, RegisteredBookies};
 
 /// The delay before the remaining bookies are asked too, and before one that has failed is asked again.
 const DELAY: Duration = Duration::from_millis(250);
+
+impl RegisteredBookies {
+    /// Returns when a remote bookie has answered, and none of its connections is overdue.
+    pub async fn until_responsive(&self, bookie: &BookieId) {
+        self.directory.until_answered(bookie.clone(), false).await;
+        while self.directory.remote.known(bookie).is_some_and(|known| !known.is_responsive()) {
+            sleep(DELAY).await;
+        }
+    }
+
+    /// Ends the quarantine of a bookie.
+    pub fn forget_failures(&self, bookie: &BookieId) {
+        self.directory.state.lock().known.clear_history(bookie);
+    }
+}
 
 impl Directory {
     /// See [`Bookies::until_reachable`](crate::Bookies::until_reachable).

@@ -1,0 +1,54 @@
+//! What the servers of a cluster ask each other when one of them starts or is about to be stopped.
+//!
+//! A broker keeps its own [`Stage`]. `arrival` decides when a start is over, `departure` whether a node can be stopped,
+//! and `command` is `hulse node can-stop`. Both decisions call the [`SERVICE`] of other brokers.
+
+#[cfg(feature = "cli")]
+pub(crate) mod arrival;
+#[cfg(feature = "cli")]
+pub(crate) mod command;
+#[cfg(feature = "cli")]
+pub(crate) mod departure;
+
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use broker::{Lifecycle, Stage};
+use bytes::Bytes;
+use conditions::{Monitor, list};
+use network::{Listener, Network};
+use peers::{Offer, Service};
+
+/// The request is empty. The answer says why the broker cannot stand in for another one, as a sentence without its
+/// subject, and is empty if it can. A broker that offers this also confirms arrivals.
+const SERVICE: Service = Service { name: "lifecycle", ..peers::PULSAR };
+
+/// Clients need this long to replace the connections that a restart has closed. Until then, kafka-go could miss the
+/// next handover.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+
+/// Answers the other brokers. Only a node has `is_caught_up`. Returns `None` on a standalone.
+pub(crate) fn serve(
+    network: &Network,
+    monitor: Arc<Monitor>,
+    is_caught_up: Option<Arc<AtomicBool>>,
+) -> Option<Listener> {
+    let lifecycle = network.broker().lifecycle().clone();
+    Listener::serve_calls(network, &SERVICE, Offer::default(), move |_| {
+        ready(Ok(Bytes::from(why_no_substitute(&lifecycle, &monitor, is_caught_up.as_deref()).unwrap_or_default())))
+    })
+}
+
+fn why_no_substitute(lifecycle: &Lifecycle, monitor: &Monitor, is_caught_up: Option<&AtomicBool>) -> Option<String> {
+    if let Some(why) = lifecycle.why_not_ready() {
+        return Some(why);
+    }
+    if is_caught_up.is_some_and(|flag| !flag.load(Ordering::Relaxed)) || monitor.latest().count(&list::REPLICA_LAG) > 0
+    {
+        return Some("is copying the entries that it has missed".to_owned());
+    }
+    let is_settled = matches!(lifecycle.stage(), Stage::Serving(since) if since.elapsed() >= SETTLING_TIME);
+    (!is_settled).then(|| "has only just started".to_owned())
+}
