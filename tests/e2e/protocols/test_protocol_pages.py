@@ -55,7 +55,7 @@ def test_the_schema_registry(tmp_path):
 
 
 def test_open_id_connect(tmp_path):
-    example = blocks("docs/security/authentication.md", "## Example: OpenID Connect", "## OpenID Connect keys")
+    example = blocks("docs/security/authentication.md", "## Use OpenID Connect", "## Revoke")
     own_token = sh("hulse admin --conf-file admin.conf tenants list")
     variables = {"CLIENT_ID": "app", "CLIENT_SECRET": "hush", "SSL_CERT_FILE": str(tmp_path / "cert.pem")}
     follow(secured() + START_ISSUER + example + own_token, tmp_path, **variables)

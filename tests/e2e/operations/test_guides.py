@@ -1,0 +1,40 @@
+"""The code blocks of the guides on security, functions, delayed messages and deleting run on a standalone server."""
+
+import pytest
+from pages import blocks, follow, secured, sh
+
+AUTHENTICATION = "docs/security/authentication.md"
+SERVER = sh("hulse standalone")
+
+
+@pytest.mark.long
+def test_tokens_passwords_and_client_certificates(tmp_path):
+    follow(secured() + blocks(AUTHENTICATION, end="## Use OpenID Connect"), tmp_path, PASSWORD="open sesame")
+
+
+def test_rotating_the_signing_key(tmp_path):
+    steps = secured() + sh("cp admin.token old.token") + blocks(AUTHENTICATION, "## Revoke", "## Clusters and proxies")
+    steps += sh("hulse standalone --conf secure.conf") + sh("hulse admin --conf-file admin.conf tenants list")
+    steps += sh("hulse tokens validate --secret-key secret.key --token-file old.token || echo refused")
+    follow([*steps, ("text", "refused")], tmp_path)
+
+
+def test_granting_permissions(tmp_path):
+    none_left = [*sh('echo "left: [$(hulse admin topics permissions acme/shop/orders 2>&1)]"'), ("text", "left: []")]
+    follow(secured() + blocks("docs/security/authorization.md") + none_left, tmp_path)
+
+
+@pytest.mark.long
+def test_a_function_in_python(tmp_path):
+    follow(blocks("docs/processing/functions.md", end="## Deploy a function in Java"), tmp_path)
+
+
+def test_delayed_messages(tmp_path):
+    *listing, cancel = blocks("docs/messaging/delayed.md")
+    choose = sh("ID=$(curl $URL | grep -oE '[0-9]+:[0-9]+')")
+    follow([*SERVER, *listing, *choose, cancel, *sh("curl $URL"), ("text", '"messages":[]')], tmp_path)
+
+
+def test_deleting_a_tenant(tmp_path):
+    tenant = blocks("docs/security/authorization.md", "## Give a team", "## Grant access")
+    follow(SERVER + tenant + blocks("docs/operating/deletion.md"), tmp_path)
