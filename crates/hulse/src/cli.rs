@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use crate::health_command::bug_report;
 use crate::{
     autorecovery, backup, bookie, broker, cluster_init, completion, config_command, container, functions,
     health_command, java_runtime, listeners, logging, metadata_command, node, process_list, proxy, shell, sql,
@@ -32,6 +33,8 @@ pub(crate) enum Command {
     Lag(admin_cli::consumers::LagArguments),
     /// Show what is wrong with a server or cluster, and the cure; the exit code tells the severity
     Health(health_command::Args),
+    /// Collect the versions, settings, conditions, metrics and logs of all servers, without secrets or messages
+    BugReport(bug_report::Args),
     /// Deliver a topic's messages again from a point in time, after a preview
     Replay(admin_cli::consumers::ReplayArguments),
     /// Add, list and switch the clusters that the commands talk to
@@ -129,6 +132,10 @@ pub fn main(commit: &str) -> ExitCode {
         Command::Health(args) => {
             logging::start_for_tool();
             health_command::run(&args)
+        }
+        Command::BugReport(args) => {
+            logging::start_for_tool();
+            bug_report::run(&args)
         }
         Command::Replay(arguments) => {
             logging::start_for_tool();

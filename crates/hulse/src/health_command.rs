@@ -1,4 +1,6 @@
-//! `hulse health`: asks one broker for the open conditions of its cluster.
+//! `hulse health`: asks one broker for the open conditions of its cluster. [`bug_report`] asks it for more.
+
+pub(crate) mod bug_report;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -29,6 +31,13 @@ pub(crate) struct Args {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", value_enum, default_value_t)]
     output: Output,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+// The broker that is asked. clap would take a doc comment for the description of the command.
+#[derive(Debug, clap::Args)]
+struct ServerArgs {
     /// HTTP address of a broker or proxy [default: that of the context, else http://localhost:8080]
     #[arg(long, value_name = "URL", help_heading = "Connection")]
     admin_url: Option<String>,
@@ -37,6 +46,14 @@ pub(crate) struct Args {
     request_timeout: u32,
     #[command(flatten, next_help_heading = "Connection")]
     access: ConnectionArgs,
+}
+
+impl ServerArgs {
+    fn client(&self) -> Result<ReadOnlyClient, AnyError> {
+        let mut conf = self.access.conf(None, &["PULSAR_CLIENT_CONF"])?;
+        conf.set("webServiceUrl", self.admin_url.clone());
+        Ok(ReadOnlyClient::new(&conf, Duration::from_secs(self.request_timeout.into()))?)
+    }
 }
 
 pub(crate) fn run(args: &Args) -> ExitCode {
@@ -53,9 +70,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
 
 /// Returns the highest severity.
 fn ask_and_print(args: &Args) -> Result<Option<Severity>, AnyError> {
-    let mut conf = args.access.conf(None, &["PULSAR_CLIENT_CONF"])?;
-    conf.set("webServiceUrl", args.admin_url.clone());
-    let mut server = ReadOnlyClient::new(&conf, Duration::from_secs(args.request_timeout.into()))?;
+    let mut server = args.server.client()?;
     let below = args.tenant.as_ref().map(|tenant| format!("/{tenant}")).unwrap_or_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(server.get(&format!("/admin/v2/alerts{below}")))?;

@@ -120,6 +120,7 @@ impl HttpApi {
             stop: deployment.stop,
             is_secret: Some(hulse_config::is_secret),
         };
+        console.show_process(web_console::Process { settings: settings.runtime.clone(), samples: samples.clone() });
         let of_bookie = |write| Arc::new(OwnBookie { cluster: deployment.cluster.clone(), write }) as Extension;
         let admin = Admin::new(services.network, settings, move || samples())
             .with_shares_of(limits)

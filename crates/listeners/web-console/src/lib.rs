@@ -23,6 +23,7 @@
 //! | the history of the charts, and backlogs in messages | `activity` |
 //! | browsing and searching a topic, and dead letters | `messages` |
 //! | how the open conditions of all servers are collected | `alerts` |
+//! | what a server contributes to a bug report | `server_reports` |
 //! | the statements of the query page | `sql` |
 //! | the log lines and audit records that are kept | `recent_log` |
 
@@ -39,6 +40,7 @@ mod messages;
 mod protocols;
 mod recent_log;
 mod restrictions;
+mod server_reports;
 mod session;
 mod sql;
 #[cfg(test)]
@@ -62,6 +64,7 @@ use network::{Inspector, Network, Question, json_answer};
 
 use self::messages::{browsing, dead_letters, search};
 pub use self::recent_log::keep_log_line;
+pub use self::server_reports::Process;
 pub use self::session::open_id::OpenIdClient;
 pub use self::sql::{SqlService, SqlServiceError};
 pub use self::tokens::{CannotIssueTokens, TokenIssuing};
@@ -82,6 +85,7 @@ pub struct Console {
     topic_snapshots: topic_list::SharedSnapshots,
     alerts: alerts::SharedReport,
     history: activity::History,
+    process: OnceLock<Process>,
     /// The id of the bookie in this process, and the metrics that include its own.
     own_bookie: OnceLock<(String, Samples)>,
 }
@@ -124,6 +128,7 @@ impl Console {
             topic_snapshots: Default::default(),
             alerts: Default::default(),
             history: Default::default(),
+            process: OnceLock::new(),
             own_bookie: OnceLock::new(),
         });
         network.add_inspector(INSPECTOR, &console);
@@ -134,6 +139,11 @@ impl Console {
     /// Lets all consoles show the figures of a node's bookie, which usually has no admin port.
     pub fn show_own_bookie(&self, id: String, samples: Samples) {
         self.own_bookie.get_or_init(|| (id, samples));
+    }
+
+    /// Lets bug reports have the settings and the metrics of this process.
+    pub fn show_process(&self, process: Process) {
+        self.process.get_or_init(|| process);
     }
 
     fn of(admin: &Admin) -> &Self {
@@ -156,6 +166,7 @@ impl Inspector for Console {
                 activity::HISTORY => return json_answer(&activity::own_history(&self, question).await?),
                 alerts::VERB => return json_answer(&alerts::own_findings(&self.monitor, question).await),
                 bookie_figures::VERB => return json_answer(&bookie_figures::own_page(&self)),
+                server_reports::VERB => return json_answer(&server_reports::own(&self)),
                 topic_list::VERB => return topic_list::answer(&self, question).await,
                 _ => return Err(question.unknown()),
             })
@@ -176,6 +187,7 @@ impl Extension for Console {
             .merge(bookie_figures::routes())
             .merge(alerts::routes())
             .merge(recent_log::routes())
+            .merge(server_reports::routes())
             .merge(tokens::routes())
     }
 

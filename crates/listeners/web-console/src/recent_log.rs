@@ -52,6 +52,17 @@ pub(crate) fn routes() -> Routes {
         .route("/admin/v2/audit/messages", of(&VIEWS))
 }
 
+/// Returns the newest lines of the log that are at least as severe as `least` and fit into `max_bytes`, oldest first.
+pub(crate) fn newest_as_text(least: Level, max_bytes: usize) -> Vec<String> {
+    let mut bytes = 0;
+    let fits = |(_, _, encoded): &(u64, Level, Vec<u8>)| {
+        bytes += encoded.len();
+        bytes <= max_bytes
+    };
+    let copies = Vec::from_iter(lock(&LOG).newest(least, u64::MAX).take_while(fits));
+    copies.into_iter().rev().map(|(number, level, encoded)| Line::decode(number, level, &encoded).text()).collect()
+}
+
 /// Encoded lines, oldest first. They share one buffer, so that they hold on to no other pages of the heap.
 struct Ring {
     bytes: VecDeque<u8>,
@@ -191,6 +202,17 @@ impl Line {
         Self { number, time, level: level.as_str(), target, message, fields, result }
     }
 
+    /// Leaves out what functions and connectors have said, because their errors may quote messages.
+    fn text(&self) -> String {
+        let mut text = format!("{} {} {}: {}", self.time, self.level, self.target, self.message);
+        for (name, value) in &self.fields {
+            if !self.target.starts_with("function") || ["function", "instance"].contains(&name.as_str()) {
+                text.extend([" ", name, "=", value.as_str().unwrap_or_default()]);
+            }
+        }
+        text
+    }
+
     fn has_origin_and_result(&self, query: &LineQuery) -> bool {
         let is_by =
             |role: &str| ["role", "original"].iter().any(|name| self.fields.get(*name).is_some_and(|it| it == role));
@@ -208,6 +230,18 @@ impl Line {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_text_of_a_line_lacks_what_a_function_has_said() {
+        for (target, expected) in [
+            ("broker", "1 WARN broker: m function=f reason=r"),
+            ("function_runtime", "1 WARN function_runtime: m function=f"),
+        ] {
+            let encoded =
+                serde_json::to_vec(&(1, target, [("message", "m"), ("function", "f"), ("reason", "r")])).unwrap();
+            assert_eq!(Line::decode(0, Level::WARN, &encoded).text(), expected);
+        }
+    }
 
     #[test]
     fn the_ring_is_bounded_in_lines_and_in_bytes() {
