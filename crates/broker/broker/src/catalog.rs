@@ -237,6 +237,12 @@ impl Catalog {
         answer.await.unwrap_or(false)
     }
 
+    /// Whether the name is known not to be that of a partitioned topic or a partition, without a read of the metadata
+    /// store. It was checked when the topic opened, and no partitioned topic can take a name that is in use.
+    pub(crate) async fn is_open_unpartitioned(&self, topic: &TopicName) -> bool {
+        topic.is_persistent() && !topic.is_partition() && self.is_open(topic).await
+    }
+
     /// Checks the name against the partitioned-topic metadata, to decide whether a topic may be opened under it.
     pub(crate) async fn may_exist(
         &self,
@@ -253,6 +259,9 @@ impl Catalog {
             return Ok(Existence::Unknown { auto: false });
         }
         let (auto, _) = self.auto_creation(namespace);
+        if creation == Creation::Never && self.is_open_unpartitioned(topic).await {
+            return Ok(Existence::Unknown { auto });
+        }
         let base = topic.partitioned_topic();
         let stored = self.tenancy.last_known_partitioned(&base).await?;
         let is_deleting = stored.as_ref().is_some_and(|metadata| metadata.deleted);

@@ -37,6 +37,9 @@ const MAX_SCANNED_ENTRIES: u64 = 10_000;
 impl Broker {
     /// Fails with `NotAllowed` and the message `refusal` if the topic is partitioned.
     pub(crate) async fn check_not_partitioned(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
+        if self.inner().catalog.is_open_unpartitioned(topic).await {
+            return Ok(());
+        }
         match self.partitioned_metadata(topic).await? {
             Some(_) => Err(BrokerError::new(BrokerErrorKind::NotAllowed, refusal)),
             None => Ok(()),
