@@ -1,4 +1,4 @@
-"""docs/reference/metrics.md is what the processes tell."""
+"""docs/reference/metrics.md is what the processes tell. The meanings are written in the page, and kept from there."""
 
 import os
 import pathlib
@@ -10,9 +10,10 @@ from bookies import Bookie
 from hulse import until
 
 PAGE = pathlib.Path(__file__).parents[2] / "docs/reference/metrics.md"
+ROW = re.compile(r"^\| `(\w+)` \| \w+ \| .* \| (.*) \|$", re.MULTILINE)
 HEAD = """# Metrics
 
-This page lists the metrics that each process serves at `/metrics` in the Prometheus text format. A test generates it from running processes.
+This page lists the metrics that each process serves at `/metrics` in the Prometheus text format. A test takes their names, types and labels from running processes.
 The names are those of Apache Pulsar and BookKeeper, so their dashboards work. Names that begin with `hulse_` exist only in Hulse.
 `cargo xtask dashboards DIRECTORY…` reports which queries of your Grafana dashboards [return data](../operating/dashboards.md).
 
@@ -38,6 +39,7 @@ A time that is left is negative. Each loaded file of certificates adds `hulse_ce
 Each [background job](../operating/operations.md#background-jobs) that has succeeded adds `hulse_job_last_success_timestamp_seconds`, with the label `task`.
 A node also serves these metrics of its bookie on the broker's port: `auditor_…`, `replication_worker_…`, `hulse_garbage_…`, `bookie_SERVER_STATUS`, and the latencies of adds and reads.
 
+An *entry* is a message or a whole batch. The *window* is the last period of `statsUpdateFrequencyInSecs`, and a `…_le_…` *bucket* counts in that window without the smaller buckets.
 As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
 It adds the metrics of [load balancing](../clusters/load-balancing.md#seeing-what-the-balancer-does).
 """
@@ -54,8 +56,12 @@ def table(title, text):
     families.pop(("hulse_condition", "gauge"), None)
     # Whether a job has run yet depends on the moment.
     families.pop(("hulse_job_last_success_timestamp_seconds", "gauge"), None)
-    rows = "".join(f"| `{name}` | {kind} | {', '.join(sorted(labels))} |\n" for (name, kind), labels in sorted(families.items()))
-    return f"\n## {title}\n\n| name | type | labels |\n|--|--|--|\n{rows}"
+    meanings = dict(ROW.findall(PAGE.read_text()))
+    rows = "".join(
+        f"| `{name}` | {kind} | {', '.join(sorted(labels))} | {meanings.get(name, '')} |\n"
+        for (name, kind), labels in sorted(families.items())
+    )
+    return f"\n## {title}\n\n| name | type | labels | meaning |\n|--|--|--|--|\n{rows}"
 
 
 def test_the_page_of_metrics_is_current(configured, proxied, tmp_path):
@@ -82,3 +88,5 @@ def test_the_page_of_metrics_is_current(configured, proxied, tmp_path):
     if os.environ.get("WRITE_DOCS"):
         PAGE.write_text(page)
     assert PAGE.read_text() == page, "docs/reference/metrics.md is not current: run this test with WRITE_DOCS=1"
+    unexplained = [name for name, meaning in ROW.findall(page) if not meaning]
+    assert not unexplained, "write the meaning of each of these metrics into docs/reference/metrics.md"
