@@ -6,12 +6,15 @@ top:
   mode:
   image: { repository, tag, pullPolicy, pullSecrets }
   authentication: { enabled, secret, publicKey, superUsers }
-  tls: { enabled, secret }
-  protocols: { kafka, mqtt, amqp, rocketmq, externalDomain, service: { type, annotations } }
+  tls: { enabled, secret, certificate }
+  protocols: { kafka, mqtt, amqp, rocketmq, externalDomain, nodePorts: { kafka, rocketmq, host },
+    service: { type, annotations, template } }
   serviceAccount: { create, name, annotations }
   secrets:
   env:
-  service: { type, annotations }
+  service: { type, annotations, template }
+  podTemplate:
+  console: { ingress: { host, className, tlsSecret, annotations } }
   monitoring: { podMonitor, webEndpoint, bookieEndpoint, alerts, labels, dashboard }
   config:
   storage: &storage { size, className }
@@ -22,9 +25,11 @@ top:
   clusterDomain:
   networkPolicy:
   separateHosts:
-  metadata: { store, url, movedFrom, configPath, replicas, images: { etcd, zookeeper }, storage: *storage,
-    memory, cpu, resources: *resources, nodeSelector, tolerations, affinity }
+  zones: { enabled, label }
+  dnsCacheSeconds:
+  metadata: { store, url, movedFrom, configPath, replicas, rejoin, images: { etcd, zookeeper }, storage: *storage,
+    memory, cpu, resources: *resources, nodeSelector, tolerations, affinity, podTemplate }
 
 # Each of node, bookie, autorecovery, broker and proxy.
 component: { replicas, config, secrets, env, storage: *storage,
-  memory, cpu, resources: *resources, nodeSelector, tolerations, affinity }
+  memory, cpu, resources: *resources, nodeSelector, tolerations, affinity, podTemplate }

@@ -1,4 +1,5 @@
-# A starting point for production: helm install NAME packaging/helm -f packaging/helm/values-production.yaml
+# Production values for separate brokers and bookies, which keep two copies of each message.
+# For a new cluster, start from values-production-nodes.yaml.
 # Create the two Secrets first; values.yaml describes them.
 mode: cluster
 # This needs three hosts.

@@ -1,12 +1,13 @@
 # standalone: one server with a persistent volume.
 # nodes: servers that are each a broker and a bookie, proxies and a metadata store. It uses the values of mode cluster,
-#   with `node` in place of `broker`, `bookie` and `autorecovery`.
+#   with `node` in place of `broker`, `bookie` and `autorecovery`. It is recommended for production.
 # cluster: brokers, bookies, auto-recovery, proxies and a metadata store.
 # The data of one mode cannot be used in another.
 mode: standalone
 
 image:
   repository: hulse
+  # The tag of an earlier release than the chart's must begin with its version, such as 0.6.0.
   tag: latest
   pullPolicy: IfNotPresent
   # Names of the Secrets with the credentials for the registry.
@@ -24,8 +25,11 @@ authentication:
 # TLS instead of plaintext for clients, proxies, brokers and bookies. It does not cover the chart's metadata store.
 tls:
   enabled: false
-  # An existing Secret with tls.crt, tls.key and ca.crt. docs/start/install.md lists the names that the certificate needs.
+  # An existing Secret with tls.crt, tls.key and ca.crt. docs/start/kubernetes.md lists the names that the certificate needs.
   secret: ""
+  # Lets cert-manager create and renew that Secret. These are fields of a Certificate's `spec`, at least
+  # `issuerRef: { name: NAME }`. The chart adds its own names to `dnsNames`. The issuer must provide ca.crt.
+  certificate: {}
 
 # Each switch opens the usual port of a protocol.
 protocols:
@@ -37,11 +41,19 @@ protocols:
   service:
     type: ClusterIP
     annotations: {}
+    # An overlay for it and for the Services of single brokers, like service.template.
+    template: {}
   # In mode cluster, for clients outside Kubernetes: each broker gets such a Service too, and advertises
   # RELEASE-broker-N.DOMAIN on port 9094 for Kafka and 9878 for RocketMQ.
   externalDomain: ""
+  # The same without load balancers: broker N gets this node port plus N, and advertises it.
+  nodePorts:
+    kafka: 0
+    rocketmq: 0
+    # A name or address that leads to the hosts. If empty, each broker advertises the address of its own host.
+    host: ""
 
-# The service account of all pods. It needs no permissions; annotations can give it access to an object store.
+# The service account of all pods. Only `zones` needs a permission; annotations can give it access to an object store.
 serviceAccount:
   create: false
   # If empty, a created account has the name of the release, and otherwise the namespace's default is used.
@@ -58,6 +70,21 @@ env: []
 service:
   type: ClusterIP
   annotations: {}
+  # An overlay for the Service, such as `spec: { loadBalancerSourceRanges: [192.0.2.0/24] }`.
+  template: {}
+
+# An overlay for the template of every pod, with `metadata` and `spec`. Maps are merged, and `null` removes a field. The
+# items of a list are merged by their `name`, where "*" stands for all; a list without names is replaced.
+podTemplate: {}
+
+console:
+  # An Ingress for the web console and the REST API that it uses. It is created if `host` is set, and needs authentication.
+  ingress:
+    host: ""
+    className: ""
+    # The Secret with the certificate for that name. If empty, the Ingress controller uses its default.
+    tlsSecret: ""
+    annotations: {}
 
 monitoring:
   # A PodMonitor for the Prometheus Operator that scrapes the Hulse pods of this release.
@@ -96,8 +123,8 @@ resources: {}
 
 # ---- mode: cluster ----
 #
-# Each component below also takes `resources`, `nodeSelector`, `tolerations` and `affinity`. All but `metadata` take
-# `secrets` and `env` for their own containers.
+# Each component below also takes `resources`, `nodeSelector`, `tolerations`, `affinity` and a `podTemplate` of its own.
+# All but `metadata` take `secrets` and `env` for their own containers.
 
 # Pulsar's clusterName. If empty, it is the name of the release.
 clusterName: ""
@@ -107,6 +134,13 @@ clusterDomain: cluster.local
 networkPolicy: true
 # Never put two nodes, two bookies or two members of the metadata store on one host. Otherwise that is only preferred.
 separateHosts: false
+# Spread the pods over the zones, and the replicas of each message too. Every host needs the label. The chart creates a
+# ClusterRole that lets the service account read hosts.
+zones:
+  enabled: false
+  label: topology.kubernetes.io/zone
+# How long the cluster's DNS caches an answer. The server in a new pod waits this long before it starts.
+dnsCacheSeconds: 30
 
 metadata:
   # The metadata store that the chart runs: etcd or zookeeper.
@@ -119,6 +153,9 @@ metadata:
   configPath: ""
   # 1, 3 or 5. It cannot be changed after the installation.
   replicas: 3
+  # Whether a member of etcd that has lost its volume joins again. That needs `sh` and `etcdctl` in the image, so `auto`
+  # means: only with the following image or a copy of it.
+  rejoin: auto
   images:
     etcd: registry.k8s.io/etcd:3.5.21-0
     zookeeper: zookeeper:3.9
@@ -129,7 +166,7 @@ metadata:
   cpu: 250m
 
 node:
-  # Before you lower this, run `hulse node remove` for the last pod.
+  # If you lower this, `helm upgrade` first moves the data. With other tools, first run `hulse node remove` yourself.
   replicas: 3
   # Keys of broker.conf and bookkeeper.conf.
   config: {}

@@ -20,6 +20,14 @@ app.kubernetes.io/component: {{ .component }}
 {{ .root.Release.Name }}-metadata-{{ .index }}.{{ include "hulse.domain" (dict "root" .root "component" "metadata") }}
 {{- end -}}
 
+{{/* The id of the bookie in the pod whose name is `pod`. Also takes `config`. */}}
+{{- define "hulse.bookieId" -}}
+{{- if or .config.bookieId .config.advertisedAddress -}}
+{{- fail "with the key bookieId or advertisedAddress, the chart does not know the ids of the bookies. Assign their racks yourself instead of setting zones.enabled, and run `hulse node remove` and `kubectl scale` before you lower node.replicas" -}}
+{{- end -}}
+{{ .pod }}.{{ include "hulse.domain" . }}:{{ int (.config.bookiePort | default 3181) }}
+{{- end -}}
+
 {{/* The value of metadataStoreUrl. Takes the root. */}}
 {{- define "hulse.metadataUrl" -}}
 {{- $metadata := .Values.metadata -}}
@@ -93,6 +101,16 @@ spec:
 {{- range $field, $value := pick $values "nodeSelector" "tolerations" "affinity" }}
 {{ $field }}: {{ toJson $value }}
 {{- end }}
+{{- with include "hulse.zoneLabel" .root }}
+topologySpreadConstraints:
+  - topologyKey: {{ quote . }}
+    maxSkew: 1
+    nodeTaintsPolicy: Honor
+    whenUnsatisfiable: {{ empty $values.storage | ternary "ScheduleAnyway" "DoNotSchedule" }}
+    labelSelector:
+      matchLabels:
+        {{- include "hulse.selector" $ | nindent 8 }}
+{{- end }}
 {{- if not (hasKey $values "affinity") }}
 affinity:
   podAntiAffinity:
@@ -124,16 +142,21 @@ All resources of a component that runs the Hulse image. Also takes:
 {{- define "hulse.component" -}}
 {{- $values := get .root.Values .component -}}
 {{- $name := printf "%s-%s" .root.Release.Name .component -}}
-{{- $secrets := include "hulse.secrets" . | fromJsonArray -}}
 {{- $isProxy := eq .component "proxy" -}}
-{{- /* A proxy advertises no address, and would warn about the one that the image sets. */ -}}
-{{- $advertised := $isProxy | ternary "" (printf "$(POD_NAME).%s" (include "hulse.domain" .)) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
 data:
-  {{ .component }}.conf: {{ include "hulse.properties" .config | trim | toJson }}
+  {{ .component }}.conf: {{ include "hulse.confOfPod" (dict "root" .root "config" .config "index" 0) | toJson }}
+  {{- if eq .component (include "hulse.server" .root) }}
+  client.conf: {{ include "hulse.clientConf" (dict "root" .root "config" .config "ports" .ports "host" (print "${POD_NAME}." (include "hulse.domain" .))) | toJson }}
+  {{- if include "hulse.nodePorts" .root | fromJson }}
+  {{- range until (int $values.replicas) }}
+  {{ $name }}-{{ . }}.conf: {{ include "hulse.confOfPod" (dict "root" $.root "config" $.config "index" .) | toJson }}
+  {{- end }}
+  {{- end }}
+  {{- end }}
 ---
 {{ include "hulse.podService" . }}
 ---
@@ -149,57 +172,14 @@ spec:
   serviceName: {{ $name }}
   # This applies to starting and scaling. An upgrade still replaces one pod at a time.
   podManagementPolicy: Parallel
+  {{- /* A pod of the present release has waited for DNS before it started. */}}
+  minReadySeconds: {{ if include "hulse.isEarlierImage" .root }}{{ add 5 (include "hulse.dnsCacheSeconds" .root) }}{{ else }}5{{ end }}
   {{- end }}
   selector:
     matchLabels:
       {{- include "hulse.selector" . | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- include "hulse.selector" . | nindent 8 }}
-        app.kubernetes.io/name: hulse
-      annotations:
-        checksum/config: {{ .config | toJson | sha256sum | quote }}
-    spec:
-      {{- include "hulse.pod" (dict "root" .root "user" 10000) | nindent 6 }}
-      {{- include "hulse.scheduling" . | trim | nindent 6 }}
-      initContainers:
-        # Waits for the metadata store, and sets the cluster up if no other pod has.
-        - name: initialize
-          {{- include "hulse.container" .root | nindent 10 }}
-          args: {{ toJson .initialize }}
-          resources: {{ include "hulse.resources" $values }}
-          volumeMounts:
-            {{- include "hulse.mounts" $secrets | nindent 12 }}
-      containers:
-        - name: {{ .component }}
-          {{- include "hulse.container" .root | nindent 10 }}
-          args:
-            - {{ .component }}
-            - --conf=/etc/hulse/{{ .component }}.conf
-            {{- if eq .component "node" }}
-            - --data-dir=/data/node
-            {{- end }}
-            {{- if has .component (list "node" "broker" "bookie") }}
-            - --memory-limit={{ include "hulse.memoryLimit" $values }}
-            {{- end }}
-          env:
-            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            {{- include "hulse.addresses" (dict "config" .config "advertised" $advertised) | nindent 12 }}
-            {{- range concat .root.Values.env ($values.env | default list) }}
-            - {{ toJson . }}
-            {{- end }}
-          ports:
-            {{- include "hulse.containerPorts" .ports | trim | nindent 12 }}
-          {{- .probes | nindent 10 }}
-          resources: {{ include "hulse.resources" $values }}
-          volumeMounts:
-            {{- if $values.storage }}
-            - { name: data, mountPath: /data }
-            {{- end }}
-            {{- include "hulse.mounts" $secrets | nindent 12 }}
-      volumes:
-        {{- include "hulse.volumes" (dict "name" $name "secrets" $secrets) | nindent 8 }}
+    {{- include "hulse.podTemplate" (dict "root" .root "component" .component "text" (include "hulse.componentPod" .)) | nindent 4 }}
   {{- with $values.storage }}
   {{- include "hulse.claim" . | nindent 2 }}
   {{- end }}

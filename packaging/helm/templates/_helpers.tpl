@@ -17,6 +17,27 @@
 {{- end }}
 {{- end -}}
 
+{{/* The client.conf with which the tools in a pod act as its server does. Takes `root`, `config`, `ports`, and `host` for TLS. */}}
+{{- define "hulse.clientConf" -}}
+{{- $conf := dict
+  "authPlugin" .config.brokerClientAuthenticationPlugin
+  "authParams" .config.brokerClientAuthenticationParameters
+  "tlsTrustCertsFilePath" .config.brokerClientTrustCertsFilePath
+-}}
+{{- if not $conf.authParams }}{{ $_ := unset $conf "authPlugin" }}{{ end -}}
+{{- if (.root.Values.tls).enabled }}{{ $_ := set $conf "tlsTrustCertsFilePath" ($conf.tlsTrustCertsFilePath | default (printf "/secrets/%s/ca.crt" .root.Values.tls.secret)) }}{{ end -}}
+{{- with .ports.https }}{{ $_ := set $conf "webServiceUrl" (printf "https://%s:%d" $.host (int .)) }}{{ end -}}
+{{- with .ports.http }}{{ $_ := set $conf "webServiceUrl" (printf "http://localhost:%d" (int .)) }}{{ end -}}
+{{- with get .ports "pulsar-tls" }}{{ $_ := set $conf "brokerServiceUrl" (printf "pulsar+ssl://%s:%d" $.host (int .)) }}{{ end -}}
+{{- with .ports.pulsar }}{{ $_ := set $conf "brokerServiceUrl" (printf "pulsar://localhost:%d" (int .)) }}{{ end -}}
+{{ include "hulse.properties" $conf | trim }}
+{{- end -}}
+
+{{/* Not empty if the image's tag names a release that lacks the commands of the init containers. Takes the root. */}}
+{{- define "hulse.isEarlierImage" -}}
+{{ include "hulse.value" .Values.image.tag | regexFind "^v?0\\.[0-6]\\b" }}
+{{- end -}}
+
 {{/*
 The variables for the advertised and the bind address. The image sets both, and a variable overrides the file.
 Takes `config`, and `advertised`, the default.
@@ -79,7 +100,7 @@ The kubelet has no client certificate, and a status file that an operator remove
 tcpSocket: { port: {{ $port }} }
 {{- else -}}
 {{- /* A rollout must not stop the next node while this one lacks replicas. */ -}}
-httpGet: { path: {{ if .isNode }}"/status.html?replicas=complete"{{ else }}/status.html{{ end }}, port: {{ $port }}, scheme: {{ upper $port }} }
+httpGet: { path: {{ if .isNode }}"/status.html?replicas=complete"{{ else if .isLiveness }}/status.html{{ else }}"/status.html?state=serving"{{ end }}, port: {{ $port }}, scheme: {{ upper $port }} }
 {{- end -}}
 {{- end -}}
 
@@ -122,6 +143,10 @@ livenessProbe:
 
 {{/* The Service for clients. Takes `root`, `selector` and `ports`. */}}
 {{- define "hulse.clientService" -}}
+{{ include "hulse.overlaid" (dict "text" (include "hulse.plainClientService" .) "overlays" (list .root.Values.service.template)) }}
+{{- end -}}
+
+{{- define "hulse.plainClientService" -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -140,15 +165,21 @@ spec:
     {{- include "hulse.servicePorts" .ports | trim | nindent 4 }}
 {{- end -}}
 
+{{/* The number of bytes of a quantity, which is given as text. */}}
+{{- define "hulse.bytes" -}}
+{{- $number := regexFind "^[0-9.]+(e[0-9]+)?" . -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- /* Kubernetes writes a size that is not a whole number of bytes, such as 1.1Gi, in thousandths. */ -}}
+{{ mulf $number (get (set $units "m" 0.001) (trimPrefix $number .)) | int64 }}
+{{- end -}}
+
 {{/*
 The memory that a server may plan with. Takes its section of the values.
 A quarter of the container's limit is left for the program, its stacks and the kernel's socket buffers.
 */}}
 {{- define "hulse.memory" -}}
 {{- with include "hulse.value" ((.resources).limits).memory -}}
-{{- $number := regexFind "^[0-9.]+(e[0-9]+)?" . -}}
-{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
-{{- $mebibytes := divf (mulf $number (get $units (trimPrefix $number .)) 0.75) 1048576 | int -}}
+{{- $mebibytes := divf (mulf (include "hulse.bytes" .) 0.75) 1048576 | int -}}
 {{- if lt $mebibytes 64 }}{{ fail (printf "resources.limits.memory is `%s`: expected a quantity of at least 86Mi" .) }}{{ end -}}
 {{ $mebibytes }}Mi
 {{- else -}}

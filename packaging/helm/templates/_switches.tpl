@@ -1,4 +1,35 @@
-{{/* What the values `authentication`, `tls` and `protocols` stand for. They are absent after --reuse-values. */}}
+{{/* What the values `authentication`, `tls`, `protocols`, `zones` and `dnsCacheSeconds` stand for. They are absent after --reuse-values. */}}
+
+{{/* Takes the root. */}}
+{{- define "hulse.dnsCacheSeconds" -}}
+{{ hasKey .Values "dnsCacheSeconds" | ternary .Values.dnsCacheSeconds 30 | int }}
+{{- end -}}
+
+{{/* The label of a host that names its zone, or nothing. Takes the root. */}}
+{{- define "hulse.zoneLabel" -}}
+{{ if (.Values.zones).enabled }}{{ .Values.zones.label | default "topology.kubernetes.io/zone" }}{{ end }}
+{{- end -}}
+
+{{/* The first broker's node port for each protocol that has one, as a JSON object. Takes the root. */}}
+{{- define "hulse.nodePorts" -}}
+{{- $found := dict -}}
+{{- range $name, $port := pick ((.Values.protocols).nodePorts | default dict) "kafka" "rocketmq" -}}
+  {{- if $port -}}
+    {{- if or (not (get $.Values.protocols $name)) $.Values.protocols.externalDomain (eq $.Values.mode "standalone") -}}
+      {{- fail (printf "protocols.nodePorts.%s needs protocols.%s and mode nodes or cluster, and excludes protocols.externalDomain" $name $name) -}}
+    {{- end -}}
+    {{- $_ := set $found $name (int $port) -}}
+  {{- end -}}
+{{- end -}}
+{{ toJson $found }}
+{{- end -}}
+
+{{/* The configuration file of the pod number `index`, in which `<PORT+N>` is its node port. Also takes `root` and `config`. */}}
+{{- define "hulse.confOfPod" -}}
+{{- $text := include "hulse.properties" .config | trim -}}
+{{- range include "hulse.nodePorts" .root | fromJson }}{{ $text = replace (printf "<%d+N>" (int .)) (add . $.index | toString) $text }}{{ end -}}
+{{ $text }}
+{{- end -}}
 
 {{/* The keys of a component as YAML. Takes `root` and `component`, which may be "standalone". */}}
 {{- define "hulse.switchedKeys" -}}
@@ -12,6 +43,14 @@
 {{- /* A proxy passes each client's token on to the brokers. */}}
 {{- if and $isBroker ($values.authentication).enabled }}
 {{ include "hulse.authenticationKeys" $values.authentication }}
+{{- end }}
+{{- if include "hulse.zoneLabel" .root }}
+{{- if $isBroker }}
+bookkeeperClientMinNumRacksPerWriteQuorum: 3
+{{- end }}
+{{- if has .component (list "node" "bookie") }}
+minNumRacksPerWriteQuorum: 3
+{{- end }}
 {{- end }}
 {{- if and $isBroker $values.protocols }}
 {{ include "hulse.protocolKeys" . }}
@@ -84,16 +123,20 @@ bookkeeperTLSTrustCertsFilePath: {{ $authority }}
 {{- $hasTls := not (empty (.root.Values.tls).enabled) -}}
 {{- $ssl := $hasTls | ternary "+ssl" "" -}}
 {{- $internal := print "${POD_NAME}." (include "hulse.domain" .) -}}
-{{- $external := print "${POD_NAME}." $protocols.externalDomain -}}
+{{- $external := dict -}}
+{{- with $protocols.externalDomain }}{{ $external = dict "kafka" (print "${POD_NAME}." . ":9094") "rocketmq" (print "${POD_NAME}." . ":9878") }}{{ end -}}
+{{- range $name, $port := include "hulse.nodePorts" .root | fromJson -}}
+{{- $_ := set $external $name (printf "%s:<%d+N>" ($protocols.nodePorts.host | default "${HOST_IP}") (int $port)) -}}
+{{- end -}}
 {{- if and $protocols.externalDomain (eq .component "standalone") -}}
 {{- fail "protocols.externalDomain is for mode cluster: use config.advertisedAddress" -}}
 {{- end -}}
 {{- if $protocols.kafka }}
 {{- $security := print (empty (.root.Values.authentication).enabled | ternary "" "SASL_") ($hasTls | ternary "SSL" "PLAINTEXT") }}
 {{- $port := $hasTls | ternary 9093 9092 }}
-kafkaListeners: {{ $security }}://0.0.0.0:{{ $port }}{{ if $protocols.externalDomain }},EXTERNAL://0.0.0.0:9094
+kafkaListeners: {{ $security }}://0.0.0.0:{{ $port }}{{ if $external.kafka }},EXTERNAL://0.0.0.0:9094
 kafkaProtocolMap: EXTERNAL:{{ $security }}
-kafkaAdvertisedListeners: {{ printf "%s://%s:%d,EXTERNAL://%s:9094" $security $internal $port $external | quote }}
+kafkaAdvertisedListeners: {{ printf "%s://%s:%d,EXTERNAL://%s" $security $internal $port $external.kafka | quote }}
 {{- end }}
 {{- end }}
 {{- if $protocols.mqtt }}
@@ -103,11 +146,11 @@ mqttListeners: mqtt{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 8883 1883 }}
 amqpListeners: amqp{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 5671 5672 }}
 {{- end }}
 {{- if $protocols.rocketmq }}
-rocketmqListeners: rocketmq{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 9877 9876 }}{{ if $protocols.externalDomain }},rocketmq{{ $ssl }}://0.0.0.0:9878
+rocketmqListeners: rocketmq{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 9877 9876 }}{{ if $external.rocketmq }},rocketmq{{ $ssl }}://0.0.0.0:9878
 rocketmqListenerPortMap: "9878:rocketmq"
 {{- /* Pulsar's clients are given the first of these. */}}
 {{- $pulsar := get ((get .root.Values .component).config | default dict) ($hasTls | ternary "brokerServicePortTls" "brokerServicePort") | default ($hasTls | ternary 6651 6650) }}
-advertisedListeners: {{ printf "internal:pulsar%s://%s:%d,rocketmq:pulsar%s://%s:9878" $ssl $internal (int $pulsar) $ssl $external | quote }}
+advertisedListeners: {{ printf "internal:pulsar%s://%s:%d,rocketmq:pulsar%s://%s" $ssl $internal (int $pulsar) $ssl $external.rocketmq | quote }}
 {{- end }}
 {{- end }}
 {{- end -}}

@@ -19,6 +19,7 @@ It fails if one of them concerns security, because the servers would be less pro
     {{- range $key, $value := $section.config -}}
       {{- if not (or (hasKey $configs.config $key) (eq $key "lostBookieRecoveryDelay")) }}{{ $_ := set $ignored (print $name ".config." $key) $value }}{{ end -}}
     {{- end -}}
+    {{- with $section.podTemplate }}{{ include "hulse.findUnknown" (dict "values" . "known" dict "prefix" (print $name ".podTemplate.") "found" $ignored) }}{{ end -}}
     {{- with $section.env }}{{ $_ := set $ignored (print $name ".env") . }}{{ end -}}
   {{- end -}}
 {{- end -}}
@@ -47,7 +48,7 @@ It fails if one of them concerns security, because the servers would be less pro
   {{- if and (regexMatch $security (print $path " " $keysInValue)) (not $isOff) }}{{ $refused = append $refused $path }}{{ end -}}
 {{- end -}}
 {{- with $refused -}}
-  {{- fail (printf "these values concern security, and would have no effect in mode %s: %s. Remove them. This chart has the switches `authentication` and `tls`, and takes other keys, without PULSAR_PREFIX_, in %s; see its values.yaml" $.Values.mode (join ", " .) (eq $.Values.mode "cluster" | ternary "`broker.config`, `bookie.config` and `proxy.config`" (eq $.Values.mode "nodes" | ternary "`node.config` and `proxy.config`" "`config`"))) -}}
+  {{- fail (printf "these values concern security, and would have no effect in mode %s: %s. Remove them. This chart has the switches `authentication` and `tls` and the overlays `podTemplate` and `service.template`, and takes other keys, without PULSAR_PREFIX_, in %s; see its values.yaml" $.Values.mode (join ", " .) (eq $.Values.mode "cluster" | ternary "`broker.config`, `bookie.config` and `proxy.config`" (eq $.Values.mode "nodes" | ternary "`node.config` and `proxy.config`" "`config`"))) -}}
 {{- end -}}
 {{ keys $ignored | sortAlpha | join ", " }}
 {{- end -}}

@@ -55,6 +55,10 @@
 {{- end }}
 
 {{ include "hulse.clientService" (dict "root" . "ports" $clientPorts "selector" (include "hulse.selector" (dict "root" . "component" ($hasProxy | ternary "proxy" $server)))) }}
+{{ include "hulse.ingress" (dict "root" . "config" $broker "ports" $clientPorts) }}
+{{- if $hasNodes }}
+{{ include "hulse.removals" (dict "root" . "config" $broker) }}
+{{- end }}
 
 {{- range $component, $config := dict $server $broker "proxy" $proxy }}
 {{- if or $hasProxy (eq $component $server) }}
@@ -79,7 +83,9 @@
 {{- $check = eq (include "hulse.value" $config.httpServerTlsEnable) "true" | ternary "tcpSocket: { port: admin }" "httpGet: { path: /heartbeat, port: admin }" }}
 {{- end }}
 {{- if eq $component "bookie" }}{{ $_ := set $ports "bookie" ($config.bookiePort | default 3181) }}{{ end }}
-{{- $probes := include "hulse.probes" (dict "ready" $check "alive" $check) }}
+{{- $ready := $check }}
+{{- if and (eq $component "bookie") (not (include "hulse.isEarlierImage" $)) }}{{ $ready = regexReplaceAll "/metrics|/heartbeat" $check "/api/v1/bookie/is_ready" }}{{ end }}
+{{- $probes := include "hulse.probes" (dict "ready" $ready "alive" $check) }}
 ---
 {{ include "hulse.component" (dict "root" $ "initialize" $initialize "component" $component "config" $config "ports" $ports "probes" $probes) }}
 {{- if $.Values.networkPolicy }}

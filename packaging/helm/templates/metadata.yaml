@@ -49,64 +49,84 @@ spec:
   serviceName: {{ $name }}
   # No member is ready before a majority runs.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # The next member stops only when all servers can find this one.
+  minReadySeconds: {{ add 10 (include "hulse.dnsCacheSeconds" .) }}
   selector:
     matchLabels:
       {{- include "hulse.selector" $self | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- include "hulse.selector" $self | nindent 8 }}
-        app.kubernetes.io/name: {{ $values.store }}
-    spec:
-      {{- include "hulse.pod" (dict "root" . "user" 1000) | nindent 6 }}
-      {{- include "hulse.scheduling" $self | trim | nindent 6 }}
-      containers:
-        - name: {{ $values.store }}
-          image: {{ get $values.images $values.store | quote }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: { drop: [ALL] }
-          env:
-            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-          {{- if $isEtcd }}
-          command:
-            - etcd
-            - --name=$(POD_NAME)
-            - --data-dir=/data/etcd
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls=http://$(POD_NAME).{{ include "hulse.domain" $self }}:2379
-            - --initial-advertise-peer-urls=http://$(POD_NAME).{{ include "hulse.domain" $self }}:2380
-            - --initial-cluster={{ range until (int $values.replicas) }}{{ if . }},{{ end }}{{ $name }}-{{ . }}=http://{{ include "hulse.metadataHost" (dict "root" $ "index" .) }}:2380{{ end }}
-            # By default etcd keeps every old value, until its quota is reached and it refuses all writes.
-            - --auto-compaction-retention=15m
-            - --quota-backend-bytes=4294967296
-          {{- /* /health needs a quorum, and restarting a member does not bring one back. */}}
-          {{- include "hulse.probes" (dict "ready" "httpGet: { path: /health, port: metrics }" "alive" "tcpSocket: { port: peer }") | nindent 10 }}
-          {{- else }}
-            - { name: ZK_SERVER_HEAP, value: {{ include "hulse.memory" $values | include "hulse.heapMegabytes" | quote }} }
-          command:
-            - sh
-            - -ec
-            - |
-              mkdir -p /data/zookeeper
-              expr "${POD_NAME##*-}" + 1 > /data/zookeeper/myid
-              exec zkServer.sh start-foreground /etc/hulse/zoo.cfg
-          {{- /* A server reports its mode only while it is part of a quorum. While it starts, it may never answer. */}}
-          {{- $ready := "exec: { command: [bash, -ec, 'exec 3<>/dev/tcp/127.0.0.1/2181; echo srvr >&3; timeout 4 grep -q Mode: <&3'] }" }}
-          {{- include "hulse.probes" (dict "ready" $ready "alive" "tcpSocket: { port: client }") | nindent 10 }}
-          {{- end }}
-          ports:
-            {{- include "hulse.containerPorts" $ports | trim | nindent 12 }}
-          resources: {{ include "hulse.resources" $values }}
-          volumeMounts:
-            - { name: data, mountPath: /data }
-      {{- if not $isEtcd }}
-            {{- include "hulse.mounts" list | nindent 12 }}
-      volumes:
-        {{- include "hulse.volumes" (dict "name" $name) | nindent 8 }}
-      {{- end }}
+    {{- $pod := include "hulse.metadataPod" (dict "root" . "ports" $ports) }}
+    {{- include "hulse.podTemplate" (dict "root" . "component" "metadata" "text" $pod) | nindent 4 }}
   {{- include "hulse.claim" $values.storage | nindent 2 }}
+{{- end }}
+
+{{- define "hulse.metadataPod" -}}
+{{- $values := .root.Values.metadata -}}
+{{- $isEtcd := eq $values.store "etcd" -}}
+{{- $name := printf "%s-metadata" .root.Release.Name -}}
+{{- $self := dict "root" .root "component" "metadata" -}}
+{{- /* Most other images of etcd have no shell. */ -}}
+{{- $rejoins := kindIs "bool" $values.rejoin | ternary $values.rejoin (contains "etcd:3.5.21-0" $values.images.etcd) -}}
+metadata:
+  labels:
+    {{- include "hulse.selector" $self | nindent 4 }}
+    app.kubernetes.io/name: {{ $values.store }}
+spec:
+  {{- include "hulse.pod" (dict "root" .root "user" 1000) | nindent 2 }}
+  {{- include "hulse.scheduling" $self | trim | nindent 2 }}
+  containers:
+    - name: {{ $values.store }}
+      image: {{ get $values.images $values.store | quote }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: { drop: [ALL] }
+      env:
+        - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+      {{- if $isEtcd }}
+        - { name: PEER_URL, value: "http://$(POD_NAME).{{ include "hulse.domain" $self }}:2380" }
+        - { name: MEMBER_URLS, value: {{ include "hulse.metadataUrl" .root | trimPrefix "etcd:" | quote }} }
+      command:
+        {{- if and $rejoins (gt (int $values.replicas) 1) }}
+        - sh
+        - -ec
+        - {{ .root.Files.Get "etcd.sh" | toJson }}
+        - etcd.sh
+        {{- end }}
+        - etcd
+        - --name=$(POD_NAME)
+        - --data-dir=/data/etcd
+        - --listen-client-urls=http://0.0.0.0:2379
+        - --listen-peer-urls=http://0.0.0.0:2380
+        - --listen-metrics-urls=http://0.0.0.0:2381
+        - --advertise-client-urls=http://$(POD_NAME).{{ include "hulse.domain" $self }}:2379
+        - --initial-advertise-peer-urls=http://$(POD_NAME).{{ include "hulse.domain" $self }}:2380
+        - --initial-cluster={{ range until (int $values.replicas) }}{{ if . }},{{ end }}{{ $name }}-{{ . }}=http://{{ include "hulse.metadataHost" (dict "root" $.root "index" .) }}:2380{{ end }}
+        # By default etcd keeps every old value, until its quota is reached and it refuses all writes.
+        - --auto-compaction-retention=15m
+        - --quota-backend-bytes=4294967296
+      {{- /* /health needs a quorum, and restarting a member does not bring one back. */}}
+      {{- include "hulse.probes" (dict "ready" "httpGet: { path: /health, port: metrics }" "alive" "tcpSocket: { port: peer }") | nindent 6 }}
+      {{- else }}
+        - { name: ZK_SERVER_HEAP, value: {{ include "hulse.memory" $values | include "hulse.heapMegabytes" | quote }} }
+      command:
+        - sh
+        - -ec
+        - |
+          mkdir -p /data/zookeeper
+          expr "${POD_NAME##*-}" + 1 > /data/zookeeper/myid
+          exec zkServer.sh start-foreground /etc/hulse/zoo.cfg
+      {{- /* A server reports its mode only while it is part of a quorum. While it starts, it may never answer. */}}
+      {{- $ready := "exec: { command: [bash, -ec, 'exec 3<>/dev/tcp/127.0.0.1/2181; echo srvr >&3; timeout 4 grep -q Mode: <&3'] }" }}
+      {{- include "hulse.probes" (dict "ready" $ready "alive" "tcpSocket: { port: client }") | nindent 6 }}
+      {{- end }}
+      ports:
+        {{- include "hulse.containerPorts" .ports | trim | nindent 8 }}
+      resources: {{ include "hulse.resources" $values }}
+      volumeMounts:
+        - { name: data, mountPath: /data }
+  {{- if not $isEtcd }}
+        {{- include "hulse.mounts" list | nindent 8 }}
+  volumes:
+    {{- include "hulse.volumes" (dict "name" $name) | nindent 4 }}
+  {{- end }}
 {{- end }}

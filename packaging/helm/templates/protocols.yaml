@@ -5,31 +5,45 @@
 {{- $config := include "hulse.switchedKeys" $self | fromYaml }}
 {{- range $key, $value := (get .Values $server).config }}{{ $_ := set $config $key $value }}{{ end }}
 {{- $ports := include "hulse.protocolPorts" $config | fromYaml }}
-{{- $service := (.Values.protocols).service | default dict }}
-{{- $domain := (.Values.protocols).externalDomain }}
-{{- $shared := print .Release.Name "-protocols" }}
-{{- $names := list $shared }}
+{{- $nodePorts := include "hulse.nodePorts" . | fromJson }}
+{{- $services := list (dict "name" (print .Release.Name "-protocols")) }}
 {{- /* Clients of Kafka and RocketMQ are sent on to a particular broker. */}}
-{{- if $domain }}
-{{- range until (int (get .Values $server).replicas) }}{{ $names = append $names (printf "%s-%s-%d" $.Release.Name $server .) }}{{ end }}
+{{- if or (.Values.protocols).externalDomain $nodePorts }}
+{{- range until (int (get .Values $server).replicas) }}
+{{- $services = append $services (dict "name" (printf "%s-%s-%d" $.Release.Name $server .) "index" . "nodePorts" $nodePorts) }}
 {{- end }}
-{{- range $name := empty $ports | ternary list $names }}
-{{- $annotations := deepCopy ($service.annotations | default dict) }}
-{{- with $domain }}{{ $_ := set $annotations "external-dns.alpha.kubernetes.io/hostname" (print $name "." .) }}{{ end }}
+{{- end }}
+{{- range empty $ports | ternary list $services }}
+{{- $text := include "hulse.protocolService" (set (set (set . "root" $) "component" $server) "ports" $ports) }}
 ---
+{{ include "hulse.overlaid" (dict "text" $text "overlays" (list (($.Values.protocols).service).template)) }}
+{{- end }}
+{{- end }}
+
+{{- /* Takes `root`, `component`, `name` and `ports`, and for a single broker `index` and `nodePorts`. */}}
+{{- define "hulse.protocolService" -}}
+{{- $service := (.root.Values.protocols).service | default dict -}}
+{{- $annotations := deepCopy ($service.annotations | default dict) -}}
+{{- with (.root.Values.protocols).externalDomain }}{{ $_ := set $annotations "external-dns.alpha.kubernetes.io/hostname" (print $.name "." .) }}{{ end -}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
+  name: {{ .name }}
   annotations: {{ toJson $annotations }}
 spec:
-  type: {{ $service.type | default "ClusterIP" }}
+  type: {{ if .nodePorts }}NodePort{{ else }}{{ $service.type | default "ClusterIP" }}{{ end }}
   selector:
-    {{- include "hulse.selector" $self | nindent 4 }}
-    {{- if ne $name $shared }}
-    statefulset.kubernetes.io/pod-name: {{ $name }}
-    {{- end }}
+    {{- include "hulse.selector" . | nindent 4 }}
+  {{- if hasKey . "index" }}
+    statefulset.kubernetes.io/pod-name: {{ .name }}
+  # A broker has topics also while it catches up or leaves.
+  publishNotReadyAddresses: true
+  {{- end }}
   ports:
-    {{- include "hulse.servicePorts" $ports | trim | nindent 4 }}
-{{- end }}
+    {{- range $name, $first := .nodePorts }}
+    {{- $port := get (dict "kafka" 9094 "rocketmq" 9878) $name }}
+    - { name: {{ $name }}-{{ $port }}, port: {{ $port }}, nodePort: {{ add $first $.index }} }
+    {{- else }}
+    {{- include "hulse.servicePorts" .ports | trim | nindent 4 }}
+    {{- end }}
 {{- end }}

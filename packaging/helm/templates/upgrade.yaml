@@ -1,4 +1,4 @@
-{{- /* Refuses an upgrade that would lose data. It renders nothing, and `lookup` finds nothing in `helm template`. */}}
+{{- /* Refuses an upgrade that would lose data, or that Kubernetes cannot apply. It renders nothing, and `lookup` finds nothing in `helm template`. */}}
 {{- if .Release.IsUpgrade }}
 {{- $name := .Release.Name }}
 {{- $installed := dict
@@ -31,6 +31,29 @@
 {{- end }}
 {{- if not (or $isSame (eq $old (.Values.metadata.movedFrom | default ""))) }}
 {{- fail (printf "this upgrade would lose the metadata, and with it all messages: it replaces or removes the store %s. Keep metadata.store, metadata.replicas, metadata.url and clusterDomain as they are. If you have copied the metadata to the new store, set metadata.movedFrom to that URL" $old) }}
+{{- end }}
+{{- end }}
+
+{{- $namespace := .Release.Namespace }}
+{{- range $component := list "" "node" "bookie" "metadata" }}
+{{- $values := empty $component | ternary $.Values (get $.Values $component) }}
+{{- $set := list $name $component | compact | join "-" }}
+{{- $found := lookup "apps/v1" "StatefulSet" $namespace $set }}
+{{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $found) $name }}
+  {{- $old := (first $found.spec.volumeClaimTemplates).spec.resources.requests.storage }}
+  {{- $new := include "hulse.value" $values.storage.size }}
+  {{- $growth := sub (include "hulse.bytes" $new) (include "hulse.bytes" $old) }}
+  {{- if lt $growth 0 }}
+    {{- fail (printf "the volumes of %s cannot shrink to %s: keep the size %s" $set $new $old) }}
+  {{- else if $growth }}
+    {{- $claims := list }}
+    {{- range until (int (max 1 $found.spec.replicas)) }}{{ $claims = append $claims (printf "data-%s-%d" $set .) }}{{ end }}
+    {{- $patch := dict "spec" (dict "resources" (dict "requests" (dict "storage" $new))) | toJson }}
+    {{- fail (printf "Kubernetes does not enlarge the volumes of a StatefulSet. Run these commands, which stop no pod, and repeat the upgrade:\n  kubectl -n %s patch pvc %s -p '%s'\n  kubectl -n %s delete statefulset %s --cascade=orphan\n" $namespace (join " " $claims) $patch $namespace $set) }}
+  {{- end }}
+  {{- if and (eq $component "bookie") (gt (sub $found.spec.replicas $values.replicas) 1) }}
+    {{- fail "this upgrade would lose messages that are only on the bookies that go: lower bookie.replicas by one, and run `hulse shell decommissionbookie` for that bookie before you go on" }}
+  {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

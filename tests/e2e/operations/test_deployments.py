@@ -15,6 +15,7 @@ from hulse import BINARY
 
 TOKENS = "org.apache.pulsar.broker.authentication.AuthenticationProviderToken"
 KEY = "k" * 44
+PRODUCTION_NODES = ["-f", PACKAGING / "helm/values-production-nodes.yaml"]
 
 
 def hulse(*arguments):
@@ -72,7 +73,7 @@ def test_a_standalone_server_with_tls_only_and_keys_from_secrets(tmp_path):
 def test_a_standalone_server_advertises_its_service_by_default(tmp_path):
     (container,) = pods(render_chart(tmp_path, {}), {})
     assert container.variables["PULSAR_PREFIX_advertisedAddress"] == "demo.apps.svc"
-    assert container.probes == [("http", 8080, "/status.html")] * 3
+    assert container.probes == [("http", 8080, f"/status.html{query}") for query in ("", "?state=serving", "")]
 
 
 @pytest.mark.long
@@ -125,6 +126,11 @@ def test_the_chart_refuses_values_that_cannot_work(tmp_path):
         ({"authentication": {"enabled": True}}, "needs authentication.secret"),
         ({"resources": {"limits": {"memory": "512m"}}}, "at least 86Mi"),
         ({"protocols": {"externalDomain": "example.com"}}, "use config.advertisedAddress"),
+        ({"mode": "nodes", "protocols": {"nodePorts": {"kafka": 31000}}}, "needs protocols.kafka"),
+        ({"mode": "nodes", "zones": {"enabled": True}}, "set serviceAccount.create"),
+        ({"console": {"ingress": {"host": "hulse.test"}}}, "set authentication.enabled"),
+        ({"tls": {"certificate": {"issuerRef": {"name": "ca"}}}}, "needs tls.enabled"),
+        ({"podTemplate": {"securityContext": {"runAsUser": 1}}}, "`metadata` and `spec`, not securityContext"),
     ]:
         with pytest.raises(ValueError, match=reason):
             render_chart(tmp_path, values)
@@ -150,6 +156,7 @@ def test_the_chart_refuses_security_values_that_would_have_no_effect(tmp_path):
         ("nodes", "broker.config.authenticationEnabled", "true"),
         ("nodes", "bookie.config.tlsClientAuthentication", "true"),
         ("cluster", "node.config.authenticationEnabled", "true"),
+        ("nodes", "broker.podTemplate.spec.securityContext.runAsUser", "1"),
         ("standalone", "service.loadBalancerSourceRanges[0]", "192.0.2.0/24"),
     ]:
         with pytest.raises(ValueError, match=f"concern security.*: {re.escape(path.split('[')[0])}\\. Remove"):
@@ -262,7 +269,60 @@ def test_only_the_pods_of_the_release_reach_the_bookie_of_a_node(tmp_path):
 
 
 def test_production_nodes_need_separate_hosts_and_complete_replicas(tmp_path):
-    resources = render_chart(tmp_path, {"mode": "nodes"}, "-f", PACKAGING / "helm/values-production.yaml")
+    resources = render_chart(tmp_path, {}, *PRODUCTION_NODES)
     pod = resources["StatefulSet", "demo-node"]["spec"]["template"]["spec"]
     assert list(pod["affinity"]["podAntiAffinity"]) == ["requiredDuringSchedulingIgnoredDuringExecution"]
     assert pod["containers"][0]["readinessProbe"]["httpGet"]["path"] == "/status.html?replicas=complete"
+
+
+@pytest.mark.parametrize("mode", ["standalone", "nodes"])
+def test_overlays_add_replace_and_remove_fields(tmp_path, mode):
+    mount, volume = {"name": "tmp", "mountPath": "/tmp"}, {"name": "tmp", "emptyDir": {}}
+    every = {"name": "*", "volumeMounts": [mount], "securityContext": {"readOnlyRootFilesystem": True}}
+    spec = {"priorityClassName": "high", "volumes": [volume], "containers": [every, {"name": "agent", "image": "a"}]}
+    spec["securityContext"] = {"runAsUser": None, "runAsNonRoot": False, "fsGroup": 1000680000}
+    values = {"mode": mode, "podTemplate": {"metadata": {"labels": {"team": "a"}}, "spec": spec}}
+    values["proxy"] = {"podTemplate": {"spec": {"priorityClassName": "low"}}}
+    service = {"loadBalancerSourceRanges": ["192.0.2.0/24"], "ports": [{"name": "http", "nodePort": 30080}]}
+    resources = render_chart(tmp_path, values | {"service": {"template": {"spec": service}}})
+    found = {name: each for (kind, name), each in resources.items() if kind in ("StatefulSet", "Deployment")}
+    assert len(found) == (3 if mode == "nodes" else 1)
+    for name, workload in found.items():
+        labels, pod = workload["spec"]["template"]["metadata"]["labels"], workload["spec"]["template"]["spec"]
+        assert labels.items() > (workload["spec"]["selector"]["matchLabels"] | {"team": "a"}).items()
+        assert pod["priorityClassName"] == ("low" if name == "demo-proxy" else "high")
+        security = [pod["securityContext"].get(field, "absent") for field in spec["securityContext"]]
+        assert security == ["absent", False, 1000680000]
+        own, agent = pod["containers"]
+        assert agent == {"name": "agent", "image": "a"} and volume in pod["volumes"]
+        assert mount in own["volumeMounts"][1:] and len(own["securityContext"]) == 3
+    found = resources["Service", "demo"]["spec"]
+    assert found["loadBalancerSourceRanges"] == ["192.0.2.0/24"]
+    assert found["ports"] == [{"name": "http", "port": 8080, "nodePort": 30080}, {"name": "pulsar", "port": 6650}]
+
+
+def test_a_certificate_an_ingress_node_ports_and_zones(tmp_path):
+    values = {"tls": {"certificate": {"issuerRef": {"name": "ca"}, "dnsNames": ["hosts.test"]}}}
+    values |= {"console": {"ingress": {"host": "console.test"}}, "zones": {"enabled": True}}
+    values["protocols"] = {"rocketmq": True, "nodePorts": {"rocketmq": 31009, "host": "hosts.test"}}
+    resources = render_chart(tmp_path, values, *PRODUCTION_NODES)
+    assert "annotations" not in resources["Service", "demo"]["metadata"], "values are ignored"
+    certificate = resources["Certificate", "demo"]["spec"]
+    assert (certificate["secretName"], certificate["issuerRef"]) == ("hulse-tls", {"name": "ca"})
+    assert {"demo.apps.svc", "*.demo-node.apps.svc.cluster.local", "hosts.test"} < set(certificate["dnsNames"])
+    ((path,),) = (rule["http"]["paths"] for rule in resources["Ingress", "demo"]["spec"]["rules"])
+    assert path["backend"]["service"] == {"name": "demo", "port": {"name": "https"}}
+    assert [port["nodePort"] for port in resources["Service", "demo-node-2"]["spec"]["ports"]] == [31011]
+    assert "rocketmq:pulsar+ssl://hosts.test:31011" in resources["ConfigMap", "demo-node"]["data"]["demo-node-2.conf"]
+    pod = resources["StatefulSet", "demo-node"]["spec"]["template"]["spec"]
+    assert pod["topologySpreadConstraints"][0]["topologyKey"] == "topology.kubernetes.io/zone"
+    containers = pod["initContainers"] + pod["containers"]
+    assert [each["name"] for each in containers if "account" in str(each["volumeMounts"])] == ["prepare"]
+
+
+def test_other_images_get_no_commands_that_they_may_lack(tmp_path):
+    values = {"mode": "nodes", "image": {"tag": "0.6.0"}, "metadata": {"images": {"etcd": "etcd:v3.6.4"}}}
+    resources = render_chart(tmp_path, values)
+    node, etcd = (resources["StatefulSet", name]["spec"]["template"]["spec"] for name in ("demo-node", "demo-metadata"))
+    assert [each["name"] for each in node["initContainers"]] == ["initialize"]
+    assert etcd["containers"][0]["command"][0] == "etcd"

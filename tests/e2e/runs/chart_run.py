@@ -163,10 +163,10 @@ def check_upgrades(kubeconfig: str, folder: pathlib.Path) -> None:
     url = "etcd:http://demo-metadata-0.demo-metadata.released.svc.cluster.local:2379"
     for values in ("mode=standalone", "metadata.store=zookeeper", "metadata.url=zk:a.test:2181", f"metadata.url={url}"):
         released.expect_refusal(values)
-    templates = ["get", "statefulsets,deployments", "--output=jsonpath={.items[*].spec.template}"]
-    before = released.kubectl(*templates)
+    claims = ["get", "statefulsets", "--output=jsonpath={.items[*].spec.volumeClaimTemplates}"]
+    before = released.kubectl(*claims)
     released.apply("mode=cluster", "--reuse-values")
-    assert released.kubectl(*templates) == before, "the upgrade from the released chart changes the pods"
+    assert released.kubectl(*claims) == before, "the upgrade from the released chart changes the volumes"
 
     released.apply(f"metadata.url=zk:a.test:2181,metadata.movedFrom={url}", "--reuse-values")
     released.apply(r"metadata.url=zk:a.test:2181\,b.test:2181", "--reuse-values")

@@ -102,7 +102,7 @@ def etcd() -> Steps:
 
 
 def image(name: str, packages: Packages, folder: pathlib.Path) -> None:
-    ((_, run),) = blocks("docs/start/install.md", "## Containers", "## Kubernetes")
+    ((_, run),) = blocks("docs/start/install.md", "## Containers", "### In place of Pulsar's image")
     run, command = run.strip().rsplit(" hulse ", 1)
     steps = server(f"{run} {name}") + first_messages() + sh("hulse admin tenants create kept")
     steps += server(f"{run} {name} {command} --kafka") + sh("hulse admin tenants get kept")
