@@ -102,6 +102,7 @@ const SOAKS: Kinds = Kinds { placeholder: "SCENARIO", has_default: true, rows: &
     ("mass-failover", Script("mass_failover"), "Kill a broker of a cluster with 20 000 topics, and measure the time until all are served again"),
     ("tenants", Script("tenants_run"), "Measure the waits of a quiet tenant on three nodes, beside tenants that are held back in every way"),
     ("machines", Script("machines_run"), "Break the names, addresses, networks and disks of nodes on machines made of namespaces"),
+    ("rolling-restart", Script("rolling_restart"), "Restart three secured nodes with 1 000 partitions in turn, under three Kafka clients"),
     ("rolling-upgrade", Script("upgrade"), "Upgrade a cluster from an earlier release under load in all five protocols"),
     ("mixed-cluster", Script("mixed_cluster"), "Run one Java and two Hulse brokers under each kind of leader, and kill both kinds"),
     ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),

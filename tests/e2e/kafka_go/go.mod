@@ -10,4 +10,5 @@ require (
 require (
 	github.com/klauspost/compress v1.20.5 // indirect
 	github.com/pierrec/lz4/v4 v4.1.34 // indirect
+	github.com/segmentio/kafka-go v0.4.51
 )
