@@ -221,6 +221,10 @@ impl FunctionsConfig {
         if !is_standalone || self.has_had_functions(&*host.storage.metadata).await? {
             worker.start();
         }
+        if self.keys.is_enabled.0.is_some() {
+            // Testcontainers' Pulsar module waits for these words.
+            info!("Function worker service started");
+        }
         Ok(Some(worker))
     }
 

@@ -149,8 +149,7 @@ impl Worker {
         *self.joining.lock() = Some(runtime::spawn(TaskKind::Critical("joining the functions workers"), async move {
             for attempt in 1u64.. {
                 match worker.join().await {
-                    // Testcontainers' Pulsar module waits for these words.
-                    Ok(_) => return tracing::info!("Function worker service started"),
+                    Ok(_) => return,
                     // In a cluster, the brokers and bookies may still be starting.
                     Err(refusal) if attempt % 30 == 0 || attempt == 1 && worker.settings.lease.is_none() => {
                         tracing::warn!(reason = refusal.reason, "the functions worker cannot start; retrying")
