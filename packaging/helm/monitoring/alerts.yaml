@@ -16,6 +16,16 @@ groups:
           description: 'Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have fewer replicas. Start it, or read the last lines of its log. If it runs, check the network, and the error on the targets page of Prometheus.'
           runbook_url: docs/operating/runbooks.md#hulseserverdown
 
+      - alert: HulsePeerUnreachable
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulsePeerUnreachable"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.broker }} cannot connect to the broker {{ $labels.peer }}.'
+          description: 'Both are registered, but requests for the other''s topics, groups and sessions fail. A broker tries nine others a minute. Restore the network between the two. Check that the other''s name has its present address, and with TLS that its certificate is trusted.'
+          runbook_url: docs/operating/runbooks.md#hulsepeerunreachable
+
       - alert: HulseCheckFailed
         expr: >-
           max without (condition) (hulse_condition{condition="HulseCheckFailed"}) > 0
@@ -26,6 +36,16 @@ groups:
           description: 'The conditions of that check are unknown, so their absence proves nothing. Cure the other open conditions first. If this one stays, `hulse health` gives its reason.'
           runbook_url: docs/operating/runbooks.md#hulsecheckfailed
 
+      - alert: HulseJobFailing
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseJobFailing"}) > 300
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.server }} has been unable to {{ $labels.task }} for {{ $value | humanizeDuration }}.'
+          description: 'That background job is not done, and the server goes on with what it has read before. Cure the other open conditions first. If this one stays, remove the cause that `hulse health` and the log give. The job is repeated without a restart.'
+          runbook_url: docs/operating/runbooks.md#hulsejobfailing
+
       - alert: HulseCertificateExpiring
         expr: >-
           -max without (condition) (hulse_condition{condition="HulseCertificateExpiring"}) < 2592000
@@ -33,7 +53,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'The certificate {{ $labels.file }} of {{ $labels.server }} expires in {{ $value | humanizeDuration }}.'
-          description: 'New connections that need it will then fail. A certificate counts only in the last fifth of its lifetime, so one that is renewed automatically raises no alert. Replace the file and its key. The server reloads them within five minutes by default, and logs why if it cannot.'
+          description: 'New connections that need it will then fail. A certificate counts only in the last fifth of its lifetime, so one that is renewed automatically raises no alert. Replace the file and its key. The server reloads them within seconds, and logs why if it cannot.'
           runbook_url: docs/operating/runbooks.md#hulsecertificateexpiring
 
       - alert: HulseCertificateExpiring
@@ -43,7 +63,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'The certificate {{ $labels.file }} of {{ $labels.server }} expires in {{ $value | humanizeDuration }}.'
-          description: 'New connections that need it will then fail. A certificate counts only in the last fifth of its lifetime, so one that is renewed automatically raises no alert. Replace the file and its key. The server reloads them within five minutes by default, and logs why if it cannot.'
+          description: 'New connections that need it will then fail. A certificate counts only in the last fifth of its lifetime, so one that is renewed automatically raises no alert. Replace the file and its key. The server reloads them within seconds, and logs why if it cannot.'
           runbook_url: docs/operating/runbooks.md#hulsecertificateexpiring
 
       - alert: HulseCertificateExpired
@@ -53,7 +73,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'The certificate {{ $labels.file }} of {{ $labels.server }} has expired.'
-          description: 'New connections that need it fail. If it is that of a bookie, brokers cannot store messages there. Replace the file and its key. The server reloads them within five minutes by default, and at once if you restart it.'
+          description: 'New connections that need it fail. If it is that of a bookie, brokers cannot store messages there. Replace the file and its key. The server reloads them within seconds.'
           runbook_url: docs/operating/runbooks.md#hulsecertificateexpired
 
       - alert: HulseAuthenticationFailures
@@ -242,21 +262,25 @@ groups:
 
       - alert: HulseLedgersUnderReplicated
         expr: >-
-          sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0
+          max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
+          sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
+          unless on (instance) hulse_open_conditions) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'The auditor found {{ $value | humanize }} under-replicated ledgers in the last hour.'
+          summary: 'Replicas of {{ $value | humanize }} ledgers are missing.'
           description: 'These ledgers survive fewer failures until auto-recovery has copied them. Bring back the lost node or bookie, or add one. If the list of `hulse shell listunderreplicated` does not shrink then, run `hulse verify --replicas NAMESPACE`.'
           runbook_url: docs/operating/runbooks.md#hulseledgersunderreplicated
 
       - alert: HulseLedgersUnderReplicated
         expr: >-
-          sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0
+          max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
+          sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
+          unless on (instance) hulse_open_conditions) > 0
         for: 6h
         labels: { severity: critical }
         annotations:
-          summary: 'The auditor found {{ $value | humanize }} under-replicated ledgers in the last hour.'
+          summary: 'Replicas of {{ $value | humanize }} ledgers are missing.'
           description: 'These ledgers survive fewer failures until auto-recovery has copied them. Bring back the lost node or bookie, or add one. If the list of `hulse shell listunderreplicated` does not shrink then, run `hulse verify --replicas NAMESPACE`.'
           runbook_url: docs/operating/runbooks.md#hulseledgersunderreplicated
 
@@ -589,7 +613,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: '1 % of the reads from storage on {{ $labels.instance }} take over {{ $value | humanizeDuration }}.'
+          summary: '1 % of the reads from storage on {{ $labels.instance }} take about {{ $value | humanizeDuration }} or longer.'
           description: 'Consumers that are behind the entry cache catch up slowly. The label `namespace` of `hulse_read_latency_seconds` shows whose reads are slow. Check the bookies'' disks, or tiered storage.'
           runbook_url: docs/operating/runbooks.md#hulsereadlatencyp99high
 
@@ -600,7 +624,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: '1 % of the reads from storage on {{ $labels.instance }} take over {{ $value | humanizeDuration }}.'
+          summary: '1 % of the reads from storage on {{ $labels.instance }} take about {{ $value | humanizeDuration }} or longer.'
           description: 'Consumers that are behind the entry cache catch up slowly. The label `namespace` of `hulse_read_latency_seconds` shows whose reads are slow. Check the bookies'' disks, or tiered storage.'
           runbook_url: docs/operating/runbooks.md#hulsereadlatencyp99high
 
@@ -611,7 +635,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '1 % of the metadata calls of {{ $labels.instance }} take over {{ $value | humanizeDuration }}.'
+          summary: '1 % of the metadata calls of {{ $labels.instance }} take about {{ $value | humanizeDuration }} or longer.'
           description: 'Topics open and move slowly, and the session may expire. Check the disks and the network of ZooKeeper or etcd.'
           runbook_url: docs/operating/runbooks.md#hulsemetadatalatencyhigh
 
@@ -622,7 +646,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'Writes to {{ $labels.topic }} keep taking more than a second.'
-          description: 'Producers are likely to time out. Find the topic''s bookies with `hulse admin topics stats-internal`, and check their disks and network. On a standalone server, check its disk.'
+          description: 'Producers are likely to time out. The server shows this once it has lasted five minutes. Find the topic''s bookies with `hulse admin topics stats-internal`, and check their disks and network. On a standalone server, check its disk.'
           runbook_url: docs/operating/runbooks.md#hulsewritesoveronesecond
 
       - alert: HulseBookieAddLatencyHigh
@@ -660,8 +684,8 @@ groups:
 
       - alert: HulseJournalSyncSlow
         expr: >-
-          bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > 20
-          and on (cluster, instance) rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100
+          bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > 20 and on (cluster, instance)
+          (rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) or rate(hulse_log_entries_total[5m])) * 60 >= 100
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -671,8 +695,8 @@ groups:
 
       - alert: HulseJournalSyncSlow
         expr: >-
-          bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > 100
-          and on (cluster, instance) rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100
+          bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"} > 100 and on (cluster, instance)
+          (rate(bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"}[5m]) or rate(hulse_log_entries_total[5m])) * 60 >= 100
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -763,7 +787,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'The balancer of {{ $labels.cluster }} moved {{ $value | humanize }} bundles in a day.'
-          description: 'Each move makes clients reconnect. `hulse admin brokers load` lists the moves with their reasons. Give busy topics more partitions, so that their load can be spread evenly.'
+          description: 'Each move makes clients reconnect. `hulse admin brokers load` lists the moves with their reasons. Give busy topics more partitions, so that their load can be spread evenly. A move counts for a day.'
           runbook_url: docs/operating/runbooks.md#hulsebundlesmoveoften
 
       - alert: HulseBundleHot
@@ -774,7 +798,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.bundle }} has {{ $value | humanizePercentage }} of the traffic into {{ $labels.instance }}.'
-          description: 'Moving so large a bundle only moves the overload. This alert needs `exposeBundlesMetricsInPrometheus=true`. Split it with `hulse admin namespaces split-bundle`. If one topic causes the load, give it more partitions.'
+          description: 'Moving so large a bundle only moves the overload. This condition needs `exposeBundlesMetricsInPrometheus=true`. Split it with `hulse admin namespaces split-bundle`. If one topic causes the load, give it more partitions.'
           runbook_url: docs/operating/runbooks.md#hulsebundlehot
 
       - alert: HulseBundleHot
@@ -785,5 +809,5 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: '{{ $labels.bundle }} has {{ $value | humanizePercentage }} of the traffic into {{ $labels.instance }}.'
-          description: 'Moving so large a bundle only moves the overload. This alert needs `exposeBundlesMetricsInPrometheus=true`. Split it with `hulse admin namespaces split-bundle`. If one topic causes the load, give it more partitions.'
+          description: 'Moving so large a bundle only moves the overload. This condition needs `exposeBundlesMetricsInPrometheus=true`. Split it with `hulse admin namespaces split-bundle`. If one topic causes the load, give it more partitions.'
           runbook_url: docs/operating/runbooks.md#hulsebundlehot
