@@ -23,7 +23,7 @@ def test_a_report_is_a_new_private_file(configured, tmp_path):
     (file,) = tmp_path.glob("hulse-report-*.json")
     assert file.name in done.stdout and file.stat().st_mode & 0o077 == 0
     (own,) = json.loads(file.read_text())["servers"].values()
-    assert any("messaging service is ready" in line for line in own["log"])
+    assert any("log opened" in line for line in own["log"])
     again = run([*command, file])
     assert again.returncode == 1 and "name another file" in again.stderr
 
@@ -53,9 +53,10 @@ def test_a_report_has_all_nodes_that_run_and_no_secret(tmp_path):
             own = report["servers"][node.id]
             assert own["settings"]["advertisedAddress"] == node.host.address
             assert own["settings"]["tokenSecretKey"] == "****"
+            assert "autoRecoveryDaemonEnabled" in own["settings"]
             for name in ("hulse_build_info", "hulse_job_last_success", "hulse_missing_replica_bytes"):
                 assert any(line.startswith(name) for line in own["metrics"]), name
-            assert any("messaging service is ready" in line for line in own["log"])
+            assert any("log opened" in line for line in own["log"])
 
         for node in reference.all:
             node.announce(".")
