@@ -111,7 +111,7 @@ conditions! {
         query: Some(
             r#"max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
             sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
-            unless on (instance) hulse_open_conditions) > 0"#,
+            unless on (job, instance) hulse_open_conditions) > 0"#,
         ),
         ..SERVER
     };
