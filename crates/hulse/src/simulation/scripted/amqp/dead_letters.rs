@@ -161,3 +161,35 @@ fn a_publisher_is_blocked_while_the_broker_does_not_read_from_it() {
         assert_eq!(count_blocked().await, 0);
     });
 }
+
+#[test]
+fn idle_queues_cost_no_reads_of_metadata_and_are_swept_after_their_owner_has_gone() {
+    const QUEUES: usize = 24;
+    script(async || {
+        let all: [Server; 3] = nodes("--amqp").await;
+        let mut channel = all[0].amqp().await;
+        let _others = (all[1].amqp().await, all[2].amqp().await);
+        channel.declare("dead", NONE).await;
+        let reads_per_second = async || {
+            let take_reads = || all.iter().map(Server::take_metadata_reads).sum::<u64>();
+            wait(5 * SECOND).await;
+            take_reads();
+            wait(10 * SECOND).await;
+            take_reads() / 10
+        };
+        let without_queues = reads_per_second().await;
+        let mut arguments = dead_letters_to("dead");
+        arguments["x-message-ttl"] = json!(40_000);
+        for number in 0..QUEUES {
+            channel.declare(&format!("q{number}"), arguments.clone()).await;
+            channel.publish(&format!("q{number}"), ["job"]).await;
+        }
+        let with_queues = reads_per_second().await;
+        assert!(with_queues < without_queues + QUEUES as u64 / 2, "{with_queues} instead of {without_queues}");
+        all[0].put("namespaces/public/default/unload", ()).await;
+        wait(30 * SECOND).await;
+        assert_eq!(channel.ready("dead").await as usize, QUEUES);
+        // The nodes stop one after the other, and the last one sweeps the queues without enough bookies.
+        announce("");
+    });
+}
