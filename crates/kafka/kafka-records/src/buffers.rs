@@ -20,9 +20,10 @@ const KEPT_BYTES: usize = 8 << 20;
 /// The unused buffers, oldest first.
 static UNUSED: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
 
-/// Frees the buffers that are kept for reuse. Call it when the load has ended.
+/// Frees the buffers and the contexts of codecs that are kept for reuse. Call it when the load has ended.
 pub fn release_buffers() {
     drop(std::mem::take(&mut *unused()));
+    pulsar_proto::compression::contexts::release();
 }
 
 /// Returns an empty buffer with at least this capacity, and with at most half as much again.

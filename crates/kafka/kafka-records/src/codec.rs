@@ -6,9 +6,11 @@ use std::fmt;
 use std::io::{Read, Write as _};
 use std::str::FromStr;
 
+use pulsar_proto::compression::contexts::{self, Deflate};
 use pulsar_proto::proto::CompressionType;
 
 use crate::BatchError;
+use crate::lz4_header::smaller_headers;
 
 /// The compression of a record batch. The numbers are those of the batch's attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +28,8 @@ const XERIAL_HEAD: &[u8; 16] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 const XERIAL_MAGIC_BYTES: usize = 8;
 const XERIAL_BLOCK_BYTES: usize = 64 * 1024;
 
-/// The window that RFC 8878 asks every decoder to support. A decoder buffers a whole window.
-const ZSTD_WINDOW_BYTES: usize = 8 * 1024 * 1024;
+/// The head of a gzip member: magic, deflate, no flags, no time, the fastest level and an unknown system.
+const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 0xff];
 
 const IN_MEMORY: &str = "writing to memory cannot fail";
 
@@ -65,12 +67,12 @@ impl Codec {
         match self {
             Codec::None => return Ok(Cow::Borrowed(input)),
             Codec::Gzip => out.read(flate2::bufread::MultiGzDecoder::new(input))?,
-            Codec::Lz4 => out.read(lz4_flex::frame::FrameDecoder::new(input))?,
+            Codec::Lz4 => out.lz4_frame(input)?,
             Codec::Zstd => {
-                let window = ZSTD_WINDOW_BYTES.max(limit_bytes) as u64;
                 while !input.is_empty() {
-                    let frame = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(&mut input, window);
-                    out.read(frame.map_err(|error| out.corrupt(error))?)?;
+                    contexts::read_zstd_frame(&mut input, &mut out.bytes, limit_bytes)
+                        .map_err(|error| out.corrupt(error))?;
+                    out.check(out.bytes.len())?;
                 }
             }
             Codec::Snappy if input.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES]) => {
@@ -108,8 +110,11 @@ impl Codec {
         match self {
             Codec::None => out.extend_from_slice(records),
             Codec::Gzip => {
-                let mut gzip = flate2::write::GzEncoder::new(out, flate2::Compression::fast());
-                gzip.write_all(records).and_then(|()| gzip.try_finish()).expect(IN_MEMORY);
+                out.extend_from_slice(&GZIP_HEAD);
+                contexts::write_deflated(Deflate::Raw, records, out);
+                let mut checksum = flate2::Crc::new();
+                checksum.update(records);
+                out.extend([checksum.sum(), checksum.amount()].into_iter().flat_map(u32::to_le_bytes));
             }
             Codec::Snappy => {
                 out.extend_from_slice(XERIAL_HEAD);
@@ -129,7 +134,7 @@ impl Codec {
                 lz4.write_all(records).expect(IN_MEMORY);
                 lz4.finish().expect(IN_MEMORY);
             }
-            Codec::Zstd => ruzstd::encoding::compress(records, out, ruzstd::encoding::CompressionLevel::Fastest),
+            Codec::Zstd => contexts::write_zstd_frame(records, out),
         }
     }
 }
@@ -171,6 +176,17 @@ impl Output {
         let room = (self.limit_bytes - self.bytes.len()) as u64;
         decoder.take(room.saturating_add(1)).read_to_end(&mut self.bytes).map_err(|error| self.corrupt(error))?;
         self.check(self.bytes.len())
+    }
+
+    fn lz4_frame(&mut self, frame: &[u8]) -> Result<(), BatchError> {
+        for header in smaller_headers(frame).into_iter().flatten() {
+            match self.read(lz4_flex::frame::FrameDecoder::new(header.as_slice().chain(&frame[header.len()..]))) {
+                // A block may be larger than this header says.
+                Err(BatchError::Compression { .. }) => self.bytes.clear(),
+                outcome => return outcome,
+            }
+        }
+        self.read(lz4_flex::frame::FrameDecoder::new(frame))
     }
 
     fn snappy_block(&mut self, block: &[u8]) -> Result<(), BatchError> {

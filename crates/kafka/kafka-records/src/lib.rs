@@ -23,6 +23,7 @@ mod error;
 mod fields;
 #[doc(hidden)]
 pub mod fuzz;
+mod lz4_header;
 mod original;
 mod stored;
 mod timestamps;

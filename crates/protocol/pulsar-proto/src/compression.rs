@@ -1,10 +1,11 @@
 //! Compression codecs for message payloads. Sizes come from untrusted clients, so the limit is checked before
 //! allocating.
 
-use std::io::Read as _;
+pub mod contexts;
 
 use bytes::Bytes;
 
+use self::contexts::Deflate;
 use crate::proto::CompressionType;
 
 /// An error from decompressing a payload.
@@ -21,7 +22,7 @@ pub enum DecompressError {
 /// Decompresses a payload.
 ///
 /// `uncompressed_bytes` is the `uncompressed_size` claimed by the message metadata. The result has exactly this length,
-/// and no larger buffer is allocated. An uncompressed payload is returned unchanged.
+/// and no more than that is decompressed. An uncompressed payload is returned unchanged.
 pub fn decompress(
     codec: CompressionType,
     payload: &Bytes,
@@ -36,7 +37,7 @@ pub fn decompress(
     }
     let corrupt = |reason: String| DecompressError::Corrupt { codec, reason };
     let wrong_size = DecompressError::WrongSize { expected_bytes: uncompressed_bytes };
-    let mut out = vec![0; uncompressed_bytes];
+    let mut out = vec![0; if codec == CompressionType::Zstd { 0 } else { uncompressed_bytes }];
     let len = match codec {
         CompressionType::None => unreachable!("returned above"),
         CompressionType::Lz4 => {
@@ -50,7 +51,12 @@ pub fn decompress(
                 .map_err(|error| corrupt(error.to_string()))?;
             zlib.total_out() as usize
         }
-        CompressionType::Zstd => decompress_zstd(payload, &mut out).map_err(corrupt)?,
+        CompressionType::Zstd => {
+            out.reserve_exact(uncompressed_bytes + 1);
+            contexts::read_zstd_frame(&mut &payload[..], &mut out, uncompressed_bytes)
+                .map_err(|error| corrupt(error.to_string()))?;
+            out.len()
+        }
         CompressionType::Snappy => {
             // The decoder returns an error if the output buffer is too small.
             snap::raw::Decoder::new().decompress(payload, &mut out).map_err(|error| corrupt(error.to_string()))?
@@ -65,68 +71,18 @@ pub fn compress(codec: CompressionType, payload: &Bytes) -> Bytes {
         CompressionType::None => payload.clone(),
         CompressionType::Lz4 => lz4_flex::block::compress(payload).into(),
         CompressionType::Zlib => {
-            let mut zlib = flate2::read::ZlibEncoder::new(&payload[..], flate2::Compression::default());
             let mut out = Vec::new();
-            zlib.read_to_end(&mut out).expect("reading from memory cannot fail");
+            contexts::write_deflated(Deflate::Zlib, payload, &mut out);
             out.into()
         }
         CompressionType::Zstd => {
-            ruzstd::encoding::compress_to_vec(&payload[..], ruzstd::encoding::CompressionLevel::Fastest).into()
+            let mut out = Vec::new();
+            contexts::write_zstd_frame(payload, &mut out);
+            out.into()
         }
         CompressionType::Snappy => {
             snap::raw::Encoder::new().compress_vec(payload).expect("a payload is far below 4 GiB").into()
         }
-    }
-}
-
-/// Decompresses into `out` and returns the number of bytes written, or `out.len() + 1` if the stream holds more data.
-fn decompress_zstd(payload: &[u8], out: &mut [u8]) -> Result<usize, String> {
-    // The decoder buffers a whole window of output before returning any. Without this limit, an untrusted client could
-    // choose how much memory is allocated.
-    let window_bytes = zstd_window_bytes(payload).ok_or("no zstd frame begins here")?;
-    let limit_bytes = ZSTD_MAX_WINDOW_BYTES.max(out.len() as u64);
-    if window_bytes > limit_bytes {
-        return Err(format!("window of {window_bytes} bytes is larger than {limit_bytes}"));
-    }
-    let mut zstd = ruzstd::decoding::StreamingDecoder::new(payload).map_err(|error| error.to_string())?;
-    let mut len = 0;
-    while len < out.len() {
-        match zstd.read(&mut out[len..]).map_err(|error| error.to_string())? {
-            0 => return Ok(len),
-            read => len += read,
-        }
-    }
-    let more = zstd.read(&mut [0]).map_err(|error| error.to_string())?;
-    Ok(len + more)
-}
-
-/// The window size that RFC 8878 recommends every zstd decoder to support. Compressors do not exceed it by default.
-const ZSTD_MAX_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
-
-/// Returns the window size that a zstd frame header requests (RFC 8878, 3.1.1.1).
-///
-/// | bytes | content |
-/// |--|--|
-/// | 4 | magic |
-/// | 1 | descriptor: bits 7-6 length of the content size, bit 5 "single segment", bits 1-0 length of the dictionary id |
-/// | 1 | exponent (5 bits) and mantissa (3 bits) of the window; only if not single segment |
-/// | 0, 1, 2 or 4 | dictionary id |
-/// | 0, 1, 2, 4 or 8 | content size; with a single segment this is the window |
-fn zstd_window_bytes(frame: &[u8]) -> Option<u64> {
-    let rest = frame.strip_prefix(&[0x28, 0xb5, 0x2f, 0xfd])?;
-    let (descriptor, rest) = rest.split_first()?;
-    if descriptor & 0x20 == 0 {
-        let window = rest.first()?;
-        let base = 1u64 << (10 + (window >> 3));
-        return Some(base + base / 8 * u64::from(window & 7));
-    }
-    let dictionary_id_len = [0, 1, 2, 4][usize::from(descriptor & 3)];
-    let size = rest.get(dictionary_id_len..)?;
-    match descriptor >> 6 {
-        0 => size.first().map(|size| u64::from(*size)),
-        1 => size.first_chunk().map(|size| u64::from(u16::from_le_bytes(*size)) + 256),
-        2 => size.first_chunk().map(|size| u64::from(u32::from_le_bytes(*size))),
-        _ => size.first_chunk().map(|size| u64::from_le_bytes(*size)),
     }
 }
 
@@ -162,7 +118,7 @@ mod tests {
             bomb.extend_from_slice(&[0x02, 0x00, 0x10, b'a']);
         }
         let error = decompress(CompressionType::Zstd, &bomb.into(), 10, 10).unwrap_err();
-        assert_eq!(error.to_string(), "cannot decompress Zstd: window of 2199023255552 bytes is larger than 8388608");
+        assert!(["window", "2199023255552", "8388608"].iter().all(|word| error.to_string().contains(word)), "{error}");
     }
 
     #[test]
