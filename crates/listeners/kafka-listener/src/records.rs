@@ -18,6 +18,7 @@
 mod appending;
 mod background;
 mod cache;
+mod changes;
 mod failed_batches;
 mod fetch;
 mod fetch_response;
@@ -106,6 +107,7 @@ impl Area for Records {
     }
 
     fn start(shared: &Arc<Shared>) {
+        background::allow_conversions(shared.concurrent_conversions());
         idle::start(shared);
     }
 

@@ -2,10 +2,13 @@
 //!
 //! A partition that is slow to open or to read does not hold up the others. The request is answered without it, and the
 //! work goes on, so that a later request finds its result.
+//!
+//! A partition that waits for messages *rests*: it is not visited until its log wakes it. In a session, that lasts across
+//! requests, so each costs in proportion to the partitions that it names or that have changed.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets, Outbox};
@@ -17,13 +20,14 @@ use runtime::HashMap;
 use runtime::clock::since_start;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use super::changes::Changes;
 use super::fetch_response::{Head, PartitionAnswer, encode};
 use super::fetch_session::{self, Session};
 use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME};
 use super::partition::{Failure, MAX_OPENING, PartitionKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
-use super::requests::FetchRequest;
+use super::requests::{FetchPartition, FetchRequest};
 use crate::quotas::Direction;
 use crate::{Body, Call, Code, ConnectionState, Cx, Reply};
 
@@ -42,6 +46,9 @@ const READ_WAIT: Duration = Duration::from_secs(5);
 /// A partition that no request has named for this long is closed.
 const UNUSED_LIFETIME: Duration = Duration::from_secs(30);
 
+/// How often a session visits its resting partitions too, because a lost permission or an expired record wakes none.
+const FULL_VISIT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The partitions that one connection reads, and its request.
 pub(super) struct Fetching {
     readers: Vec<Reader>,
@@ -50,8 +57,15 @@ pub(super) struct Fetching {
     number: u64,
     request: Option<Request>,
     session: Option<Session>,
-    /// The partitions of the request.
+    /// The partitions that the request has visited or will visit.
     slots: Vec<Slot>,
+    /// The indexes of the slots that do not rest, in the order of their visits.
+    active: Vec<usize>,
+    changes: Changes,
+    /// The indexes of the readers that have been woken, or that did not rest at the last answer.
+    changed: Vec<usize>,
+    /// Until when the partitions of a session may rest, and the isolation level with which they wait.
+    rest: (Instant, i8),
     /// Unused readers are closed at this time, or when there are this many.
     prune_at: (Instant, usize),
     /// Whether the client has asked again after an answer with messages.
@@ -72,8 +86,10 @@ struct Reader {
     offsets: Option<LogOffsets>,
     /// A read that no answer has taken yet.
     finished: Option<(Fetch, Read, Held)>,
-    /// The number and the time of the last request that named the partition.
+    /// The number and the time of the last request that had a slot for the partition, and the index of that slot.
     named: (u64, Instant),
+    slot: usize,
+    waker: Waker,
 }
 
 enum ReaderState {
@@ -117,6 +133,7 @@ struct Pass {
 }
 
 /// One partition of a request.
+#[derive(Default)]
 struct Slot {
     reader: usize,
     /// The offset after what has been read.
@@ -129,6 +146,7 @@ struct Slot {
     memory: Vec<Held>,
     failure: Option<Box<Failure>>,
     is_done: bool,
+    is_resting: bool,
     has_opened: bool,
     /// Whether the last read gave nothing.
     was_empty: bool,
@@ -146,7 +164,7 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     let (cx, now) = (state.cx(&call), Instant::now());
     cx.shared.areas.records.partitions.sweep(since_start());
     let fetching = state.areas.records.fetching.get_or_insert_with(|| Box::new(Fetching::new(now)));
-    if let Err(code) = fetch_session::expand(&mut fetching.session, &cx, &mut request) {
+    if let Err(code) = fetch_session::apply(&mut fetching.session, &cx, &request) {
         return Reply::of(&FetchResponse::default().with_error_code(code.code()), call.version);
     }
     fetching.begin(cx, request, &state.outbox, now);
@@ -183,6 +201,10 @@ impl Fetching {
             request: None,
             session: None,
             slots: Vec::new(),
+            active: Vec::new(),
+            changes: Changes::default(),
+            changed: Vec::new(),
+            rest: (now, 0),
             prune_at: (now, 0),
             is_known_to_read: false,
             has_answered_with_messages: false,
@@ -191,49 +213,20 @@ impl Fetching {
         }
     }
 
-    fn begin(&mut self, cx: Cx, request: FetchRequest, outbox: &Outbox, now: Instant) {
+    fn begin(&mut self, cx: Cx, mut request: FetchRequest, outbox: &Outbox, now: Instant) {
         if now >= self.prune_at.0 || self.readers.len() >= self.prune_at.1 {
             self.prune(now);
         }
         self.number += 1;
         self.is_known_to_read |= self.has_answered_with_messages;
-        let (mut opening, mut reading) = (0, 0);
-        for (topic, partitions) in request.topics {
-            let mut key = PartitionKey { topic, index: 0 };
-            let mut detached = None;
-            for partition in partitions {
-                key.index = partition.index;
-                let index = self.by_key.get(&key).copied().unwrap_or_else(|| {
-                    let topic = detached.get_or_insert_with(|| key.topic.detached()).clone();
-                    let key = PartitionKey { topic, index: key.index };
-                    self.by_key.insert(key.clone(), self.readers.len());
-                    let state = ReaderState::Closed;
-                    self.readers.push(Reader { key, state, offsets: None, finished: None, named: (0, now) });
-                    self.readers.len() - 1
-                });
-                let reader = &mut self.readers[index];
-                if std::mem::replace(&mut reader.named, (self.number, now)).0 == self.number {
-                    // A partition that is named twice is answered once.
-                    continue;
-                }
-                opening += usize::from(matches!(reader.state, ReaderState::Opening(_)));
-                reading += usize::from(matches!(reader.state, ReaderState::Reading(..)));
-                self.slots.push(Slot {
-                    reader: index,
-                    offset: partition.offset,
-                    leader_epoch: partition.leader_epoch,
-                    max_bytes: at_least_one(partition.max_bytes),
-                    bytes: 0,
-                    batches: Vec::new(),
-                    memory: Vec::new(),
-                    failure: None,
-                    is_done: false,
-                    has_opened: false,
-                    was_empty: false,
-                    is_working: false,
-                });
-            }
+        let session = self.session.as_ref().filter(|session| session.is_incremental);
+        let may_rest = now < self.rest.0 && request.isolation_level == self.rest.1 && request.forgotten.is_empty();
+        if session.is_none() || !may_rest {
+            request.topics = session.map_or(request.topics, Session::wanted);
+            self.rest = (now + FULL_VISIT_INTERVAL, request.isolation_level);
         }
+        let named = || request.topics.iter().map(|(_, partitions)| partitions.len()).sum();
+        let count = self.session.as_ref().map_or_else(named, |session| session.partitions);
         let affordable = outbox.room(self.is_known_to_read) / 8;
         let max_bytes = at_least_one(request.max_bytes).min(affordable.clamp(1, MAX_ANSWER_BYTES));
         self.request = Some(Request {
@@ -241,18 +234,78 @@ impl Fetching {
             options: read_options(&cx.shared, cx.version >= 10),
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_bytes,
-            read_bytes: max_bytes / self.slots.len().clamp(1, MAX_READING),
+            read_bytes: max_bytes / count.clamp(1, MAX_READING),
             received: now,
             deadline: now + Duration::from_millis(request.max_wait_ms.max(0) as u64),
             satisfied: None,
             bytes: 0,
-            is_final: self.slots.is_empty(),
+            is_final: count == 0,
             is_known_to_read: self.is_known_to_read,
-            opening,
-            reading,
+            opening: 0,
+            reading: 0,
             pass: Pass::default(),
             cx,
         });
+        for (topic, partitions) in request.topics {
+            let mut key = PartitionKey { topic, index: 0 };
+            let mut detached = None;
+            for partition in partitions {
+                key.index = partition.index;
+                let index = self.by_key.get(&key).copied().unwrap_or_else(|| {
+                    let topic = detached.get_or_insert_with(|| key.topic.detached()).clone();
+                    self.add_reader(PartitionKey { topic, index: key.index }, now)
+                });
+                self.add_slot(index, partition);
+            }
+        }
+    }
+
+    fn add_reader(&mut self, key: PartitionKey, now: Instant) -> usize {
+        let index = self.readers.len();
+        self.by_key.insert(key.clone(), index);
+        let state = ReaderState::Closed;
+        let waker = self.changes.waker_for(index);
+        self.readers.push(Reader { key, state, offsets: None, finished: None, named: (0, now), slot: 0, waker });
+        index
+    }
+
+    fn add_slot(&mut self, index: usize, wanted: FetchPartition) {
+        let request = self.request.as_mut().expect("a request is waiting");
+        let reader = &mut self.readers[index];
+        if std::mem::replace(&mut reader.named, (self.number, request.received)).0 == self.number {
+            // A partition that is named twice is answered once.
+            return;
+        }
+        request.opening += usize::from(matches!(reader.state, ReaderState::Opening(_)));
+        request.reading += usize::from(matches!(reader.state, ReaderState::Reading(..)));
+        reader.slot = self.slots.len();
+        self.active.push(reader.slot);
+        self.slots.push(Slot {
+            reader: index,
+            offset: wanted.offset,
+            leader_epoch: wanted.leader_epoch,
+            max_bytes: at_least_one(wanted.max_bytes),
+            ..Slot::default()
+        });
+    }
+
+    /// Ends the rest of the changed partitions that the request or its session wants.
+    fn activate_changed(&mut self, task: &Waker) {
+        self.changes.take(task, &mut self.changed);
+        while let Some(index) = self.changed.pop() {
+            let reader = &self.readers[index];
+            if reader.named.0 == self.number {
+                if std::mem::take(&mut self.slots[reader.slot].is_resting) {
+                    self.active.push(reader.slot);
+                }
+            } else if let Some(wanted) = self.session.as_ref().and_then(|session| session.wanted_of(&reader.key)) {
+                self.add_slot(index, wanted);
+            }
+        }
+        // The first partition changes with each request, so that the limits starve none.
+        self.active.sort_unstable_by_key(|slot| self.slots[*slot].reader);
+        let first = self.number % self.active.len().max(1) as u64;
+        self.active.rotate_left(first as usize);
     }
 
     /// Continues the work that answers have left out, because it may hold a turn to read from storage. If others lack
@@ -287,19 +340,24 @@ impl Fetching {
         self.readers.retain(|one| now < one.named.1 + UNUSED_LIFETIME && !matches!(one.state, ReaderState::Closed));
         self.by_key = self.readers.iter().enumerate().map(|(index, reader)| (reader.key.clone(), index)).collect();
         self.prune_at = (now + UNUSED_LIFETIME, 2 * self.readers.len() + 64);
+        // The indexes have changed, so each reader gets a new waker, and is visited again.
+        self.changes = Changes::default();
+        self.changed.clear();
+        self.readers.iter_mut().enumerate().for_each(|(index, reader)| reader.waker = self.changes.waker_for(index));
+        self.rest.0 = now;
     }
 
     /// Works on the request, and is ready when it should be answered.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let request = self.request.as_mut().expect("a request is waiting");
         loop {
+            self.activate_changed(cx.waker());
+            let request = self.request.as_mut().expect("a request is waiting");
             request.pass = Pass::default();
-            // The first partition changes with each request, so that the limits starve none.
-            let first = (self.number % self.slots.len().max(1) as u64) as usize;
-            let (front, back) = self.slots.split_at_mut(first);
-            for slot in back.iter_mut().chain(front) {
+            self.active.retain(|index| {
+                let slot = &mut self.slots[*index];
                 self.readers[slot.reader].advance(slot, request, cx);
-            }
+                !slot.is_resting
+            });
             if request.pass.has_progressed && request.pass.has_deferred {
                 continue;
             }
@@ -321,6 +379,14 @@ impl Fetching {
         let shard = self.slots.iter().filter(|slot| slot.bytes > 0).max_by_key(|slot| slot.bytes).and_then(|slot| {
             if let ReaderState::Idle(open) = &self.readers[slot.reader].state { Some(open.shard) } else { None }
         });
+        if let Some(session) = &self.session {
+            // A client that does not move on must get the same batches again.
+            let unsettled = self.slots.iter().filter(|slot| !slot.is_resting || !slot.memory.is_empty());
+            self.changed.extend(unsettled.map(|slot| slot.reader));
+            if session.is_incremental {
+                self.slots.sort_by_key(|slot| &self.readers[slot.reader].key.topic);
+            }
+        }
         let answers = self.slots.iter_mut().map(|slot| PartitionAnswer {
             key: &self.readers[slot.reader].key,
             offsets: self.readers[slot.reader].offsets,
@@ -332,6 +398,7 @@ impl Fetching {
         let answers = answers.filter(|answer| self.session.as_mut().is_none_or(|session| session.tell(answer)));
         let parts = encode(head, answers.collect(), request.isolation, request.cx.version);
         self.slots.clear();
+        self.active.clear();
         self.has_answered_with_messages |= request.bytes > 0;
         (parts, request.bytes, shard)
     }
@@ -403,7 +470,7 @@ impl Reader {
                         (opened.map_or_else(failed, ReaderState::Idle), Poll::Ready(()))
                     }
                 },
-                ReaderState::Idle(open) => self.read(open, slot, request, cx),
+                ReaderState::Idle(open) => self.read(open, slot, request),
                 ReaderState::Reading(fetch, mut reading) => match reading.as_mut().poll(cx) {
                     Poll::Pending => (ReaderState::Reading(fetch, reading), Poll::Pending),
                     Poll::Ready((open, result)) => {
@@ -439,13 +506,7 @@ impl Reader {
     }
 
     /// Takes a finished read, begins one, or waits for messages.
-    fn read(
-        &mut self,
-        mut open: Box<OpenLog>,
-        slot: &mut Slot,
-        request: &mut Request,
-        cx: &mut Context<'_>,
-    ) -> (ReaderState, Poll<()>) {
+    fn read(&mut self, mut open: Box<OpenLog>, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
         // A partition that was closed may be open here again, and if not, opening it finds its owner.
         let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
         self.offsets = Some(offsets);
@@ -470,7 +531,8 @@ impl Reader {
             return (ReaderState::Idle(open), Poll::Pending);
         }
         // This also waits while a dispatch rate is exceeded.
-        if open.log.poll_beyond(offset, request.isolation, cx).is_pending() {
+        if open.log.poll_beyond(offset, request.isolation, &mut Context::from_waker(&self.waker)).is_pending() {
+            slot.is_resting = true;
             return (ReaderState::Idle(open), Poll::Pending);
         }
         let estimate = open.partition.read_bytes.load(Relaxed).max(open.joining_bytes);

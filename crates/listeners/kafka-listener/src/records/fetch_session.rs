@@ -8,7 +8,7 @@ use broker::api::{Charge, LogOffsets, NO_TENANT, Purpose};
 use runtime::random;
 
 use super::fetch_response::PartitionAnswer;
-use super::partition::TopicKey;
+use super::partition::{PartitionKey, TopicKey};
 use super::requests::{FetchPartition, FetchRequest};
 use crate::{Code, Cx};
 
@@ -27,7 +27,8 @@ pub(super) struct Session {
     pub(super) id: i32,
     next_epoch: i32,
     version: i16,
-    is_incremental: bool,
+    pub(super) is_incremental: bool,
+    pub(super) partitions: usize,
     topics: BTreeMap<TopicKey, BTreeMap<i32, Followed>>,
     memory: Charge,
 }
@@ -38,8 +39,8 @@ struct Followed {
     told: Option<LogOffsets>,
 }
 
-/// Applies a request to the session of its connection, and fills in the partitions that an incremental one leaves out.
-pub(super) fn expand(slot: &mut Option<Session>, cx: &Cx, request: &mut FetchRequest) -> Result<(), Code> {
+/// Applies a request to the session of its connection.
+pub(super) fn apply(slot: &mut Option<Session>, cx: &Cx, request: &FetchRequest) -> Result<(), Code> {
     let mut session = match (request.session_epoch, slot.take().filter(|session| session.id == request.session_id)) {
         (SESSIONLESS, _) => return Ok(()),
         (OPENING, _) => Session::new(cx),
@@ -49,10 +50,8 @@ pub(super) fn expand(slot: &mut Option<Session>, cx: &Cx, request: &mut FetchReq
         (_, Some(session)) => Session { is_incremental: true, ..session },
     };
     let fits = session.update(request);
-    match (session.is_incremental, fits) {
-        (true, true) => request.topics = session.wanted(),
-        (true, false) => return Err(Code::FetchSessionIdNotFound),
-        (false, _) => {}
+    if session.is_incremental && !fits {
+        return Err(Code::FetchSessionIdNotFound);
     }
     *slot = Some(session).filter(|session| fits && !session.topics.is_empty());
     Ok(())
@@ -63,7 +62,15 @@ impl Session {
         // A client can name any tenant, so none is charged. It does not matter much who goes without a session.
         let memory = cx.broker().memory().account(NO_TENANT, Purpose::Deliveries).empty_charge();
         let id = (random::value::<i32>() & i32::MAX).max(1);
-        Session { id, next_epoch: OPENING, version: cx.version, is_incremental: false, topics: BTreeMap::new(), memory }
+        Session {
+            id,
+            next_epoch: OPENING,
+            version: cx.version,
+            is_incremental: false,
+            partitions: 0,
+            topics: BTreeMap::new(),
+            memory,
+        }
     }
 
     /// Returns whether the client must get this part of an answer, and notes that it has.
@@ -96,10 +103,10 @@ impl Session {
             }
         }
         self.topics.retain(|_, partitions| !partitions.is_empty());
-        let partitions = self.topics.values().map(BTreeMap::len).sum::<usize>();
-        let bytes = self.topics.len() * TOPIC_BYTES + partitions * PARTITION_BYTES;
+        self.partitions = self.topics.values().map(BTreeMap::len).sum::<usize>();
+        let bytes = self.topics.len() * TOPIC_BYTES + self.partitions * PARTITION_BYTES;
         bytes == self.memory.amount()
-            || partitions <= MAX_PARTITIONS && bytes <= self.room() && self.memory.try_resize(bytes).is_ok()
+            || self.partitions <= MAX_PARTITIONS && bytes <= self.room() && self.memory.try_resize(bytes).is_ok()
     }
 
     /// Sessions only save traffic, so together they take at most a quarter of what their account could.
@@ -108,7 +115,11 @@ impl Session {
         self.memory.amount() + ((used + room) / 4).saturating_sub(used)
     }
 
-    fn wanted(&self) -> Vec<(TopicKey, Vec<FetchPartition>)> {
+    pub(super) fn wanted_of(&self, key: &PartitionKey) -> Option<FetchPartition> {
+        Some(self.topics.get(&key.topic)?.get(&key.index)?.wanted)
+    }
+
+    pub(super) fn wanted(&self) -> Vec<(TopicKey, Vec<FetchPartition>)> {
         let topics = self.topics.iter();
         topics.map(|(key, partitions)| (key.clone(), partitions.values().map(|one| one.wanted).collect())).collect()
     }

@@ -30,6 +30,11 @@ impl Shared {
         (2 * self.entry_limit_bytes()).max(self.expanded(usize::MAX) / 2 * 3)
     }
 
+    /// One for each core, as far as the memory for consumers could hold the largest batch of each.
+    pub(super) fn concurrent_conversions(&self) -> usize {
+        runtime::cores().min(self.broker.config().max_outbound_bytes / self.entry_limit_bytes().max(1))
+    }
+
     fn expanded(&self, batch_bytes: usize) -> usize {
         // The metadata of a record takes more room in Pulsar's format.
         let affordable = self.largest_produce_bytes() / 8 * 9;
