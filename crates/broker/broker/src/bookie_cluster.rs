@@ -89,6 +89,16 @@ impl BookieCluster {
         self.storage.ledgers.cluster_size()
     }
 
+    /// Returns the bookies that take this broker's messages now, without a request. A standalone lists none.
+    pub fn writable(&self) -> Vec<BookieId> {
+        self.storage.ledgers.bookies().writable()
+    }
+
+    /// Returns the rack of the bookies on a host, without a request.
+    pub fn rack_of(&self, host: &str) -> Option<String> {
+        self.storage.ledgers.bookies().rack_of(host)
+    }
+
     /// Whether enough bookies accept messages, as far as this broker knows.
     pub fn is_writable(&self) -> bool {
         self.storage.ledgers.check_writable(self.storage.ledgers.quorums()).is_ok()

@@ -352,7 +352,6 @@ impl KafkaKeys {
             max_idle: positive_ms(self.max_idle_ms),
             max_queued_requests: self.max_queued_requests.0 as usize,
             request_timeout: ms(self.request_timeout_ms.0),
-            ack_quorum: services.storage.ledgers.quorums().ack() as u32,
             default_retention: RetentionPolicies {
                 retention_time_in_minutes: serving.default_retention_time_in_minutes,
                 retention_size_in_mb: serving.default_retention_size_in_mb,

@@ -27,6 +27,7 @@ use crate::admin::operation;
 use crate::area::serve_async;
 use crate::context::DESCRIBE;
 use crate::topic_config::Configs;
+use crate::topology::{Replicas, Topology};
 use crate::{
     Api, Area, Call, Code, ConnectionState, Cx, Node, Refusal, Reply, Settings, Shared, Topic, api, names, text,
 };
@@ -39,6 +40,9 @@ const MAX_DESCRIBED_PARTITIONS: i32 = 100_000;
 
 /// The endpoint type of DescribeCluster that asks for brokers rather than controllers.
 const BROKER_ENDPOINTS: i8 = 1;
+
+/// The feature from which tools derive the version of Kafka. Level 25 is that of 4.0.
+const METADATA_VERSION: (&str, i16) = ("metadata.version", 25);
 
 pub(crate) struct Discovery;
 
@@ -63,6 +67,8 @@ impl Area for Discovery {
         api!(DescribeCluster, 0..=2, describe_cluster),
     ];
 
+    const FEATURES: &'static [(&'static str, i16)] = &[METADATA_VERSION];
+
     fn new(_: &Settings) -> Discovery {
         Discovery
     }
@@ -77,14 +83,15 @@ fn api_versions(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
         state.areas.discovery = Listed::AlsoDeparted;
     }
     let (mut response, features) = (api_keys(&state.shared), &state.shared.offered.features);
-    if call.version >= 3 && !features.is_empty() {
+    if call.version >= 3 {
         // Clients take the features from the answer with the highest epoch.
         let is_upgraded = state.shared.nodes.all_know_epochs();
         response.finalized_features_epoch = 1 + i64::from(is_upgraded);
         for &(name, level) in features {
             let supported = SupportedFeatureKey::default().with_name(name.into()).with_max_version(level);
             // Clients that ask with version 3 cannot parse a minimum of 0.
-            response.supported_features.push(supported.with_min_version(i16::from(call.version < 4)));
+            let lowest = if name == METADATA_VERSION.0 { level } else { i16::from(call.version < 4) };
+            response.supported_features.push(supported.with_min_version(lowest));
             if name == crate::transactions::FEATURE && !is_upgraded {
                 continue;
             }
@@ -135,8 +142,11 @@ async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> Metad
     };
     let mut seen = HashSet::default();
     wanted.retain(|topic| seen.insert(topic.name.clone().ok_or(topic.topic_id)));
+    let topology = Topology::of(&cx).await;
     for some in wanted.chunks(CONCURRENT_LOOKUPS) {
-        response.topics.extend(join_all(some.iter().map(|topic| describe_topic(&cx, &request, topic))).await);
+        response
+            .topics
+            .extend(join_all(some.iter().map(|topic| describe_topic(&cx, &topology, &request, topic))).await);
     }
     if is_listing {
         let is_gone = |code| [Code::UnknownTopicOrPartition.code(), Code::InvalidTopicException.code()].contains(&code);
@@ -152,7 +162,11 @@ async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> Metad
     }
     for Node { id, host, port, .. } in brokers {
         response.brokers.push(
-            MetadataResponseBroker::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(None),
+            MetadataResponseBroker::default()
+                .with_node_id(id.into())
+                .with_host(host)
+                .with_port(port)
+                .with_rack(topology.rack(id)),
         );
     }
     if request.include_cluster_authorized_operations {
@@ -176,7 +190,12 @@ async fn all_topics(cx: &Cx) -> Vec<MetadataRequestTopic> {
     }
 }
 
-async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataRequestTopic) -> MetadataResponseTopic {
+async fn describe_topic(
+    cx: &Cx,
+    topology: &Topology,
+    request: &MetadataRequest,
+    wanted: &MetadataRequestTopic,
+) -> MetadataResponseTopic {
     // Java clients send an empty name with an id.
     let name = wanted.name.as_ref().filter(|name| !name.is_empty() || wanted.topic_id.is_nil());
     let found = match name {
@@ -198,9 +217,11 @@ async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataReq
     (described.topic_id, described.is_internal) = (topic.id, topic.is_internal());
     crate::epochs::enable_for(&cx.shared, &topic.name).await;
     let count = i32::try_from(topic.partitions).unwrap_or(i32::MAX).min(MAX_DESCRIBED_PARTITIONS);
+    let factor = topology.factor_of(cx, &topic.name).await;
+    let replicas = |leader| topology.replicas(leader, factor);
     for first in (0..count).step_by(CONCURRENT_LOOKUPS) {
         let some = (first..count).take(CONCURRENT_LOOKUPS);
-        described.partitions.extend(join_all(some.map(|index| describe_partition(cx, &topic, index))).await);
+        described.partitions.extend(join_all(some.map(|index| describe_partition(cx, &topic, index, replicas))).await);
     }
     if request.include_topic_authorized_operations {
         described.topic_authorized_operations = topic_operations(cx, &topic.name).await;
@@ -238,13 +259,19 @@ async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Top
     }
 }
 
-async fn describe_partition(cx: &Cx, topic: &Topic, index: i32) -> MetadataResponsePartition {
+async fn describe_partition(
+    cx: &Cx,
+    topic: &Topic,
+    index: i32,
+    replicas: impl Fn(i32) -> Replicas,
+) -> MetadataResponsePartition {
     let described = MetadataResponsePartition::default()
         .with_partition_index(index)
         .with_leader_epoch(cx.shared.leader_epoch.get());
     match async { cx.owner(&topic.partition(index)?).await }.await {
         Ok(Node { id, .. }) => {
-            described.with_leader_id(id.into()).with_replica_nodes(vec![id.into()]).with_isr_nodes(vec![id.into()])
+            let Replicas { all, in_sync } = replicas(id);
+            described.with_leader_id(id.into()).with_replica_nodes(all).with_isr_nodes(in_sync)
         }
         Err(refusal) => {
             debug!(topic = %topic.name, index, reason = refusal.message, "a partition has no owner for Kafka clients");
@@ -291,9 +318,14 @@ async fn describe_cluster(cx: Cx, request: DescribeClusterRequest) -> DescribeCl
         let message = "this is a broker, and the cluster has no separate controllers: use --bootstrap-server";
         return response.with_error_code(Code::MismatchedEndpointType.code()).with_error_message(Some(message.into()));
     }
+    let topology = Topology::of(&cx).await;
     for Node { id, host, port, .. } in cx.shared.nodes.all(&cx.client.listener).await {
         response.brokers.push(
-            DescribeClusterBroker::default().with_broker_id(id.into()).with_host(host).with_port(port).with_rack(None),
+            DescribeClusterBroker::default()
+                .with_broker_id(id.into())
+                .with_host(host)
+                .with_port(port)
+                .with_rack(topology.rack(id)),
         );
     }
     if request.include_cluster_authorized_operations {

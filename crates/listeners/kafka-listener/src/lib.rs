@@ -61,6 +61,7 @@ mod settings;
 mod share_groups;
 mod stored;
 mod topic_config;
+mod topology;
 mod transactions;
 mod wire;
 

@@ -151,7 +151,7 @@ impl Nodes {
 
 /// Derives the node id from the broker id, so that it survives restarts. It stays below 2^30 because Java clients use
 /// `i32::MAX - id` for their connection to a coordinator.
-fn node_id(broker_id: &str) -> i32 {
+pub(crate) fn node_id(broker_id: &str) -> i32 {
     let hash = ring::digest::digest(&ring::digest::SHA256, broker_id.as_bytes());
     hash.as_ref().iter().take(4).fold(0, |id, byte| id << 8 | i32::from(*byte)) & 0x3fff_ffff
 }

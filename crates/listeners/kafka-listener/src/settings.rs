@@ -32,8 +32,6 @@ pub struct Settings {
     /// The most unanswered requests of one connection.
     pub max_queued_requests: usize,
     pub request_timeout: Duration,
-    /// The number of bookies that confirm a write, unless a policy says otherwise.
-    pub ack_quorum: u32,
     /// The retention of topics without a policy.
     pub default_retention: RetentionPolicies,
     pub records: RecordSettings,

@@ -116,6 +116,16 @@ pub trait Bookies: Send + Sync {
         false
     }
 
+    /// The bookies that are registered as writable and that respond. It is empty if they do not register.
+    fn writable(&self) -> Vec<BookieId> {
+        Vec::new()
+    }
+
+    /// The rack that an operator has given to the bookies of a host.
+    fn rack_of(&self, _host: &str) -> Option<String> {
+        None
+    }
+
     /// The number of bookies in the cluster, counting those that are down.
     fn members(&self) -> usize {
         1

@@ -221,6 +221,14 @@ impl Bookies for RegisteredBookies {
         self.directory.max_lag_bytes.is_some()
     }
 
+    fn writable(&self) -> Vec<BookieId> {
+        self.registered().writable.difference(&self.unresponsive()).cloned().collect()
+    }
+
+    fn rack_of(&self, host: &str) -> Option<String> {
+        Some(self.directory.state.lock().known.rack_map().of_host(host)?.rack().to_owned())
+    }
+
     fn members(&self) -> usize {
         self.directory.state.lock().members
     }

@@ -528,7 +528,7 @@ impl Ledgers {
         &self.store
     }
 
-    pub(crate) fn bookies(&self) -> &dyn Bookies {
+    pub fn bookies(&self) -> &dyn Bookies {
         &*self.bookies
     }
 

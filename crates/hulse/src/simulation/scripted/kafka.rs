@@ -1,6 +1,8 @@
 //! What a topic of Kafka clients keeps: retention and compaction, also through crashes and without clients.
 
+mod fetch_sessions;
 mod old_records;
+mod replicas;
 
 use client::{ProducerAccessMode, ProducerOptions, ReaderOptions};
 use kafka_protocol::ResponseError::{InvalidConfig, InvalidTimestamp, OffsetOutOfRange, PolicyViolation};

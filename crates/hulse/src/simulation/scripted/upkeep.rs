@@ -215,7 +215,7 @@ fn min_insync_replicas_raises_the_ack_quorum_as_far_as_there_are_nodes() {
             let create = async |server: &Server| {
                 let mut kafka = server.kafka().await;
                 kafka.create("t", &format!("min.insync.replicas={wanted}")).await;
-                assert_eq!(kafka.config("t", "min.insync.replicas").await, quorum.to_string());
+                assert_eq!(kafka.config("t", "min.insync.replicas").await, wanted.to_string());
             };
             let (producer, _) = with_a_slow_replica("--kafka", create).await;
             let took = time_of(producer.publish(texts(1, 100_000))).await;
@@ -232,7 +232,7 @@ fn the_only_node_warns_that_it_cannot_meet_min_insync_replicas() {
         let [node] = nodes("--kafka").await;
         let mut kafka = node.kafka().await;
         kafka.create("t", "min.insync.replicas=2").await;
-        assert_eq!(kafka.config("t", "min.insync.replicas").await, "1");
+        assert_eq!(kafka.config("t", "min.insync.replicas").await, "2");
         assert!(is_logged("min.insync.replicas exceeds the number of bookies"));
     });
 }

@@ -31,6 +31,7 @@ use crate::topic_config::{
     self, CLEANUP_POLICY, Configs, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS, RETENTION_BYTES,
     RETENTION_MS, TOPIC_CONFIGS, define, items,
 };
+use crate::topology::replication_factor;
 use crate::{Code, Cx, Refusal, stored, text};
 
 // Kafka's numbers for the types of resources.
@@ -175,7 +176,9 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
             if topic.is_internal() {
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
             }
-            if let Some(persistence) = &policies.persistence {
+            if let Some(persistence) = &policies.persistence
+                && !topic.log.configs.contains_key(MIN_INSYNC_REPLICAS)
+            {
                 let quorum = ack_quorum(cx, &topic.log.configs, persistence);
                 override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
             }
@@ -224,9 +227,14 @@ async fn of_topic(
     if !configs.contains_key(MAX_MESSAGE_BYTES) {
         override_value(&mut described, MAX_MESSAGE_BYTES, cx.broker().config().max_message_bytes.to_string());
     }
-    let quorum = ack_quorum(cx, configs, &cx.broker().bookie_cluster().default_persistence());
-    override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
+    if !configs.contains_key(MIN_INSYNC_REPLICAS) {
+        override_value(&mut described, MIN_INSYNC_REPLICAS, default_ack_quorum(cx).to_string());
+    }
     Ok(described)
+}
+
+fn default_ack_quorum(cx: &Cx) -> usize {
+    ack_quorum(cx, &Configs::new(), &cx.broker().bookie_cluster().default_persistence())
 }
 
 /// Returns the ack quorum of a topic with these configs and this persistence policy.
@@ -295,7 +303,7 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
     let configs = [
         ("auto.create.topics.enable", Kind::Boolean, broker.allow_auto_topic_creation.to_string()),
         ("broker.id", int, id.to_string()),
-        ("default.replication.factor", int, "1".to_owned()),
+        ("default.replication.factor", int, replication_factor(cx, None).to_string()),
         ("delete.topic.enable", Kind::Boolean, "true".to_owned()),
         ("group.initial.rebalance.delay.ms", int, groups.initial_rebalance_delay.as_millis().to_string()),
         ("group.max.session.timeout.ms", int, groups.max_session_timeout.as_millis().to_string()),
@@ -305,7 +313,7 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
         ("log.retention.bytes", long, retention_bytes.to_string()),
         ("log.retention.ms", long, retention_ms.to_string()),
         ("message.max.bytes", int, broker.max_message_bytes.to_string()),
-        (MIN_INSYNC_REPLICAS, int, settings.ack_quorum.to_string()),
+        (MIN_INSYNC_REPLICAS, int, default_ack_quorum(cx).to_string()),
         ("node.id", int, id.to_string()),
         ("num.partitions", int, broker.default_num_partitions.max(1).to_string()),
         ("offset.metadata.max.bytes", int, groups.max_metadata_bytes.to_string()),

@@ -1,4 +1,4 @@
-//! The requests about the replicas of partitions. A partition has one, its owner, and the load manager places it.
+//! The requests about the replicas of partitions. Only the leader serves a partition, and the load manager chooses it.
 
 use kafka_protocol::messages::alter_partition_reassignments_response::{
     ReassignablePartitionResponse, ReassignableTopicResponse,
@@ -14,6 +14,7 @@ use kafka_protocol::messages::{
 };
 
 use super::{outcome, remove_repeated};
+use crate::topology::Topology;
 use crate::{Code, Cx, Node, Refusal, text};
 
 /// The name under which the bookies appear as a log directory.
@@ -89,14 +90,17 @@ pub(super) async fn reassign(
 ) -> AlterPartitionReassignmentsResponse {
     let mut response = AlterPartitionReassignmentsResponse::default().with_error_message(None);
     response.allow_replication_factor_change = request.allow_replication_factor_change;
+    let topology = Topology::of(&cx).await;
     for wanted in request.topics {
         let topic = cx.topic(&wanted.name).await;
         let mut of_topic = ReassignableTopicResponse::default().with_name(wanted.name);
         for partition in wanted.partitions {
             let checked = async {
-                let Node { id, .. } = cx.owner(&topic.clone()?.partition(partition.partition_index)?).await?;
+                let topic = topic.clone()?;
+                let Node { id, .. } = cx.owner(&topic.partition(partition.partition_index)?).await?;
+                let present = topology.replicas(id, topology.factor_of(&cx, &topic.name).await).all;
                 match partition.replicas.as_deref() {
-                    Some([only]) if only.0 == id => Ok(()),
+                    Some(wanted) if *wanted == *present || *wanted == present[..1] => Ok(()),
                     Some(_) => Err(Refusal::new(
                         Code::InvalidReplicaAssignment,
                         "partitions move with their bundle: use `hulse admin namespaces unload`",

@@ -21,6 +21,7 @@ use super::{invalid_request, outcome, remove_repeated, to_completion};
 use crate::area::serve_async;
 use crate::context::DESCRIBE;
 use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
+use crate::topology::Topology;
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply, Topic, names, text};
 
 const DENIED: Code = Code::TopicAuthorizationFailed;
@@ -95,6 +96,7 @@ async fn create_one(
     }
     topic_config::check_change(&Configs::new(), &configs)?;
     let described = configs::of_new_topic(cx, &name, &configs).await?;
+    let factor = Topology::of(cx).await.factor_of(cx, &name).await;
     if !validates_only {
         configs::warn_of_missing_replicas(cx, &name, &configs).await;
         let shared = Arc::clone(&cx.shared);
@@ -103,7 +105,7 @@ async fn create_one(
     let config = |Described { name, value, source, .. }| {
         CreatableTopicConfigs::default().with_name(text(name)).with_value(Some(text(value))).with_config_source(source)
     };
-    (result.num_partitions, result.replication_factor) = (partitions as i32, 1);
+    (result.num_partitions, result.replication_factor) = (partitions as i32, factor as i16);
     result.configs = Some(described.into_iter().map(config).collect());
     Ok(())
 }

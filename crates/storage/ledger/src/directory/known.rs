@@ -124,6 +124,10 @@ impl KnownBookies {
         &self.listing
     }
 
+    pub(super) fn rack_map(&self) -> &RackMap {
+        self.racks.current()
+    }
+
     pub(super) fn racks_changed(&mut self, map: RackMap) {
         self.racks.replace(map);
     }
