@@ -85,6 +85,12 @@ class Broker(Server):
     def command(self, **changed):
         return self.command_line(["broker"], self.settings | changed)
 
+    def start(self, wait=True):
+        super().start(wait)
+        if wait:
+            self.wait_while_starting()
+        return self
+
     def owner(self, topic):
         """The binary protocol's address of the broker that serves the topic, by this one's account."""
         return self.get(f"/lookup/v2/topic/persistent/public/default/{topic}")["brokerUrl"]

@@ -111,6 +111,11 @@ class Server:
             self.ready_seconds = time.monotonic() - self.started
         return self
 
+    def wait_while_starting(self):
+        """Lets a healthy broker become one that is given bundles. It gives up, because tests also cut brokers off."""
+        deadline = time.monotonic() + 3
+        until(lambda: time.monotonic() > deadline or self.call("GET", "/status.html?state=serving")[0] != 503)
+
     def refused(self, **changed):
         """What a start with these settings says when it ends by itself."""
         done = subprocess.run(self.command(**changed), capture_output=True, text=True, timeout=60)

@@ -12,7 +12,6 @@ mod stores;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use admin::Sample;
@@ -40,6 +39,7 @@ use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
 use crate::frontend::{self, BookieMetrics, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
+use crate::lifecycle::Replicas;
 use crate::lifecycle::arrival::{Arrival, Witness};
 use crate::lifecycle::departure::Departure;
 use crate::listeners;
@@ -100,8 +100,7 @@ pub(crate) struct Config {
 pub(crate) struct InNode {
     pub(crate) cluster: String,
     pub(crate) bookie: LocalBookie,
-    /// Whether the node has copied what it had missed before its start.
-    pub(crate) is_caught_up: Arc<AtomicBool>,
+    pub(crate) replicas: Replicas,
     pub(crate) narrowing: Narrowing,
     /// Whether a clean stop tells auto-recovery to expect this node back.
     pub(crate) announces_restarts: bool,
@@ -250,7 +249,7 @@ pub(crate) async fn serve(
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
-        is_caught_up: node.map(|node| node.is_caught_up.clone()),
+        replicas: node.map(|node| node.replicas.clone()),
         monitor: node.map(|node| node.monitor.clone()),
         bookie_metrics: node.map(|node| node.bookie_metrics.clone()),
         runtime: config.runtime(),

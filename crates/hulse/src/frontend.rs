@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use authentication::{Authenticator, BadSettings};
@@ -32,6 +31,7 @@ use tracing::warn;
 
 use crate::functions::{self, FunctionsConfig};
 use crate::http_api::{self, HttpApi, WebSockets};
+use crate::lifecycle::{self, Replicas};
 use crate::listeners::{
     Binding, BoundListeners, CheckedListeners, ListenError, ListenerError, Listeners, RunningListeners, Services,
     listen_at, listen_extra,
@@ -116,8 +116,8 @@ pub(crate) struct Deployment {
     pub(crate) bookies: Vec<String>,
     /// The bookie in this process.
     pub(crate) own_bookie: Option<String>,
-    /// Whether a node has copied what it had missed before its start.
-    pub(crate) is_caught_up: Option<Arc<AtomicBool>>,
+    /// Only a node has them.
+    pub(crate) replicas: Option<Replicas>,
     /// The monitor of a node, which its bookie has started.
     pub(crate) monitor: Option<Arc<Monitor>>,
     pub(crate) bookie_metrics: Option<BookieMetrics>,
@@ -390,7 +390,7 @@ impl Frontend {
         };
         let protocols = ports.protocols.serve(&services).await?;
         let protocol_samples = protocols.samples_source();
-        let stage = crate::lifecycle::serve(&network, monitor.clone(), deployment.is_caught_up.clone());
+        let stage = lifecycle::serve(&network, deployment.replicas.clone());
         let inspections = network.serve_inspections().into_iter().chain(stage).collect();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),

@@ -116,7 +116,7 @@ impl HttpApi {
             configuration_url: deployment.configuration_url.clone(),
             bookies: deployment.bookies.clone(),
             runtime: [&deployment.runtime, deployment.functions.runtime(), &deployment.tracing.runtime].concat(),
-            is_caught_up: deployment.is_caught_up.clone(),
+            is_caught_up: deployment.replicas.as_ref().map(|replicas| replicas.is_caught_up.clone()),
             stop: deployment.stop,
             is_secret: Some(hulse_config::is_secret),
         };

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use broker::{Lifecycle, Stage};
 use bytes::Bytes;
-use conditions::{Monitor, list};
 use network::{Listener, Network};
 use peers::{Offer, Service};
 
@@ -29,23 +28,31 @@ const SERVICE: Service = Service { name: "lifecycle", ..peers::PULSAR };
 /// next handover.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 
-/// Answers the other brokers. Only a node has `is_caught_up`. Returns `None` on a standalone.
-pub(crate) fn serve(
-    network: &Network,
-    monitor: Arc<Monitor>,
-    is_caught_up: Option<Arc<AtomicBool>>,
-) -> Option<Listener> {
+/// A busy node always lacks a few entries. This is also the limit of the condition for a lagging replica.
+const MAX_MISSING_BYTES: u64 = 1 << 20;
+
+/// What a node knows about its own replicas.
+#[derive(Clone)]
+pub(crate) struct Replicas {
+    /// Whether it has copied what it had missed before its start.
+    pub(crate) is_caught_up: Arc<AtomicBool>,
+    pub(crate) missing_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
+}
+
+/// Answers the other brokers. Returns `None` on a standalone.
+pub(crate) fn serve(network: &Network, replicas: Option<Replicas>) -> Option<Listener> {
     let lifecycle = network.broker().lifecycle().clone();
     Listener::serve_calls(network, &SERVICE, Offer::default(), move |_| {
-        ready(Ok(Bytes::from(why_no_substitute(&lifecycle, &monitor, is_caught_up.as_deref()).unwrap_or_default())))
+        ready(Ok(Bytes::from(why_no_substitute(&lifecycle, replicas.as_ref()).unwrap_or_default())))
     })
 }
 
-fn why_no_substitute(lifecycle: &Lifecycle, monitor: &Monitor, is_caught_up: Option<&AtomicBool>) -> Option<String> {
+fn why_no_substitute(lifecycle: &Lifecycle, replicas: Option<&Replicas>) -> Option<String> {
     if let Some(why) = lifecycle.why_not_ready() {
         return Some(why);
     }
-    if is_caught_up.is_some_and(|flag| !flag.load(Ordering::Relaxed)) || monitor.latest().count(&list::REPLICA_LAG) > 0
+    if replicas
+        .is_some_and(|own| !own.is_caught_up.load(Ordering::Relaxed) || (own.missing_bytes)() > MAX_MISSING_BYTES)
     {
         return Some("is copying the entries that it has missed".to_owned());
     }

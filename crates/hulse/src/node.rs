@@ -40,6 +40,7 @@ use tokio::sync::oneshot;
 use self::settings::Settings;
 pub(crate) use self::settings::check;
 use crate::bookie_access::InProcess;
+use crate::lifecycle::Replicas;
 use crate::logging::{self, Console};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
@@ -335,6 +336,8 @@ async fn serve_broker(
     let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
     let of_storage = samples::own_bookie(storage, disks);
     let caught_up = is_caught_up.clone();
+    let own_gaps = gaps.clone();
+    let missing_bytes = Arc::new(move || own_gaps.missing_bytes.load(Ordering::Relaxed));
     let samples = move || {
         let mut all = of_storage();
         all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
@@ -351,7 +354,7 @@ async fn serve_broker(
             metrics.write(page, |name| SHARED_METRICS.iter().any(|start| name.starts_with(start)));
         }),
         bookie: LocalBookie { id, access },
-        is_caught_up,
+        replicas: Replicas { is_caught_up, missing_bytes },
         narrowing: settings.narrowing,
         announces_restarts: !settings.has_own_recovery_delay,
         samples: Arc::new(samples),

@@ -197,7 +197,7 @@ impl Running {
             metadata_url,
             bookies: vec![BOOKIE.to_owned()],
             own_bookie: Some(BOOKIE.to_owned()),
-            is_caught_up: None,
+            replicas: None,
             monitor: None,
             bookie_metrics: None,
             runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),

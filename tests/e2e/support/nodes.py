@@ -39,6 +39,7 @@ class Node(Server):
             self.process = subprocess.Popen(self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         if wait:
             until(self.healthy, 120, "the health check")
+            self.wait_while_starting()
         return self
 
     @contextlib.contextmanager

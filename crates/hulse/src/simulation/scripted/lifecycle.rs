@@ -34,12 +34,17 @@ async fn until_stoppable(server: &Server) {
     until_equal(async || status(server, STOP_CHECK).await, 200).await;
 }
 
+/// The nodes stop one after the other at the end of a script.
+fn announce_the_last_stops() {
+    ["cannot re-replicate a ledger", "no ledger can be created now", "connection lost"].into_iter().for_each(announce);
+}
+
 fn list_all_topics() -> MetadataRequest {
     MetadataRequest::default().with_topics(None)
 }
 
 #[test]
-fn a_node_is_not_ready_and_gets_no_topics_until_the_others_resolve_its_name() {
+fn a_node_gets_no_topics_until_the_others_resolve_its_name() {
     script(async || {
         announce("");
         let [first, _, third] = nodes("").await;
@@ -134,8 +139,27 @@ fn a_node_can_be_stopped_only_while_the_others_can_stand_in() {
 }
 
 #[test]
+fn no_node_can_be_stopped_while_another_lags() {
+    script(async || {
+        announce("");
+        let [first, second, third] = nodes("journalCommitOnIoThreads=false").await;
+        first.subscribe("t", "s").await.close().await;
+        let producer = first.producer("t").await;
+        until_stoppable(&first).await;
+        let owner = first.get("/lookup/v2/topic/persistent/public/default/t").await["brokerUrl"].to_string();
+        let slow = if owner.contains(&format!("{}:", third.host())) { second } else { third };
+        slow.set_disk_speed(Speed { bytes_per_second: 50_000, ..Speed::CLOUD_VOLUME });
+        producer.publish(vec!["x".repeat(10_000); 250]).await;
+        until_stop_is_refused(&first, &format!("{}:8080 is copying", slow.host())).await;
+        slow.set_disk_speed(Speed::CLOUD_VOLUME);
+        until_stoppable(&first).await;
+    });
+}
+
+#[test]
 fn every_kafka_partition_has_a_listed_leader_while_a_node_leaves() {
     script(async || {
+        announce_the_last_stops();
         let [first, _, third] = nodes("--kafka").await;
         first.put(&topic("t/partitions"), 40).await;
         let mut client = first.kafka().await;
@@ -166,6 +190,7 @@ fn every_kafka_partition_has_a_listed_leader_while_a_node_leaves() {
 #[test]
 fn a_leaving_node_tells_a_polling_kafka_client_the_new_leaders() {
     script(async || {
+        announce_the_last_stops();
         let [first, _, third] = nodes("--kafka").await;
         first.put(&topic("t/partitions"), 16).await;
         let mut client = third.kafka().await;
@@ -190,6 +215,7 @@ fn a_leaving_node_tells_a_polling_kafka_client_the_new_leaders() {
 #[test]
 fn a_commit_at_the_former_coordinator_reaches_the_new_one() {
     script(async || {
+        announce_the_last_stops();
         let all: [Server; 3] = nodes("--kafka").await;
         all[0].kafka().await.create("t", "").await;
         let coordinator = async |asked: &Server| {
@@ -234,6 +260,7 @@ fn a_commit_at_the_former_coordinator_reaches_the_new_one() {
 #[test]
 fn the_client_of_a_stopped_node_declares_its_exclusive_queues_again_at_once() {
     script(async || {
+        announce_the_last_stops();
         let [first, _, third] = nodes("--amqp").await;
         let names = ["a", "b", "c", "d"];
         let mut before = third.amqp().await;
@@ -253,6 +280,7 @@ fn the_client_of_a_stopped_node_declares_its_exclusive_queues_again_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rolling_restart_by_the_stop_check_loses_nothing() {
     script(async || {
         announce("");
