@@ -110,6 +110,7 @@ pub(crate) struct InNode {
     pub(crate) etcd: Arc<EtcdForecast>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) bookie_metrics: BookieMetrics,
+    pub(crate) bookie_settings: Vec<(&'static str, String)>,
     pub(crate) samples: Arc<dyn Fn() -> Vec<Sample> + Send + Sync>,
 }
 
@@ -251,6 +252,7 @@ pub(crate) async fn serve(
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
         replicas: node.map(|node| node.replicas.clone()),
         monitor: node.map(|node| node.monitor.clone()),
+        bookie_settings: node.map(|node| node.bookie_settings.clone()).unwrap_or_default(),
         bookie_metrics: node.map(|node| node.bookie_metrics.clone()),
         runtime: config.runtime(),
     };

@@ -121,6 +121,8 @@ pub(crate) struct Deployment {
     /// The monitor of a node, which its bookie has started.
     pub(crate) monitor: Option<Arc<Monitor>>,
     pub(crate) bookie_metrics: Option<BookieMetrics>,
+    /// The keys of a node's bookie with their values. Secrets are hidden.
+    pub(crate) bookie_settings: Vec<(&'static str, String)>,
     /// Starts a graceful shutdown for the REST API. `None` if the process belongs to another program.
     pub(crate) stop: Option<fn()>,
     /// Every supported configuration key with its effective value.

@@ -120,7 +120,9 @@ impl HttpApi {
             stop: deployment.stop,
             is_secret: Some(hulse_config::is_secret),
         };
-        console.show_process(web_console::Process { settings: settings.runtime.clone(), samples: samples.clone() });
+        // Of two keys with one name, that of the broker is shown.
+        let all_keys = [&deployment.bookie_settings[..], &settings.runtime].concat();
+        console.show_process(web_console::Process { settings: all_keys, samples: samples.clone() });
         let of_bookie = |write| Arc::new(OwnBookie { cluster: deployment.cluster.clone(), write }) as Extension;
         let admin = Admin::new(services.network, settings, move || samples())
             .with_shares_of(limits)

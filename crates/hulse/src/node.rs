@@ -350,6 +350,7 @@ async fn serve_broker(
         banner: joining::banner(&*store, &id).await,
         etcd,
         monitor,
+        bookie_settings: settings.bookie.runtime.clone(),
         bookie_metrics: Arc::new(move |page: &mut Page| {
             metrics.write(page, |name| SHARED_METRICS.iter().any(|start| name.starts_with(start)));
         }),

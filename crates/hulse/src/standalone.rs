@@ -200,6 +200,7 @@ impl Running {
             replicas: None,
             monitor: None,
             bookie_metrics: None,
+            bookie_settings: Vec::new(),
             runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
         };
         let disks = crate::capacity::DiskForecast::of_disks(&storage.bookie, &storage.disks);

@@ -30,7 +30,7 @@ The role must be a super-user. The report has no secrets and no messages, but na
 
 Examples:
   hulse bug-report --admin-url http://node1:8080
-  kubectl exec hulse-node-0 -- hulse bug-report - > report.json")]
+  kubectl exec POD -- hulse bug-report - > report.json")]
 pub(crate) struct Args {
     /// The JSON file to create, or - for standard output [default: hulse-report-TIME.json]
     file: Option<PathBuf>,
@@ -108,10 +108,6 @@ fn hide_secrets(value: &mut Value) {
         Value::Object(fields) => {
             let changed = fields.get_mut("dynamicSettings").and_then(Value::as_object_mut).into_iter().flatten();
             changed.filter(|(key, _)| hulse_config::is_secret(key)).for_each(|(_, value)| *value = HIDDEN.into());
-            // The condition of a function gives its error, which may quote a message.
-            if fields.contains_key("fqfn") {
-                fields.remove("cause");
-            }
             fields.values_mut().for_each(hide_secrets);
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
@@ -134,7 +130,6 @@ mod tests {
                 json!({"dynamicSettings": {"aToken": "x", "b": "y"}}),
                 json!({"dynamicSettings": {"aToken": "****", "b": "y"}}),
             ),
-            (json!([{"fqfn": "f", "cause": "x"}, {"cause": "y"}]), json!([{"fqfn": "f"}, {"cause": "y"}])),
         ] {
             hide_secrets(&mut value);
             assert_eq!(value, expected);
