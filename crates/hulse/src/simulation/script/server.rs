@@ -81,6 +81,15 @@ pub(super) async fn stop_all() {
 
 /// The process and its machine.
 impl Server {
+    /// Starts a cluster of one node, on a machine with this address.
+    pub(crate) async fn first_node(host: [u8; 4], settings: &str) -> Server {
+        let store = MemoryStore::with_clock(Arc::new(clock::unix_ms));
+        let node =
+            Server::launch_at(host.into(), "node", &format!("{NODE_KEYS} {settings}"), &store, &Objects::default());
+        node.until_ready().await;
+        node
+    }
+
     /// Adds a node to the cluster of this one, on a machine with this address.
     pub(crate) async fn add_node(&self, host: [u8; 4], settings: &str) -> Server {
         let SimulatedMachine { store, objects, .. } = self.0.node.machine();
@@ -119,7 +128,7 @@ impl Server {
     async fn until_ready(&self) {
         until(async || {
             self.0.node.check().unwrap();
-            matches!(self.request("GET", "brokers/ready", &Value::Null).await, Some((200, _)))
+            matches!(self.request("GET", "/status.html", &Value::Null).await, Some((200, _)))
         })
         .await;
     }
