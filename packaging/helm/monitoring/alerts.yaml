@@ -675,6 +675,7 @@ groups:
         expr: >-
           bookkeeper_server_READ_ENTRY_REQUEST{success="true", quantile="0.99"} > 1000
           and on (cluster, instance) rate(bookkeeper_server_READ_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100
+          or on (cluster, instance) hulse_condition{condition="HulseBookieReadLatencyHigh"} > 1000
         for: 5m
         labels: { severity: warning }
         annotations:

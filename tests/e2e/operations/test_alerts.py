@@ -232,9 +232,16 @@ CASES = {
     "HulseBookieReadLatencyHigh": [
         (requests("READ", 1001), WARNING),
         (requests("READ", 999), QUIET),
+        (condition("BookieReadLatencyHigh", 1001), WARNING),
         (requests("READ", 1001, per_minute=90), QUIET),
     ],
-    "HulseJournalSyncSlow": [(syncs(101), BOTH), (syncs(21), WARNING), (syncs(19), QUIET), (syncs(101, 90), QUIET)],
+    "HulseJournalSyncSlow": [
+        (syncs(101), BOTH),
+        (syncs(21), WARNING),
+        (syncs(19), QUIET),
+        (syncs(101, 90), QUIET),
+        ([*syncs(21)[:1], series("hulse_log_entries_total", growing(1000))], WARNING),  # A standalone server.
+    ],
     "HulseBookieNotWritable": [(bookies(1, 0), WARNING), (bookies(1, -1), WARNING), (bookies(1, 1), QUIET)],
     "HulseTopicCompactionFailed": [
         ([series("hulse_topics_with_failed_compaction", 1)], WARNING),

@@ -44,7 +44,7 @@ pub(crate) fn check_disks(
 
 /// Checks what only the bookie of a cluster has: the requests on its port, and its garbage collection.
 pub(crate) fn check_bookie(monitor: &Monitor, id: &str, wire: Arc<WireStats>, garbage: &Arc<GarbageTask>) {
-    let requests = [(Op::Add, &list::BOOKIE_ADD), (Op::Read, &list::BOOKIE_READ)]
+    let requests = [(Op::Add, &list::BOOKIE_ADD), (Op::Read, &list::BOOKIE_READ), (Op::BatchRead, &list::BOOKIE_READ)]
         .map(|(op, condition)| (op, condition, Recent::<Latencies>::default()));
     let garbage = Arc::downgrade(garbage);
     let bookie = id.to_owned();

@@ -96,6 +96,7 @@ conditions! {
         ..SERVER
     };
 
+    // BookKeeper's metric lacks the batch reads, which Hulse's brokers prefer.
     BOOKIE_READ = Condition {
         name: "HulseBookieReadLatencyHigh",
         summary: "1 % of the reads on the bookie {bookie} take over {value}",
@@ -106,7 +107,8 @@ conditions! {
             `ledgerDirectories` on disks of their own.",
         query: Some(
             r#"bookkeeper_server_READ_ENTRY_REQUEST{success="true", quantile="0.99"} > LIMIT
-            and on (cluster, instance) rate(bookkeeper_server_READ_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100"#,
+            and on (cluster, instance) rate(bookkeeper_server_READ_ENTRY_REQUEST_count{success="true"}[5m]) * 60 >= 100
+            or on (cluster, instance) hulse_condition{condition="HulseBookieReadLatencyHigh"} > LIMIT"#,
         ),
         ..SERVER
     };
