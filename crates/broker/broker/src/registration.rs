@@ -30,6 +30,9 @@ const LEADER: &str = "/loadbalance/leader";
 /// Delay between attempts to register after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// A metadata store that is away delays a stop by this long.
+const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The metadata store counts as unavailable if it takes longer than this to answer.
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -255,10 +258,14 @@ impl Registration {
     /// Deletes the node for good and gives up the leadership, so that no more clients or bundles are sent to this
     /// broker. Idempotent.
     pub(super) async fn unregister(&self) {
+        // Both nodes also disappear with the session.
+        let _ = tokio::time::timeout(UNREGISTER_TIMEOUT, self.delete_for_good()).await;
+    }
+
+    async fn delete_for_good(&self) {
         if std::mem::replace(&mut *self.is_withdrawn.lock().await, true) {
             return;
         }
-        // A node that is not deleted here disappears with the session.
         if let Err(error) = self.store.delete(&self.path, Expected::Any).await {
             tracing::debug!(path = self.path, %error, "broker not unregistered");
         }

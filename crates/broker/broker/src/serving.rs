@@ -518,6 +518,8 @@ impl Broker {
             let _ = gone.await;
         }
         self.inner.replication.close_own_cluster().await;
+        // The ports close next, so no client or broker must be sent here any more.
+        self.inner.registration.unregister().await;
     }
 
     /// Whether [`Self::close_clients`] has given up the topics, so that the ports are about to close.

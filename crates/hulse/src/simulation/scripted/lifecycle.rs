@@ -30,6 +30,11 @@ async fn until_stop_is_refused(server: &Server, reason: &str) {
     until_equal(answer, None).await;
 }
 
+async fn start_until_serving(server: &Server) {
+    server.start().await;
+    until_equal(async || status(server, SERVING).await, 200).await;
+}
+
 async fn until_stoppable(server: &Server) {
     until_equal(async || status(server, STOP_CHECK).await, 200).await;
 }
@@ -59,10 +64,11 @@ fn a_node_gets_no_topics_until_the_others_resolve_its_name() {
             }
             assert!(!is_logged("the chosen broker did not take the bundle"));
             heal();
-            Instant::now()
         };
-        let ((), healed) = tokio::join!(third.start(), meanwhile);
-        assert!(healed.elapsed() < 15 * SECOND);
+        // The script does not resolve the name either, so the start returns only afterwards.
+        tokio::join!(third.start(), meanwhile);
+        wait(2 * SECOND).await;
+        assert_eq!(status(&third, SERVING).await, 200);
         until_stoppable(&first).await;
     });
 }
@@ -95,10 +101,10 @@ fn nodes_that_have_all_crashed_become_ready_together_or_one_after_the_other() {
         let all: [Server; 3] = nodes("").await;
         let began = Instant::now();
         all.iter().for_each(Server::kill);
-        join_all(all.iter().map(Server::start)).await;
+        join_all(all.iter().map(start_until_serving)).await;
         all.iter().for_each(Server::kill);
         for node in &all {
-            node.start().await;
+            start_until_serving(node).await;
         }
         assert!(began.elapsed() < 30 * SECOND);
     });
