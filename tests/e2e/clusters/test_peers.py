@@ -89,9 +89,11 @@ def test_the_store_holds_no_secret(brokers):
     assert [path for path, value in stored.items() if b"secret" in value.lower()] == []
     for broker in both:
         registration = json.loads(stored[f"/hulse/brokers/{broker.id}"])
-        assert set(registration) == {"version", "webServiceUrl", "webServiceUrlTls", "publicKey", "services", "formats"}
+        fields = {"version", "webServiceUrl", "webServiceUrlTls", "publicKey", "services", "formats", "clusterVersion"}
+        assert set(registration) == fields
         assert {"amqp-records-2", "pages-1"} <= set(registration["formats"])
-        services = {"amqp", "heartbeats", "inspection", "mqtt", "mqtt-sessions", "pulsar", "rocketmq", "usage"}
+        services = {"amqp", "mqtt", "mqtt-sessions", "pulsar", "rocketmq"}
+        services |= {"heartbeats", "inspection", "lifecycle", "usage"}
         assert set(registration["services"]) == services
         assert all(set(each) == {"version", "ports", "advertised"} for each in registration["services"].values())
 
