@@ -57,7 +57,7 @@ pub(super) fn with_brokers<const COUNT: usize>(
             };
             let broker = Broker::start(config, context).await.unwrap();
             let monitor = conditions::Monitor::new(&address.to_string());
-            broker_checks::add_to(&monitor, &broker);
+            broker_checks::add_to(&monitor, &broker, false);
             let network = network::Network::new(broker, Default::default());
             let console = Console::new(settings.clone(), &network, monitor);
             let admin = Admin::new(&network, of_admin.clone(), Vec::new).with_extension(Some(console));
