@@ -264,7 +264,7 @@ groups:
         expr: >-
           max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
           sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
-          unless on (instance) hulse_open_conditions) > 0
+          unless on (job, instance) hulse_open_conditions) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -276,7 +276,7 @@ groups:
         expr: >-
           max by (cluster) (hulse_condition{condition="HulseLedgersUnderReplicated"}) or
           sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])
-          unless on (instance) hulse_open_conditions) > 0
+          unless on (job, instance) hulse_open_conditions) > 0
         for: 6h
         labels: { severity: critical }
         annotations:
