@@ -252,7 +252,8 @@ pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Que
         inspection::sweep_at_owner(vhost, caller, queue).await.map_err(|error| match Exception::from(error) {
             missing if missing.code == Code::NotFound => missing,
             Exception { text, .. } => Code::PreconditionFailed.because(format!(
-                "nothing was purged, because overdue messages wait for their dead letters to be stored: {text}"
+                "nothing was purged, because overdue messages wait for their dead letters to be stored \
+                 (deleting the queue drops them): {text}"
             )),
         })?;
     } else {
