@@ -6,7 +6,7 @@ use xtask::run::{self, Failed};
 use crate::steps::Step;
 
 /// Returns the steps for the properties and the simulations of the first workspace.
-pub(crate) fn first_workspace(seed: u64) -> [Step; 5] {
+pub(crate) fn first_workspace(seed: u64) -> [Step; 6] {
     let histories = |count: u64, test: &str| {
         format!("SIM_SEEDS={seed}..{} cargo test --package=hulse --lib {test} -- --ignored", seed + count)
     };
@@ -16,6 +16,7 @@ pub(crate) fn first_workspace(seed: u64) -> [Step; 5] {
         step("platform", histories(12, "clients_lose_nothing")),
         step("schedules", histories(1, "all_schedules")),
         step("full disks", histories(40, "full_disks_have_a_way_out_in_many_histories")),
+        step("conditions", histories(20, "conditions_stay_closed_after_the_faults")),
     ]
 }
 

@@ -1,15 +1,25 @@
 """`hulse health`, and the conditions that need a real etcd, real certificates or functions. Each is cured again."""
 
+import contextlib
 import json
 import re
+import signal
 import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
+import cluster
 import pytest
+import releases
 from certificates import Authority
+from conditions import curing
 from ensembles import EtcdEnsemble
-from functions_support import PYTHON, Functions
+from functions_support import PYTHON, UP, Functions
 from hulse import BINARY, until
+from measuring import perf
 from nodes import running_nodes
+from pulsar_support import connected
 from reference import APP, OWNER, running_reference
 
 # These depend on the machine that runs the test.
@@ -38,6 +48,24 @@ def until_open(server, expected):
     except AssertionError as error:
         raise AssertionError(json.dumps(found)) from error
     return {name.removeprefix("Hulse"): cases["worst"] for name, cases in found.items()}
+
+
+@contextlib.contextmanager
+def repeating(step, pause):
+    """Repeats a step beside the block."""
+    done = threading.Event()
+
+    def repeat():
+        while not done.wait(pause):
+            step()
+
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        running.result()
 
 
 def test_an_expired_certificate_fails_the_strict_check_and_the_health_command(configured, tmp_path):
@@ -90,6 +118,9 @@ def test_a_missing_member_and_an_outage_of_etcd(tmp_path):
         (case,) = until_open(node, ["EtcdMemberDown"])["EtcdMemberDown"]
         assert case["member"] == f"http://{etcd.servers[2]}"
         assert f"PROBLEM  the etcd member {case['member']} does not serve" in nodes.run("status")
+        with curing(node, "HulseEtcdMemberDown"):
+            etcd.processes[2].wait()
+            etcd.processes[2] = subprocess.Popen(etcd.command(2, etcd.folder / "2"), stderr=subprocess.DEVNULL)
 
         etcd.stop()
         until_open(node, ["MetadataStoreUnreachable", "CheckFailed"])
@@ -112,7 +143,8 @@ def test_the_reference_deployment_tells_of_a_refused_compaction_and_has_roles(tm
         login = [f"--endpoints={etcd.url}", f"--cacert={etcd.trusted}", "--user=hulse:of-hulse"]
         is_refused = "permission denied" in run("etcdctl", *login, "--command-timeout=60s", "compact", "1").stderr
         until_open(node, ["EtcdCompactionRefused"] * is_refused)
-        etcd.etcdctl("user", "grant-role", "hulse", "root")
+        with curing(node, "HulseEtcdCompactionRefused") if is_refused else contextlib.nullcontext():
+            etcd.etcdctl("user", "grant-role", "hulse", "root")
         until_open(node, [])
 
         assert run(*reference.tool("health", role=OWNER)).returncode == 3
@@ -132,11 +164,92 @@ def test_a_function_that_fails_or_is_stopped(configured, tmp_path):
     until(lambda: any(status["numRestarts"] for status in functions.statuses()), 120, "a restart")
     (case,) = until_open(server, ["FunctionFailing"])["FunctionFailing"]
     assert (case["tenant"], case["fqfn"]) == ("public", "public/default/up") and "a secret" not in json.dumps(case)
-    functions.run("update", "--name", "up", "--py", tmp_path / "up.py")
+    with curing(server, "HulseFunctionFailing"):
+        functions.run("update", "--name", "up", "--py", tmp_path / "up.py")
     until_open(server, [])
 
     functions.run("stop", "--name", "up")
     until_open(server, ["FunctionStopped"])
     assert health(server, "--tenant", "public").returncode == 1
-    functions.run("start", "--name", "up")
+    with curing(server, "HulseFunctionStopped"):
+        functions.run("start", "--name", "up")
     until_open(server, [])
+
+
+@pytest.mark.long
+def test_a_function_throws_until_its_input_is_fixed(configured, tmp_path):
+    server, text = configured(**PYTHON), b"no number"
+    functions, parser = Functions(server, tmp_path), tmp_path / "parser" / "up.py"
+    parser.parent.mkdir()
+    parser.write_text(UP.replace("str(input).upper()", "str(int(input))"))
+    functions.run(*functions.up("--processing-guarantees", "ATMOST_ONCE", py=parser))
+    functions.wait_running()
+    with connected(server) as client:
+        producer = client.create_producer("in", batching_enabled=True)
+
+        def send():
+            for _ in range(25):
+                producer.send_async(text, None)
+
+        with repeating(send, 1), curing(server, "HulseFunctionErrors"):
+            text = b"1"
+
+
+@pytest.mark.long
+def test_metadata_calls_are_slow_until_etcd_no_longer_stalls(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        (node,), stall_seconds = nodes.start(1, transactionCoordinatorEnabled=False), 1
+        node.announce(".")
+
+        def stall():
+            nodes.server.process.send_signal(signal.SIGSTOP)
+            time.sleep(stall_seconds)
+            nodes.server.process.send_signal(signal.SIGCONT)
+
+        def write():
+            node.call("PUT", "/admin/v2/namespaces/public/default/properties", {"at": str(time.time())})
+
+        with repeating(stall, 1), repeating(write, 0.2), curing(node, "HulseMetadataLatencyHigh"):
+            stall_seconds = 0
+
+
+@pytest.mark.long
+def test_etcd_fills_until_it_has_a_larger_quota(tmp_path):
+    with running_nodes(tmp_path, lambda folder: cluster.etcd(folder, f"--quota-backend-bytes={8 << 20}")) as nodes:
+        (node,), etcd = nodes.start(1, transactionCoordinatorEnabled=False, etcdCompactionEnabled=False), nodes.server
+        node.announce(".")
+        for _ in range(65):
+            nodes.etcd("put", key=b"/hulse/padding", value=bytes(100_000))
+            # This is the load, not a wait: a forecast needs several measurements.
+            time.sleep(0.3)
+        with curing(node, "HulseMetadataStoreFilling", "HulseMetadataStoreFullSoon"):
+            etcd.stop()
+            etcd.options = []
+            etcd.start()
+
+
+@pytest.mark.long
+def test_a_backlog_is_large_until_its_subscription_is_deleted(server):
+    subscription = "/admin/v2/persistent/public/default/t/subscription/s"
+    assert server.call("PUT", subscription)[0] == 204
+    perf(server.url, f"produce t -m 1300 -s {4 << 20} -r 0 --disable-batching --warmup-time 0")
+    with curing(server, "HulseBacklogSizeHigh"):
+        assert server.call("DELETE", subscription)[0] == 204
+
+
+@pytest.mark.long
+def test_releases_differ_until_the_upgrade_is_finished(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        old = nodes.add(transactionCoordinatorEnabled=False)
+        old.binary = releases.program()
+        old.start()
+        nodes.start(1, transactionCoordinatorEnabled=False)
+        nodes.announce(".")
+
+        def listed():
+            return ["HulseReleasesDiffer"] * ("PROBLEM  the releases differ" in nodes.run("status"))
+
+        with curing(old, "HulseReleasesDiffer", listed=listed):
+            old.stop()
+            old.binary = BINARY
+            old.start()

@@ -191,7 +191,10 @@ def kill(folder: pathlib.Path) -> None:
 
 def backlogs(folder: pathlib.Path) -> None:
     """Batches wait for a function that was stopped, and delayed messages arrive without a consumer."""
-    with running_reference(folder, functionsWorkerEnabled="true", **PYTHON) as reference, on_call(reference) as operator:
+    with (
+        running_reference(folder, functionsWorkerEnabled="true", **PYTHON) as reference,
+        on_call(reference) as operator,
+    ):
         operator.publish("later", 50, deliver_after=datetime.timedelta(days=1))
         due = reference.request("GET", f"{TOPICS}/later/stats")["subscriptions"]["s"]["msgBacklogNoDelayed"]
         report(f"  {due} of 50 delayed messages count as due", due == 0)

@@ -69,6 +69,36 @@ fn each_condition_is_complete() {
     }
 }
 
+#[test]
+fn a_test_causes_and_cures_each_condition() {
+    let arguments = |text: String, call: &str, end: char| {
+        let lists = text.split(call).skip(1).filter_map(|rest| rest.split(end).next());
+        BTreeSet::from_iter(lists.flat_map(|list| list.split(',')).map(str::to_owned))
+    };
+    let scripted = arguments(sources("../../hulse/src/simulation".as_ref(), "rs"), ".cures(&[", ']');
+    let end_to_end = arguments(sources("../../../tests/e2e".as_ref(), "py"), "curing(", ')');
+    let definitions = sources("src/list".as_ref(), "rs");
+    let is_tested = |name: &&str| {
+        let (before, _) = definitions.split_once(&format!("=Condition{{name:\"{name}\"")).unwrap();
+        let constant = before.rsplit([';', '{']).next().unwrap();
+        scripted.contains(&format!("list::{constant}")) || end_to_end.contains(&format!("\"{name}\""))
+    };
+    let untested = Vec::from_iter(list::all().map(|condition| condition.name).filter(|name| !is_tested(name)));
+    assert!(untested.is_empty(), "no script calls `cures`, and no end-to-end test `curing`, for {untested:?}");
+}
+
+/// Returns the text of the source files at or below `path`, without comment lines and white space.
+fn sources(path: &std::path::Path, extension: &str) -> String {
+    if path.is_dir() {
+        return path.read_dir().unwrap().map(|entry| sources(&entry.unwrap().path(), extension)).collect();
+    }
+    if path.extension().is_none_or(|found| found != extension) {
+        return String::new();
+    }
+    let text = std::fs::read_to_string(path).unwrap();
+    text.lines().filter(|line| !line.trim_start().starts_with(['/', '#'])).flat_map(str::split_whitespace).collect()
+}
+
 fn compare(file: &str, text: &str) {
     // Tests run in the directory of their crate.
     let path = format!("../../../{file}");

@@ -1,24 +1,56 @@
-//! Each test causes conditions, and then applies the cure of their runbooks.
+//! Each test causes conditions, and then applies the cure of their runbooks. [`history`] draws the faults.
+
+mod balance;
+mod history;
+mod latency;
+mod setup;
+mod storage;
+mod topics;
 
 use client::{ConsumerOptions, ProducerOptions, SubscriptionType};
-use conditions::Findings;
+use conditions::Condition;
 use tokio::time::timeout;
 
 use crate::simulation::node::shrink_logs;
 use crate::simulation::script::*;
 
 const MB: u64 = 1 << 20;
+/// Without transactions, an idle node costs less.
+const QUIET: &str = "transactionCoordinatorEnabled=false";
 const NONE: [&str; 0] = [];
 
-/// Asks as `hulse health` does, once the last report is no longer shared.
-async fn findings(server: &Server) -> Findings {
-    wait(5 * SECOND).await;
-    serde_json::from_value(server.get("alerts").await["alerts"].take()).unwrap()
+/// Repeats `round` for as long as `steps` take.
+async fn repeating<T>(mut round: impl AsyncFnMut(), steps: impl Future<Output = T>) -> T {
+    let load = async {
+        loop {
+            round().await;
+        }
+    };
+    // The last round is dropped half-way.
+    runtime::select! {
+        result = Box::pin(steps) => result,
+        never = load => never,
+    }
+}
+
+async fn other_than_owner<'a>(servers: &'a [Server], name: &str) -> &'a Server {
+    let owner = servers[0].get(&topic(&format!("{name}/stats"))).await["ownerBroker"].to_string();
+    servers.iter().find(|server| !owner.contains(&server.host().to_string())).unwrap()
+}
+
+async fn restart_with(server: &Server, setting: &str) {
+    server.stop().await;
+    server.set(setting);
+    server.start().await;
+}
+
+fn shared() -> ConsumerOptions {
+    ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() }
 }
 
 /// Returns the names of the open conditions without `Hulse`, the critical ones first.
 async fn open(server: &Server) -> Vec<String> {
-    let found = findings(server).await;
+    let found = server.findings().await;
     let mut names = Vec::from_iter(found.cases().into_iter().map(|(name, _)| name["Hulse".len()..].to_owned()));
     names.dedup();
     names
@@ -50,7 +82,9 @@ fn an_outage_of_the_metadata_store_is_told_in_every_way() {
         assert_eq!(critical_conditions(&all[1]).await, 1.0);
         assert_eq!(open(&all[2]).await, ["MetadataStoreUnreachable", "CheckFailed"]);
 
-        all.iter().for_each(Server::resume);
+        all[2]
+            .cures(&[list::STORE_UNREACHABLE, list::CHECK_FAILED], async { all.iter().for_each(Server::resume) })
+            .await;
         until_equal(async || open(&all[2]).await, NONE).await;
         assert!(is_logged_as("has closed", "MetadataStoreUnreachable"));
         assert_eq!(critical_conditions(&all[1]).await, 0.0);
@@ -65,10 +99,10 @@ fn writable_bookies_are_lacking_only_when_a_second_node_is_down() {
         announce_the_final_stop();
         third.kill();
         wait(20 * SECOND).await;
-        let found = findings(&first).await;
+        let found = first.findings().await;
         let critical = Vec::from_iter(found.lines().into_iter().filter(|line| line.contains("critical")));
         assert_eq!(critical, [format!("ServerDown critical {}:3181", third.host())], "{found:?}");
-        assert_eq!(found.count(&conditions::list::CHECK_FAILED), 0, "{found:?}");
+        assert_eq!(found.count(&list::CHECK_FAILED), 0, "{found:?}");
         // The alerts need these on the ordinary port.
         assert_eq!(first.metric("bookie_SERVER_STATUS", &["cluster="]).await, 1.0);
         for name in
@@ -80,7 +114,7 @@ fn writable_bookies_are_lacking_only_when_a_second_node_is_down() {
         second.kill();
         wait(20 * SECOND).await;
         assert_eq!(figure(&first, "TooFewWritableBookies").await, 1.0);
-        tokio::join!(second.start(), third.start());
+        first.cures(&[list::TOO_FEW_WRITABLE, list::SERVER_DOWN], join_all([second.start(), third.start()])).await;
         until_equal(async || open(&first).await, NONE).await;
     });
 }
@@ -95,7 +129,7 @@ fn a_node_that_is_cut_off_from_the_bookies_says_so() {
         wait(20 * SECOND).await;
         assert_eq!(figure(&first, "BookiesUnreachable").await, 1.0);
         assert_eq!(critical_conditions(&second).await, 0.0);
-        heal();
+        first.cures(&[list::BOOKIES_UNREACHABLE], async { heal() }).await;
         until_equal(async || open(&first).await, NONE).await;
     });
 }
@@ -105,7 +139,9 @@ fn a_full_standalone_is_full_and_not_soon_full() {
     script(async || {
         // The embedded metadata store needs 8 MB for itself.
         shrink_logs(4 * MB, 20 * MB);
-        check_full(&[standalone("").await], 30 * MB, ["DiskFull", "StandaloneReadOnly"]).await;
+        let all = [standalone("").await];
+        fill(&all, 30 * MB, &[list::DISK_FULL, list::STANDALONE_READ_ONLY]).await;
+        all[0].cures(&[list::DISK_FULL, list::STANDALONE_READ_ONLY], all[0].delete(&topic("t?force=true"))).await;
     });
 }
 
@@ -113,11 +149,15 @@ fn a_full_standalone_is_full_and_not_soon_full() {
 fn full_nodes_are_not_called_standalone() {
     script(async || {
         shrink_logs(4 * MB, 4 * MB);
-        check_full(&nodes::<3>("").await, 16 * MB, ["DiskFull", "TooFewWritableBookies", "BookieNotWritable"]).await;
+        let all = nodes::<3>("").await;
+        fill(&all, 16 * MB, &[list::DISK_FULL, list::TOO_FEW_WRITABLE, list::NOT_WRITABLE]).await;
+        let path = topic("t?force=true");
+        all[0].cures(&[list::DISK_FULL, list::TOO_FEW_WRITABLE, list::NOT_WRITABLE], all[0].delete(&path)).await;
     });
 }
 
-async fn check_full<const COUNT: usize>(servers: &[Server], free_bytes: u64, expected: [&str; COUNT]) {
+/// Fills the disks with the topic `t`. Exactly the `expected` conditions must then be open.
+async fn fill(servers: &[Server], free_bytes: u64, expected: &[Condition]) {
     announce_the_final_stop();
     runtime::simulation::speed_up_network();
     let (server, text) = (&servers[0], "x".repeat(64 << 10));
@@ -128,13 +168,16 @@ async fn check_full<const COUNT: usize>(servers: &[Server], free_bytes: u64, exp
     while let Ok(Ok(_)) = timeout(20 * SECOND, producer.send(message(&text))).await {}
     drop(producer);
     Server::close_pulsar_clients().await;
-    assert_eq!(open(server).await, expected);
-    assert_eq!(server.metric("hulse_disk_seconds_until_full", &[]).await, 0.0);
-
-    server.delete(&topic("t?force=true")).await;
-    // The forecast remembers the growth for a while.
-    let is_left = |name: &String| expected.contains(&name.as_str());
-    until(async || !open(server).await.iter().any(is_left)).await;
+    let mut full = 0;
+    for one in servers {
+        full += u64::from(one.metric("hulse_disk_seconds_until_full", &[]).await == 0.0);
+    }
+    // Publishing stops when two of three nodes are full, so the third may only be filling.
+    let found = server.findings().await;
+    assert_eq!(found.count(&list::DISK_FULL), full);
+    assert!(found.count(&list::DISK_FILLING) + full <= servers.len() as u64, "{found:?}");
+    let names = Vec::from_iter(open(server).await.into_iter().filter(|name| name != "BookieDiskFilling"));
+    assert_eq!(names, Vec::from_iter(expected.iter().map(|one| &one.name["Hulse".len()..])));
 }
 
 #[test]
@@ -157,7 +200,7 @@ fn a_backlog_counts_the_messages_of_batches_and_only_its_tenant_sees_it() {
         assert_eq!(cause, "s on persistent://public/default/t is 6000 messages behind");
         assert_eq!(server.get("alerts/other").await, json!({"alerts": {}}));
 
-        server.delete(&topic("t/subscription/s")).await;
+        server.cures(&[list::BACKLOG], server.delete(&topic("t/subscription/s"))).await;
         assert_eq!(open(&server).await, NONE);
     });
 }
@@ -182,15 +225,17 @@ fn a_certificate_expires_until_its_file_is_replaced() {
         assert!((expiry - (runtime::clock::unix() + 90 * DAY).as_secs_f64()).abs() < 60.0, "{expiry}");
         leap(70 * DAY).await;
         assert_eq!(open(&server).await, NONE);
+        announce("HulseCertificateExpiring");
         leap(10 * DAY).await;
         assert_eq!(open(&server).await, ["CertificateExpiring"]);
-        leap(11 * DAY).await;
+        server.cures(&[list::CERTIFICATE_EXPIRING], async { issue("renewed in time") }).await;
+        leap(91 * DAY).await;
         assert_eq!(open(&server).await, ["CertificateExpired"]);
         announce("HulseCertificateExpired");
         wait(2 * MINUTE).await;
         assert!(is_logged("WARN message=a condition is open condition=\"HulseCertificateExpired\""));
 
-        issue("the certificate that is renewed");
+        server.cures(&[list::CERTIFICATE_EXPIRED], async { issue("the certificate that is renewed") }).await;
         until_equal(async || open(&server).await, NONE).await;
     });
 }
@@ -199,11 +244,10 @@ fn a_certificate_expires_until_its_file_is_replaced() {
 fn a_blocked_subscription_goes_on_when_its_consumer_acknowledges() {
     script(async || {
         let server = standalone("maxUnackedMessagesPerSubscription=2").await;
-        let options = ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() };
-        let consumer = server.subscribe_with("t", "s", options).await;
+        let consumer = server.subscribe_with("t", "s", shared()).await;
         server.publish("t", numbers(0..10)).await;
         assert_eq!(open(&server).await, ["SubscriptionBlocked"]);
-        consumer.take(10).await;
+        server.cures(&[list::BLOCKED], consumer.take(10)).await;
         assert_eq!(open(&server).await, NONE);
     });
 }
@@ -212,7 +256,6 @@ fn a_blocked_subscription_goes_on_when_its_consumer_acknowledges() {
 fn delayed_messages_that_arrive_without_a_consumer_are_not_due() {
     script(async || {
         let server = standalone("").await;
-        let shared = || ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() };
         let counts = async || {
             let stats = server.get(&topic("t/stats")).await;
             ["msgBacklogNoDelayed", "msgDelayed"].map(|key| stats["subscriptions"]["s"][key].as_u64().unwrap())
@@ -246,5 +289,33 @@ fn delayed_messages_that_arrive_without_a_consumer_are_not_due() {
         server.post(&topic("t/subscription/other/skip_all"), ()).await;
         producer.publish(numbers(0..4)).await;
         assert_eq!(server.get(&topic("t/stats")).await["subscriptions"]["other"]["msgBacklogNoDelayed"], 4);
+    });
+}
+
+#[test]
+fn a_third_node_tells_of_a_partition_between_the_other_two() {
+    script(async || {
+        let [first, second, third] = nodes(QUIET).await;
+        announce_the_final_stop();
+        first.partition(&second);
+        wait(50 * SECOND).await;
+        assert_eq!(figure(&first, "PeerUnreachable").await, 1.0);
+        third.cures(&[list::PEER_UNREACHABLE], async { heal() }).await;
+    });
+}
+
+#[test]
+fn authentications_fail_until_the_token_is_renewed() {
+    script(async || {
+        let server = standalone(TOKENS).await;
+        let url = format!("http://{}:8080/admin/v2/clusters", server.host());
+        let presented = std::cell::RefCell::new(expiring_token("admin", SECOND));
+        leap(HOUR).await;
+        let ask = async || {
+            let token = presented.borrow().clone();
+            crate::simulation::cluster::request("GET", url.clone(), &Value::Null, Some(&token)).await.unwrap();
+            wait(600 * MILLISECOND).await;
+        };
+        repeating(ask, server.cures(&[list::AUTHENTICATION], async { presented.replace(token("admin")) })).await;
     });
 }

@@ -230,7 +230,7 @@ fn a_held_topic_does_not_stop_the_other_connections_of_its_tenant_and_its_wait_i
             assert!(shown["isReached"] == true && shown["waitedSeconds"].as_f64() > Some(2.0), "{shown}");
             assert_eq!(shown["used"].as_f64(), Some(bytes));
             assert_eq!(server.get("alerts").await["alerts"]["HulseTenantWaitsForBuffer"]["worst"][0]["tenant"], "held");
-            held.lift(&server, Quota).await;
+            server.cures(&[list::TENANT_BUFFER], held.lift(&server, Quota)).await;
         };
         tokio::join!(held.flood(&mut publishers, FLOOD_BYTES / 100), watching);
         assert_eq!(server.get("tenants/held/usage").await["publishBufferBytes"]["isReached"], false);

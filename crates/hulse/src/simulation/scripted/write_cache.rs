@@ -298,6 +298,8 @@ fn a_power_loss_of_all_takes_only_the_stated_tail_and_says_so() {
         assert_eq!(server.read("t").await, numbers(0..52));
         let consumer = server.subscribe("t", "s").await;
         while consumer.take(1).await != [kept.len().to_string()] {}
+        // Nothing shows the server that the messages have been sent again.
+        server.cures(&[list::POSSIBLE_LOSS], leap(DAY)).await;
     });
 }
 
