@@ -73,6 +73,9 @@ struct Progress {
     open: OpenLedgers,
     /// Whether the last pass has found a ledger that could gain a replica.
     is_busy: bool,
+    /// Whether the last attempt has written entries and then failed, as with a damaged ledger. Each attempt writes them
+    /// again, so frequent ones would fill a disk, and a node that never stops copying does not become ready.
+    has_copied_in_vain: bool,
 }
 
 /// Decides which open ledgers are closed by recovery, because a crash or a lost session has left them without a writer.
@@ -117,7 +120,7 @@ impl Widener {
                 progress.open = OpenLedgers::default();
             }
             job.record(self.pass(&mut progress).await.map_err(|error| ErrorChain(&error).to_string()));
-            if progress.is_busy {
+            if progress.is_busy && !progress.has_copied_in_vain {
                 pause = pause.min(BUSY_PAUSE);
             }
             first_pass.take();
@@ -130,7 +133,11 @@ impl Widener {
                     event = returns.next() => event.map(|_| false),
                 }
             };
-            match job.wait_or(pause, change).await {
+            let changed = match progress.has_copied_in_vain {
+                true => timeout(pause, change).await.ok(),
+                false => job.wait_or(pause, change).await,
+            };
+            match changed {
                 None => pause = LONGEST_PAUSE.min(pause * 3 / 2),
                 Some(None) => return,
                 Some(Some(first)) => {
@@ -155,6 +162,7 @@ impl Widener {
         let due = self.scan(progress).await?;
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
         let (total, mut reported, mut done, mut failed) = (due.len(), Instant::now(), 0, None);
+        progress.has_copied_in_vain &= total > 0;
         if !progress.is_busy || !settings.is_enabled().await? {
             self.has_caught_up.store(true, Ordering::Relaxed);
             return Ok(());
@@ -168,6 +176,8 @@ impl Widener {
         let Widener { catalog, repairer, locks, narrow_ledgers, .. } = self;
         let (catalog, repairer, narrow_ledgers) = (&*catalog, &*repairer, &*narrow_ledgers);
         let (locks, settings, mut left) = (&Mutex::new(locks), &settings, total);
+        let written_bytes = &repairer.stats.worker.bytes_written;
+        let written_before = written_bytes.load(Ordering::Relaxed);
         // The inner result is that of the copying, if this process has done any.
         let widen = |(ledger, _): (LedgerId, bool)| async move {
             // Another process may have been faster.
@@ -202,6 +212,7 @@ impl Widener {
             info!(done, total, "added replicas to ledgers");
         }
         if let Some(error) = &failed {
+            progress.has_copied_in_vain = done == 0 && written_bytes.load(Ordering::Relaxed) > written_before;
             info!(done, total, error = %ErrorChain(error), "cannot add all replicas yet; `hulse verify` finds damaged ledgers");
         }
         failed.map_or(Ok(()), Err)

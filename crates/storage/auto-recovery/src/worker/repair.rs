@@ -37,7 +37,7 @@ const MAX_TRIES: usize = 32;
 pub struct Repairer {
     pub(crate) catalog: Catalog,
     pub(crate) bookies: Arc<dyn Bookies>,
-    pub(super) stats: Arc<Stats>,
+    pub(crate) stats: Arc<Stats>,
     pub(crate) policy: Policy,
     repairs_placement: bool,
     pub(super) batch_size: usize,
