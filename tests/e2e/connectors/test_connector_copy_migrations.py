@@ -553,3 +553,55 @@ def test_the_partitions_of_a_table_get_a_converted_column_together(bench, db):
     db.sql("ALTER TABLE t ALTER n TYPE text USING 'n' || n")
     copy.start_source(REPLACE)
     copy.wait("t")
+
+
+@on(*ALL)
+def test_converted_columns_keep_the_defaults_that_fit(bench, db):
+    copy = Copy(bench)
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, n int, word varchar(9))", "INSERT INTO t VALUES (1, 1, '1')")
+    copy.target.sql("CREATE TABLE t (id int PRIMARY KEY, n int NOT NULL DEFAULT 7, word varchar(9) DEFAULT 'none')")
+    start(copy, ["t"], REPLACE)
+    copy.source.stop()
+    db.sql(convert(db, n="text", word="int"), "UPDATE t SET n = 'one'")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    # MySQL allows no literal default for a text.
+    if not isinstance(db, Mysql):
+        copy.target.sql("INSERT INTO t (id) VALUES (2)")
+        assert copy.target.sql("SELECT n, word FROM t WHERE id = 2") == [("7", None)]
+    assert "cannot restore" in copy.sink.log_text()
+
+
+def swap_for_a_longer_key(db, rows):
+    db.sql("CREATE TABLE shadow (id int, n int, PRIMARY KEY (id, n))", f"INSERT INTO shadow VALUES {rows}")
+    db.sql("DROP TABLE t; ALTER TABLE shadow RENAME TO t")
+
+
+@on(Postgres)
+def test_foreign_keys_to_a_replaced_key_stay_until_a_row_contradicts_them(bench, db):
+    copy = Copy(bench)
+    copy.both("CREATE TABLE t (id int PRIMARY KEY, n int)")
+    db.sql("INSERT INTO t VALUES (1, 1)")
+    start(copy, ["t"], REPLACE)
+    copy.target.sql("CREATE TABLE notes (id int REFERENCES t ON DELETE CASCADE)", "INSERT INTO notes VALUES (1)")
+    copy.source.stop()
+    swap_for_a_longer_key(db, "(1, 2)")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    keys = copy.target.sql("SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE contype = 'f'")
+    assert keys == [("FOREIGN KEY (id) REFERENCES t(id) ON DELETE CASCADE",)]
+    db.sql("INSERT INTO t VALUES (1, 3)")
+    copy.wait("t")
+    assert copy.target.sql("SELECT id FROM notes") == [(1,)]
+
+
+@on(Postgres)
+def test_a_copy_without_stored_choices_does_not_take_an_outgrown_key_for_one(bench, db):
+    copy = Copy(bench)
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1)")
+    start(copy, ["t"], REPLACE)
+    copy.sink.stop()
+    copy.source.stop()
+    copy.target.sql("DELETE FROM hulse_copies WHERE name LIKE 'choices %'")
+    swap_for_a_longer_key(db, "(1, 2), (1, 3)")
+    start(copy, ["t"], REPLACE)

@@ -7,6 +7,7 @@ import pytest
 from connector_targets_database import Postgres
 from database_copy import Copy
 from database_support import bench, databases, db, on  # noqa: F401
+from hulse import until
 from test_connector_api import Connectors, with_hulse_io  # noqa: F401
 from test_connector_change_data import TABLE, Changes
 from test_connector_copy_migrations import REPLACE, snapshots, start
@@ -91,6 +92,20 @@ def test_tables_that_are_created_later_have_each_row_published_once(bench, db, m
     db.sql(*(f"INSERT INTO {name} VALUES (2)" for name in topics))
     assert [changes.rows(1) for changes in topics.values()] == [[("c", {"id": 2})]] * 3
     assert not any("may differ" in warning for warning in source.exceptions)
+
+
+def test_rows_that_come_and_go_in_a_new_table_are_published_or_reported(bench, db):
+    changes = Changes(bench, "db.public.added")
+    source = bench.source()
+    source.until(lambda: "reading changes" in source.log_text(), "the stream")
+    source.stop()
+    db.sql("CREATE TABLE added (id int PRIMARY KEY); ALTER PUBLICATION dbz_publication ADD TABLE added")
+    db.sql("CREATE TABLE late (id int PRIMARY KEY)")
+    db.sql(*(f"INSERT INTO {name} VALUES (1); DELETE FROM {name}" for name in ("added", "late")))
+    until(lambda: db.sql("SELECT pg_stat_get_tuples_inserted('late'::regclass)") == [(1,)])
+    db.sql("VACUUM late")
+    wait_for_warning(bench.source(), "public.late had rows before it joined")
+    assert changes.rows(1) == [("c", {"id": 1})]
 
 
 def test_a_new_table_of_a_copied_database_gets_a_snapshot_of_its_own(bench, db):

@@ -194,7 +194,8 @@ impl Drift {
         let mode = match repair {
             _ if self.is_dropped => return output.warn(&format!("{schema}.{table} is gone, and copies keep its rows")),
             _ if self.is_unpublished && !self.has_removed_rows => {
-                let effect = "so a snapshot stands for its earlier changes";
+                let effect = "so a snapshot stands for its earlier changes, and lacks the rows that were deleted: \
+                              to capture all, run ALTER PUBLICATION in the transaction that creates a table";
                 return output.warn(&format!("{schema}.{table} had rows before it joined the publication, {effect}"));
             }
             Repair::Warn | Repair::Snapshot if self.needs_truncation() => "replace",

@@ -375,7 +375,7 @@ impl Target {
         let layout = match shape {
             Some(shape) => {
                 let layout = self.fitted(&name, shape, Some(source)).await?;
-                let choices = self.choices(&layout.table, shape).await?.filter(|_| may_reshape);
+                let choices = self.choices(&layout.table, shape, may_reshape).await?.filter(|_| may_reshape);
                 match choices {
                     Some(choices) if self.reshape(source, &layout.table, shape, &choices).await? => {
                         // The partitions of a table change together.

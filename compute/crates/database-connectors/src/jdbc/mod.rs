@@ -3,6 +3,7 @@
 mod cell;
 mod copy;
 mod ddl;
+mod dependants;
 mod mariadb;
 mod members;
 mod order;
@@ -26,6 +27,7 @@ use connector::{
 use self::cell::Cell;
 use self::copy::DatabaseCopy;
 use self::ddl::Shape;
+use self::dependants::Dependants;
 use self::row::{Action, Edit, Layout, Mapping, Row, Table};
 use self::rows::Rows;
 use self::url::JdbcUrl;
@@ -370,12 +372,13 @@ impl JdbcSink {
             }
             self.refresh(session, layout).await?;
             let misfits = reshape::misfits(&layout.table, shape, mapping);
-            if let Some(statement) = mapping.dialect.reshape(&layout.table, shape, &misfits, None) {
-                tracing::warn!(statement, "{}", reshape::WARNING);
-                match session.execute(&statement).await {
-                    Err(Error::Rejected(_)) => self.options.alter_emptied(&layout.table, &statement).await?,
+            if let Some(change) = mapping.dialect.reshape(&layout.table, shape, &misfits, None) {
+                let dependants = Dependants::read(session, mapping.dialect, &layout.table, &change).await?;
+                match session.execute(&change.statement).await {
+                    Err(Error::Rejected(_)) => self.options.alter_emptied(&layout.table, &change.statement).await?,
                     outcome => outcome?,
                 }
+                dependants.restore(&self.options).await;
                 self.refresh(session, layout).await?;
                 fitting = None;
             }

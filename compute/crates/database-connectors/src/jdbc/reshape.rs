@@ -8,8 +8,6 @@ use super::cell::Kind;
 use super::ddl::{Shape, alter_table};
 use super::row::{Column, Mapping, Table};
 
-pub(super) const WARNING: &str = "the table gets the source's types or key, and loses what depended on the former ones";
-
 /// A column of the source, and the column of the table that takes it.
 pub(super) type Pair<'a> = (&'a values::Column, &'a Column);
 
@@ -17,6 +15,15 @@ pub(super) type Pair<'a> = (&'a values::Column, &'a Column);
 pub(super) struct NewKey {
     /// The quoted name of PostgreSQL's constraint, if the table has one.
     pub constraint: Option<String>,
+}
+
+/// A change of a table's types or key.
+pub(super) struct Reshaping<'a> {
+    /// It converts the rows, or is rejected.
+    pub statement: String,
+    /// The columns that it changes, each with its new type.
+    pub retyped: Vec<(&'a Column, String)>,
+    pub replaces_key: bool,
 }
 
 /// Returns the columns whose type is of another kind than the source's.
@@ -40,15 +47,27 @@ pub(super) fn other_key<'a>(table: &'a Table, shape: Shape<'_>) -> Option<Vec<&'
     (key.len() != count || key.iter().any(|column| !column.is_primary)).then_some(key)
 }
 
+/// Whether the table's primary key is known not to tell apart the rows of a source with `key`: it has only a part of that,
+/// or a column that gets no values.
+pub(super) fn is_key_outgrown(table: &Table, shape: Shape<'_>, key: &[&Column], mapping: &Mapping) -> bool {
+    let own = Vec::from_iter(table.columns.iter().filter(|column| column.is_primary));
+    let is_filled = |column: &&Column| {
+        column.falls_back_to_default || shape.matched(table, mapping).any(|(_, existing)| existing == Some(*column))
+    };
+    !own.is_empty() && (own.iter().all(|column| key.contains(column)) || !own.iter().all(is_filled))
+}
+
 impl Dialect {
-    /// Returns the statement that gives `columns` the types of a new table. It converts the rows, or is rejected.
-    pub(super) fn reshape(
+    /// Returns the change that gives `columns` the types of a new table.
+    pub(super) fn reshape<'a>(
         self,
-        table: &Table,
+        table: &'a Table,
         shape: Shape<'_>,
-        columns: &[Pair<'_>],
+        columns: &[Pair<'a>],
         new_key: Option<NewKey>,
-    ) -> Option<String> {
+    ) -> Option<Reshaping<'a>> {
+        let replaces_key = new_key.is_some();
+        let mut retyped = Vec::new();
         let (key, mut items) = (new_key.as_ref().and_then(|_| other_key(table, shape)), Vec::new());
         if let Some(NewKey { constraint }) = new_key.filter(|_| table.columns.iter().any(|column| column.is_primary)) {
             items.push(constraint.map_or("DROP PRIMARY KEY".into(), |name| format!("DROP CONSTRAINT {name} CASCADE")));
@@ -63,14 +82,14 @@ impl Dialect {
                 (values::Column::new(&column.name, of), *column)
             })
             .collect();
-        for (column, existing) in columns.iter().copied().chain(unlimited.iter().map(|(new, old)| (new, *old))) {
+        for (column, existing) in columns.iter().map(|(new, old)| ((*new).clone(), *old)).chain(unlimited) {
             let is_in_key = match &key {
                 Some(key) => key.iter().any(|part| part.name == existing.name),
                 None => existing.is_primary,
             };
-            let of = self.type_within(column, if is_in_key { shape.key.len().max(1) } else { 0 });
+            let of = self.type_within(&column, if is_in_key { shape.key.len().max(1) } else { 0 });
             let name = &existing.quoted;
-            // The default is of the former type.
+            // The default is of the former type, so `dependants` sets it again.
             items.push(match self {
                 Dialect::Postgres => {
                     format!("ALTER COLUMN {name} DROP DEFAULT, ALTER COLUMN {name} TYPE {of} USING {name}::text::{of}")
@@ -79,6 +98,7 @@ impl Dialect {
                     format!("MODIFY COLUMN {name} {of}{}", if existing.is_not_null { " NOT NULL" } else { "" })
                 }
             });
+            retyped.push((existing, of));
         }
         if let Some(key) = key.filter(|key| !key.is_empty()) {
             let names: Vec<&str> = key.iter().map(|column| column.quoted.as_str()).collect();
@@ -89,7 +109,8 @@ impl Dialect {
         let identities: Vec<String> =
             identities.map(|(_, column)| format!("ALTER COLUMN {} DROP IDENTITY IF EXISTS", column.quoted)).collect();
         let statement = alter_table(table, &items)?;
-        Some(alter_table(table, &identities).map(|first| first + "; ").unwrap_or_default() + &statement)
+        let statement = alter_table(table, &identities).map(|first| first + "; ").unwrap_or_default() + &statement;
+        Some(Reshaping { statement, retyped, replaces_key })
     }
 
     /// Whether a column is what a new table would have, apart from limits that `autoEvolve` removes when it must.

@@ -189,7 +189,12 @@ impl PostgresSource {
                 continue;
             }
             if let Cause::Changed(Some(id)) | Cause::Joined(id) = cause {
-                match connection.texts_unless_locked::<1>(&format!("SELECT pg_relation_size({id}::oid)")).await? {
+                let mut query = format!("SELECT pg_relation_size({id}::oid)");
+                if matches!(cause, Cause::Joined(_)) {
+                    // After a vacuum, only the statistics tell that the log lacks rows which came and went.
+                    query += &format!(" + pg_stat_get_tuples_inserted({id}::oid)");
+                }
+                match connection.texts_unless_locked::<1>(&query).await? {
                     None => return Ok(()),
                     Some(size) if size == [["0"]] => continue,
                     Some(_) => {}

@@ -7,6 +7,7 @@ use connector::{Error, json};
 
 use super::super::Dialect;
 use super::super::ddl::Shape;
+use super::super::dependants::Dependants;
 use super::super::reshape::{self, NewKey, Pair};
 use super::super::row::{Column, Table};
 use super::{BEGINS_AGAIN, MAX_STATE_BYTES, Target};
@@ -17,20 +18,26 @@ const KEY_CONSTRAINT: &str =
 
 impl Target {
     /// Returns the stored choices of a table, or `None` if they are unknown, so that nothing may be changed.
-    pub(super) async fn choices(&mut self, table: &Table, shape: Shape<'_>) -> Result<Option<Vec<String>>, Error> {
+    pub(super) async fn choices(
+        &mut self,
+        table: &Table,
+        shape: Shape<'_>,
+        is_replaced: bool,
+    ) -> Result<Option<Vec<String>>, Error> {
         let name = format!("choices {}", table.quoted);
         if let Some(stored) = self.locked_state(&name).await? {
             return Ok(serde_json::from_str(&stored).unwrap_or_default());
         }
         let mut types = reshape::differences(table, shape, &self.options.mapping);
+        let mut key = reshape::other_key(table, shape);
         // The sink has written this table before, so the source may have changed since the owner chose.
         if self.owns(&table.quoted).await? {
             let misfits = reshape::misfits(table, shape, &self.options.mapping);
             types.retain(|pair| !misfits.contains(pair));
+            key.take_if(|key| is_replaced && reshape::is_key_outgrown(table, shape, key, &self.options.mapping));
         }
         let types = types.into_iter().map(type_choice);
-        let all: Vec<String> =
-            types.chain(reshape::other_key(table, shape).map(|key| key_choice(table, &key))).collect();
+        let all: Vec<String> = types.chain(key.map(|key| key_choice(table, &key))).collect();
         let choices = Some(all).filter(|all| json!(all).to_string().len() <= MAX_STATE_BYTES);
         self.add_state(&name, &json!(choices).to_string()).await?;
         Ok(choices)
@@ -57,18 +64,22 @@ impl Target {
             };
             new_key = Some(NewKey { constraint });
         }
-        let Some(statement) = options.mapping.dialect.reshape(table, shape, &columns, new_key) else {
+        let Some(change) = options.mapping.dialect.reshape(table, shape, &columns, new_key) else {
             return Ok(false);
         };
         self.check_owner(source, table).await?;
-        tracing::warn!(statement, "{}", reshape::WARNING);
-        match self.alter(&statement).await {
+        let dependants = Dependants::read(self.session.as_mut(), options.mapping.dialect, table, &change).await?;
+        let outcome = match self.alter(&change.statement).await {
+            Ok(()) => Ok(true),
             Err(Error::Rejected(_)) => {
-                options.alter_emptied(table, &statement).await?;
+                options.alter_emptied(table, &change.statement).await?;
                 Err(Error::Unavailable(BEGINS_AGAIN.into()))
             }
-            outcome => outcome.map(|()| true),
-        }
+            Err(Error::Unavailable(reason)) if reason == BEGINS_AGAIN => Err(Error::Unavailable(reason)),
+            Err(error) => return Err(error),
+        };
+        dependants.restore(&options).await;
+        outcome
     }
 }
 
