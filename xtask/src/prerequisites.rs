@@ -69,6 +69,21 @@ pub(crate) const ZOOKEEPER: Prerequisite = Prerequisite {
     advice: "install ZooKeeper (Debian: zookeeper)",
 };
 
+pub(crate) const DOCKER: Prerequisite = Prerequisite {
+    provide: || succeeds("docker", &["info"]) && succeeds("docker", &["compose", "version"]),
+    advice: "start a Docker engine, and install Docker Compose",
+};
+
+/// `KUBECONFIG` alone does not suffice, because a developer may have set it for a cluster that is not meant for tests.
+pub(crate) const KUBERNETES: Prerequisite = Prerequisite {
+    provide: || {
+        ["KUBECONFIG", "HULSE_TEST_LOAD_IMAGE"].iter().all(|name| std::env::var_os(name).is_some())
+            && succeeds("helm", &["version"])
+            && succeeds("kubectl", &["get", "nodes"])
+    },
+    advice: "install helm and kubectl, and set KUBECONFIG and HULSE_TEST_LOAD_IMAGE, such as `kind load docker-image`",
+};
+
 fn component(cargo_command: &str, name: &str) -> bool {
     let is_installed = || succeeds(&cargo_program(), &[cargo_command, "--version"]);
     is_installed() || succeeds("rustup", &["component", "add", name]) && is_installed()

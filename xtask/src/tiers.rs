@@ -11,7 +11,7 @@ use xtask::{build, compute};
 
 use crate::changes::Changed;
 use crate::journal::{self, Journal};
-use crate::prerequisites::{CLIPPY, ETCD, GIT, MAVEN, PYTHON, VALGRIND, ZOOKEEPER};
+use crate::prerequisites::{CLIPPY, DOCKER, ETCD, GIT, KUBERNETES, MAVEN, PYTHON, VALGRIND, ZOOKEEPER};
 use crate::steps::{EarlierResults, Runner, Step};
 use crate::{end_to_end, lint, python, seeds};
 
@@ -19,7 +19,8 @@ use crate::{end_to_end, lint, python, seeds};
 type Part = (&'static str, fn(u64) -> Vec<Step>);
 
 /// Each part builds what it needs, so they can run on separate machines.
-const PARTS: [Part; 4] = [(GATE, gate), ("long", long), ("release", release), (COMPUTE, compute)];
+const PARTS: [Part; 5] =
+    [(GATE, gate), ("long", long), ("release", release), (COMPUTE, compute), ("containers", containers)];
 const GATE: &str = "gate";
 const COMPUTE: &str = "compute";
 
@@ -39,6 +40,13 @@ const LONG_TESTS: [&str; 5] =
 /// The numbers of steps into which the end-to-end tests of a part are divided.
 const RELEASE_SHARDS: u32 = 8;
 const COMPUTE_SHARDS: u32 = 4;
+
+/// The steps of `kubernetes_run.py`, in groups that share an installation.
+const KUBERNETES_STEPS: [(&str, &[&str]); 3] = [
+    ("upgrade", &["upgrade", "roll_back"]),
+    ("changes", &["reconfigure", "renew_certificate", "delete_pod", "scale", "enlarge_volumes"]),
+    ("losses", &["lose_etcd_volume", "lose_data_volume", "delete_all_pods"]),
+];
 
 /// Runs `cargo xtask test`. Only a failure of the gate stops the other parts.
 pub(crate) fn run(runner: &mut Runner, arguments: &[&str]) -> Result<(), Failed> {
@@ -214,6 +222,19 @@ fn compute(seed: u64) -> Vec<Step> {
     steps
 }
 
+/// Runs the image and the chart on real engines.
+fn containers(_seed: u64) -> Vec<Step> {
+    let mut steps = vec![Step::new("Docker", &[PYTHON, MAVEN, DOCKER], || python::script("docker_run", &[]))];
+    for mode in ["nodes", "cluster"] {
+        steps.extend(KUBERNETES_STEPS.map(|(name, steps)| {
+            Step::new(format!("Kubernetes: {mode}, {name}"), &[PYTHON, GIT, KUBERNETES], move || {
+                python::script("kubernetes_run", &[&["--modes", mode, "--steps"], steps].concat())
+            })
+        }));
+    }
+    steps
+}
+
 fn test_compute(options: &[&str]) -> Result<(), Failed> {
     compute::cargo("test", &[&["--workspace", "--no-fail-fast", "--"], options].concat(), &[])
 }
@@ -234,10 +255,10 @@ mod tests {
     #[test]
     fn parts_run_in_their_own_order_and_a_mistyped_one_runs_nothing() {
         let names = |given| select(given).map(|parts| Vec::from_iter(parts.into_iter().map(|part| part.0)));
-        assert_eq!(names(&[]).unwrap(), ["gate", "long", "release", "compute"]);
+        assert_eq!(names(&[]).unwrap(), ["gate", "long", "release", "compute", "containers"]);
         assert_eq!(names(&["release", "gate"]).unwrap(), ["gate", "release"]);
         let refusal = names(&["gate", "lung"]).unwrap_err().0;
-        assert_eq!(refusal, "unknown part `lung`: the parts are gate, long, release, compute");
+        assert_eq!(refusal, "unknown part `lung`: the parts are gate, long, release, compute, containers");
     }
 
     #[test]
