@@ -17,6 +17,7 @@ use crate::BookieAccess as _;
 pub const RETURNS: &str = "/hulse/nodes-1/returns";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each announcement makes the nodes list the ledgers, so a bookie that keeps failing is announced only this often.
 const QUIET_TIME: Duration = Duration::from_secs(4);
@@ -52,7 +53,11 @@ impl Directory {
                     continue;
                 }
                 if let Some(away) = self.remote.known(&bookie).filter(|known| !known.is_responsive()) {
-                    self.missed.bookies.lock().insert(bookie, was_unreachable || !away.is_slow());
+                    // A network that drops all packets also makes adds overdue, but a bookie with a slow disk still answers.
+                    let is_unreachable = was_unreachable
+                        || !away.is_slow()
+                        || tokio::time::timeout(ANSWER_TIMEOUT, away.info()).await.is_err();
+                    self.missed.bookies.lock().insert(bookie, is_unreachable);
                     continue;
                 }
                 // A quarantine would leave new ledgers without this replica for long after the network has healed.
