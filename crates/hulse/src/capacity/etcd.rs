@@ -44,6 +44,8 @@ struct EtcdCheck {
     server: String,
     forecast: Arc<EtcdForecast>,
     members: EtcdMembers,
+    /// The members that did not serve when any last did, each with the reason.
+    missing: Vec<(String, String)>,
 }
 
 /// How full an etcd cluster is, and how long it will last. Nodes send it to `hulse node status`.
@@ -81,15 +83,22 @@ impl EtcdForecast {
     pub(crate) fn add_check_to(self: &Arc<Self>, monitor: &Monitor) {
         if let Some(members) = self.members.clone() {
             let server = monitor.server().to_owned();
-            monitor.add("etcd", LONG_PERIOD, EtcdCheck { server, forecast: self.clone(), members });
+            monitor.add(
+                "etcd",
+                LONG_PERIOD,
+                EtcdCheck { server, forecast: self.clone(), members, missing: Vec::new() },
+            );
         }
     }
 }
 
 impl Check for EtcdCheck {
     async fn run(&mut self, found: &mut Findings) -> Result<(), String> {
-        for (member, reason) in self.members.missing().await {
-            found.open(&list::ETCD_MEMBER_DOWN, &[("member", &member)], &reason);
+        if let Some(missing) = self.members.missing().await {
+            self.missing = missing;
+        }
+        for (member, reason) in &self.missing {
+            found.open(&list::ETCD_MEMBER_DOWN, &[("member", member)], reason);
         }
         let outlook = self.forecast.outlook().unwrap_or_default();
         outlook.judge(found);

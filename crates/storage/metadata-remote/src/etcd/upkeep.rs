@@ -182,7 +182,7 @@ impl EtcdUpkeep {
 
     async fn survey(&mut self, etcd: &Etcd) -> Result<Survey, Status> {
         let (mut history, quota_bytes) = (self.history(etcd).await?, self.quota().await);
-        if history == History::Compacted && self.has_credentials && refuses_compaction(etcd).await {
+        if history == History::Compacted && self.has_credentials && refuses_compaction(etcd).await? {
             history = History::Refused;
         }
         let quota_bytes = quota_bytes.or(self.survey.as_ref().and_then(|earlier| earlier.quota_bytes));
@@ -209,7 +209,7 @@ impl EtcdUpkeep {
             let first = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
             let found = match in_time(etcd.range(first)).await {
                 Err(status) if status.code() == Code::PermissionDenied => {
-                    if was_never_compacted(etcd).await && refuses_compaction(etcd).await {
+                    if was_never_compacted(etcd).await? && refuses_compaction(etcd).await? {
                         return Ok(History::Refused);
                     }
                     return Ok(History::Kept("the etcd user cannot see whether other programs have keys".to_owned()));
@@ -287,9 +287,9 @@ impl EtcdUpkeep {
 }
 
 impl EtcdMembers {
-    /// Returns the endpoints that do not answer or have no leader, each with the reason. It returns none if that holds
+    /// Returns the endpoints that do not answer or have no leader, each with the reason. It returns `None` if that holds
     /// for all of them, because the fault may then be on this side.
-    pub async fn missing(&self) -> Vec<(String, String)> {
+    pub async fn missing(&self) -> Option<Vec<(String, String)>> {
         let probes = self.0.iter().map(|(endpoint, etcd)| async move {
             let reason = match within(PROBE_TIMEOUT, status(etcd)).await {
                 Ok(status) => status.errors.into_iter().find(|error| error.contains("no leader"))?,
@@ -298,7 +298,7 @@ impl EtcdMembers {
             Some((endpoint.clone(), reason))
         });
         let missing = Vec::from_iter(join_all(probes).await.into_iter().flatten());
-        if missing.len() < self.0.len() { missing } else { Vec::new() }
+        (missing.len() < self.0.len()).then_some(missing)
     }
 }
 
@@ -356,14 +356,19 @@ fn is_full(status: &StatusResponse) -> bool {
     status.errors.iter().any(|error| error.contains("NOSPACE"))
 }
 
-async fn was_never_compacted(etcd: &Etcd) -> bool {
-    in_time(etcd.range(RangeRequest { key: key(MARKER), revision: 1, ..RangeRequest::default() })).await.is_ok()
+async fn was_never_compacted(etcd: &Etcd) -> Result<bool, Status> {
+    match in_time(etcd.range(RangeRequest { key: key(MARKER), revision: 1, ..RangeRequest::default() })).await {
+        Err(status) if matches!(status.code(), Code::OutOfRange | Code::PermissionDenied) => Ok(false),
+        answer => answer.map(|_| true),
+    }
 }
 
 /// Asks for a compaction that can have no effect. etcd checks the user before it looks at the revision.
-async fn refuses_compaction(etcd: &Etcd) -> bool {
-    let answer = in_time(compact_to(etcd, CompactionRequest { revision: i64::MAX, physical: false })).await;
-    answer.is_err_and(|status| status.code() == Code::PermissionDenied)
+async fn refuses_compaction(etcd: &Etcd) -> Result<bool, Status> {
+    match in_time(compact_to(etcd, CompactionRequest { revision: i64::MAX, physical: false })).await {
+        Err(status) if status.code() == Code::PermissionDenied => Ok(true),
+        answer => answer.map(|_| false),
+    }
 }
 
 /// Returns false if somebody else has compacted at least as far.
