@@ -30,7 +30,7 @@ TOPICS = "/admin/v2/persistent/public/default"
 QUOTA = 8 << 20
 
 # These depend on the machine of the run.
-OF_THE_MACHINE = re.compile("Latency|SyncSlow|DiskFilling|DiskFullSoon")
+OF_THE_MACHINE = re.compile("Latency|WritesOverOneSecond|SyncSlow|DiskFilling|DiskFullSoon")
 
 
 @dataclasses.dataclass
