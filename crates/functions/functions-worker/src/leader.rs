@@ -40,9 +40,10 @@ impl Member {
     pub(crate) async fn follow_election(self: Arc<Self>) {
         let settings = &self.worker.settings;
         let mut leader_seen_at = Instant::now();
+        let mut job = BackgroundJob::new("find the leader of the functions workers");
         loop {
-            if let Ok(stats) = self.worker.admin_get::<Value>(&topic_path(&settings.coordination_topic, "/stats")).await
-            {
+            let stats = self.worker.admin_get::<Value>(&topic_path(&settings.coordination_topic, "/stats")).await;
+            if let Some(stats) = job.record(stats.map_err(|refusal| refusal.reason)) {
                 let subscription = &stats["subscriptions"][PARTICIPANTS];
                 let active = &subscription["activeConsumerName"];
                 let leader = active.as_str().and_then(parse_participant);
@@ -66,7 +67,7 @@ impl Member {
                 self.leader.send_if_modified(|known| std::mem::replace(known, leader.clone()) != leader);
             }
             let is_settled = settings.lease.is_none() && self.is_leader();
-            sleep(if is_settled { 30 * RETRY_DELAY } else { RETRY_DELAY }).await;
+            job.wait(if is_settled { 30 * RETRY_DELAY } else { RETRY_DELAY }).await;
         }
     }
 

@@ -14,10 +14,9 @@ use broker::api::discarding::{self, Unit};
 use broker::api::{Ack, AckId, AckIds, Charge, NewConsumer, Peer, Position, Purpose, StoredMessage};
 use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
 use pulsar_proto::EntryFacts;
-use runtime::TaskKind;
+use runtime::{BackgroundJob, TaskKind};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::{debug, warn};
 
 use crate::admission::stored_caller;
 use crate::dead_letters::{DeadLetter, Reason};
@@ -203,22 +202,22 @@ async fn is_swept_here(vhost: &VirtualHost, queue: &Queue) -> bool {
 }
 
 async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
-    let mut has_warned = false;
+    let new_job = || BackgroundJob::new("enforce the limits of an AMQP queue").about(&queue.topic);
+    // A refusal does not end by itself, so the log warns of it at once.
+    let (mut job, mut refused) = (new_job(), new_job().urgent());
     while !queue.is_deleted() {
         *queue.room.lock() = Room::default();
         let due_ms = match Box::pin(sweep_and_expire(&vhost, &queue)).await {
             Ok(due_ms) => {
-                has_warned = false;
+                job.succeeded();
+                refused.succeeded();
                 due_ms
             }
             Err(error) => {
                 let is_lasting = matches!(error.code, Code::AccessRefused | Code::PreconditionFailed);
-                if is_lasting && !std::mem::replace(&mut has_warned, true) {
-                    warn!(topic = %queue.topic, %error, "cannot enforce the limits of an AMQP queue: its messages are kept");
-                } else {
-                    debug!(topic = %queue.topic, %error, "cannot sweep an AMQP queue, trying again");
-                }
-                sleep(INTERVAL).await;
+                let job = if is_lasting { &mut refused } else { &mut job };
+                job.failed(&error);
+                job.wait(INTERVAL).await;
                 continue;
             }
         };

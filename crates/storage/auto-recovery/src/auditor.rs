@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream};
 use ledger::ErrorChain;
 use ledger::placement::Policy;
 use metadata::MetadataStore;
-use runtime::clock;
+use runtime::{BackgroundJob, clock};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -31,9 +31,6 @@ use crate::stats::{Stats, count};
 
 /// Number of under-replication markers that are written concurrently.
 const CONCURRENT_MARKS: usize = 16;
-
-/// Delay before retrying after a metadata store failure.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Has an empty child for each node that has stopped cleanly and not started again. A node writes it before it leaves.
 pub const RESTARTING: &str = "/hulse/nodes-1/restarting";
@@ -73,7 +70,7 @@ enum JobResult {
     Indexed { index: BookieIndex, available: BTreeSet<BookieId>, restarting: BTreeSet<BookieId> },
     Marked,
     Checked,
-    Failed,
+    Failed(AuditError),
 }
 
 impl AuditorDriver {
@@ -82,7 +79,7 @@ impl AuditorDriver {
     ///
     /// # Errors
     /// The initial state cannot be read from the metadata store.
-    pub async fn run(&self) -> Result<(), AuditError> {
+    pub async fn run(&self, audit: &mut BackgroundJob) -> Result<(), AuditError> {
         let store: &dyn MetadataStore = &*self.catalog.store;
         let began = Instant::now();
         let seconds = self.nodes.init_lost_bookie_recovery_delay(self.lost_bookie_recovery_delay).await?;
@@ -104,6 +101,7 @@ impl AuditorDriver {
         let mut index = BookieIndex::new();
         let mut job: Option<Job> = None;
         let mut wake_at: Option<Now> = None;
+        let mut has_succeeded = true;
         loop {
             let mut out = Vec::new();
             if let Some(event) = event.take() {
@@ -124,6 +122,10 @@ impl AuditorDriver {
                     AuditorEffect::WakeAt(at) => wake_at = Some(at),
                 }
             }
+            // An index is no success yet if the marking that follows it fails each time.
+            if job.is_none() && std::mem::take(&mut has_succeeded) {
+                audit.succeeded();
+            }
             let alarm = async {
                 match wake_at {
                     Some(at) => tokio::time::sleep_until(began + at).await,
@@ -141,6 +143,7 @@ impl AuditorDriver {
             event = runtime::select! {
                 done = finished => {
                     job = None;
+                    has_succeeded = !matches!(done, JobResult::Failed(_));
                     Some(match done {
                         JobResult::Indexed { index: new, available, restarting: stopped } => {
                             (index, restarting) = (new, stopped);
@@ -148,7 +151,10 @@ impl AuditorDriver {
                         }
                         JobResult::Marked => AuditorEvent::Marked,
                         JobResult::Checked => AuditorEvent::Checked,
-                        JobResult::Failed => AuditorEvent::Failed,
+                        JobResult::Failed(error) => {
+                            audit.failed(&ErrorChain(&error));
+                            AuditorEvent::Failed
+                        }
                     })
                 }
                 change = registration_changes.next() => {
@@ -156,7 +162,7 @@ impl AuditorDriver {
                         return Ok(());
                     }
                     while registration_changes.try_next().is_some() {}
-                    let (available, stopped) = self.registered().await;
+                    let (available, stopped) = until_read(|| self.bookies_now()).await;
                     restarting = stopped;
                     Some(AuditorEvent::Bookies(available))
                 }
@@ -181,7 +187,10 @@ impl AuditorDriver {
                     if change.is_none() {
                         return Ok(());
                     }
-                    Some(AuditorEvent::Enabled(self.is_enabled().await))
+                    let is_enabled = until_read(|| self.nodes.is_enabled()).await;
+                    // An auditor that is switched off has nothing to repeat.
+                    has_succeeded |= !is_enabled;
+                    Some(AuditorEvent::Enabled(is_enabled))
                 }
                 () = alarm => {
                     wake_at = None;
@@ -198,26 +207,6 @@ impl AuditorDriver {
         Ok((available, restarting.into_iter().map(BookieId).collect()))
     }
 
-    /// Like [`Self::bookies_now`], retrying until the metadata store answers.
-    async fn registered(&self) -> (BTreeSet<BookieId>, BTreeSet<BookieId>) {
-        loop {
-            match self.bookies_now().await {
-                Ok(found) => return found,
-                Err(error) => wait_for_store(&error).await,
-            }
-        }
-    }
-
-    /// Reads whether auto-recovery is enabled, retrying until the metadata store answers.
-    async fn is_enabled(&self) -> bool {
-        loop {
-            match self.nodes.is_enabled().await {
-                Ok(enabled) => return enabled,
-                Err(error) => wait_for_store(&error).await,
-            }
-        }
-    }
-
     /// Scans all ledger metadata to find out which ledgers use each bookie.
     async fn index(self) -> JobResult {
         let began = Instant::now();
@@ -229,10 +218,7 @@ impl AuditorDriver {
         };
         let result = result.await;
         self.stats.auditor.indexing.record(began.elapsed(), result.is_ok());
-        result.unwrap_or_else(|error| {
-            warn!(error = %ErrorChain(&error), "the auditor cannot index the ledgers by bookie; retrying");
-            JobResult::Failed
-        })
+        result.unwrap_or_else(|error| JobResult::Failed(error.into()))
     }
 
     async fn mark(self, ledgers: Vec<(LedgerId, Vec<BookieId>)>) -> JobResult {
@@ -258,10 +244,7 @@ impl AuditorDriver {
                 info!(ledgers = total, "ledgers of lost bookies are marked as under-replicated");
                 JobResult::Marked
             }
-            Some(error) => {
-                warn!(error = %ErrorChain(&error), "the auditor cannot mark a ledger as under-replicated; retrying");
-                JobResult::Failed
-            }
+            Some(error) => JobResult::Failed(error.into()),
         }
     }
 
@@ -270,10 +253,15 @@ impl AuditorDriver {
     }
 }
 
-/// Logs the error and sleeps. Without the metadata store the auditor could only guess.
-async fn wait_for_store(error: &(dyn std::error::Error + Sync)) {
-    warn!(error = %ErrorChain(error), "the auditor cannot read the metadata store; retrying");
-    tokio::time::sleep(RETRY_DELAY).await;
+/// Repeats `read` until the metadata store answers. Without it the auditor could only guess.
+async fn until_read<T, E: std::error::Error, F: Future<Output = Result<T, E>>>(mut read: impl FnMut() -> F) -> T {
+    let mut job = BackgroundJob::new("read the metadata for the auditor").urgent();
+    loop {
+        if let Some(value) = job.record(read().await.map_err(|error| ErrorChain(&error).to_string())) {
+            return value;
+        }
+        job.back_off().await;
+    }
 }
 
 /// Returns each ledger that uses a lost bookie, with the lost bookies that it uses.

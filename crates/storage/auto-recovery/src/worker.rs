@@ -21,7 +21,7 @@ use ledger::directory::RETURNS;
 use ledger::placement::Policy;
 use metadata::{Event, MetadataStore};
 use rand::Rng;
-use runtime::{TaskKind, random};
+use runtime::{BackgroundJob, TaskKind, random};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -43,9 +43,6 @@ pub const CONCURRENT_COPIES: usize = 4;
 
 /// Interval at which the markers are listed again, in case a watch event was missed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Delay before retrying after a metadata store failure.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Settings of the replication worker.
 #[derive(Clone, Debug)]
@@ -133,6 +130,7 @@ impl Worker {
         let (mut returns, mut finished) = (self.store.watch(RETURNS), None);
         let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut job = BackgroundJob::new("look for ledgers to re-replicate").urgent();
         loop {
             while let Some(event) = events.try_next() {
                 self.candidates.on_watch_event(&event);
@@ -140,10 +138,7 @@ impl Worker {
             // Cancelling a step is safe: its work is repeated later, and metadata changes only after a complete copy.
             let next = runtime::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
-                next = self.step(finished.take()) => next.unwrap_or_else(|error| {
-                    warn!(%error, "the replication worker cannot use the metadata store; retrying");
-                    Next::Sleep(RETRY_DELAY)
-                }),
+                next = self.step(finished.take()) => job.record(next).unwrap_or(Next::Sleep(RESCAN_INTERVAL)),
             };
             let Next::Sleep(time) = next else { continue };
             // Any branch order is correct, because all branches are cancel-safe.
@@ -162,7 +157,7 @@ impl Worker {
                 },
                 Some(attempt) = self.running.join_next() => finished = attempt.ok(),
                 _ = rescan.tick() => self.candidates.request_listing(),
-                () = tokio::time::sleep(time) => {}
+                _ = job.wait_for(tokio::time::sleep(time)) => {}
             }
         }
         self.running.shutdown().await;
@@ -300,6 +295,8 @@ pub(crate) mod tests {
     use crate::catalog::Catalog;
     use crate::locks::tests::LossyStore;
 
+    const DEFERRAL: Duration = Duration::from_secs(5);
+
     pub(crate) struct NoBookies;
 
     #[async_trait]
@@ -310,7 +307,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn config() -> WorkerConfig {
-        let waits = DeferralConfig { open_ledger: RETRY_DELAY, initial_backoff: RETRY_DELAY, max_backoff: RETRY_DELAY };
+        let waits = DeferralConfig { open_ledger: DEFERRAL, initial_backoff: DEFERRAL, max_backoff: DEFERRAL };
         WorkerConfig {
             holder: "host".to_owned(),
             waits,
@@ -359,10 +356,10 @@ pub(crate) mod tests {
             let tried = || timed.succeeded.load(Ordering::Relaxed) + timed.failed.load(Ordering::Relaxed);
             let done = async {
                 while tried() < times {
-                    tokio::time::sleep(RETRY_DELAY / 10).await;
+                    tokio::time::sleep(DEFERRAL / 10).await;
                 }
             };
-            tokio::time::timeout(10 * RETRY_DELAY, done).await.expect("the worker does nothing");
+            tokio::time::timeout(10 * DEFERRAL, done).await.expect("the worker does nothing");
         }
 
         /// Stops the worker and checks that it left no lock behind.
@@ -379,7 +376,7 @@ pub(crate) mod tests {
         let fixture = Fixture::new(1, None, 2).await;
         fixture.until_tried(1).await;
         assert_eq!(fixture.store.unanswered.load(Ordering::Relaxed), 0);
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(DEFERRAL).await;
         assert_eq!(fixture.nodes.list().await.unwrap(), []);
         fixture.stop().await;
     }

@@ -14,10 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore, SessionState};
+use runtime::BackgroundJob;
 use tokio::sync::{Mutex, watch};
-
-/// The delay before the next attempt after the store has failed.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The interval at which the node is read even without an event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -70,20 +68,17 @@ impl Election {
     /// Takes part in the election until the store is closed or the candidate has resigned.
     pub async fn run(&self) {
         let (mut events, mut session) = (self.store.watch(&self.path), self.store.session());
+        let mut job = BackgroundJob::new("take part in a leader election").about(&self.path);
         loop {
             let mut candidacy = self.candidacy.lock().await;
             if *candidacy == Candidacy::Resigned {
                 return;
             }
-            let (mut role, mut delay, current) = (Role::Unknown, RECHECK_INTERVAL, session.current());
+            let (mut role, current) = (Role::Unknown, session.current());
             if current.state == SessionState::Alive {
                 let standing = Candidacy::Standing { generation: current.generation };
-                match self.attempt(*candidacy != standing).await {
-                    Ok(found) => (role, *candidacy) = (found, standing),
-                    Err(error) => {
-                        tracing::debug!(path = self.path, %error, "cannot take part in the leader election; retrying");
-                        delay = RETRY_DELAY;
-                    }
+                if let Some(found) = job.record(self.attempt(*candidacy != standing).await) {
+                    (role, *candidacy) = (found, standing);
                 }
             }
             self.set_role(role);
@@ -92,7 +87,7 @@ impl Election {
             runtime::select! {
                 event = events.next() => if event.is_none() { return self.set_role(Role::Unknown) },
                 _ = session.changed() => {}
-                () = tokio::time::sleep(delay) => {}
+                _ = job.wait_for(tokio::time::sleep(RECHECK_INTERVAL)) => {}
             }
         }
     }

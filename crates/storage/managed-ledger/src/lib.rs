@@ -116,7 +116,7 @@ pub use managed_ledger::{LostTails, WriteCacheStats};
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub use next_index::{HAS_LOG_CONFIGS, MAX_MESSAGES_PER_LEDGER, READ_BY_OFFSET, has_offsets, record_skipped};
 pub use node_identity::{NodeIdentity, SessionKeys};
-pub use offload::deletions::{finish_deletions, has_deletions};
+pub use offload::deletions::{UnfinishedDeletions, finish_deletions, has_deletions};
 pub use offload::{
     CopySummary, OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject,
     TieredStorage, Transfer, Verification, known_stores,

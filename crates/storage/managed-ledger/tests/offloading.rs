@@ -227,7 +227,7 @@ impl World {
     }
 
     fn check_nothing_is_left_over(&self) {
-        assert_eq!(block_on(finish_deletions(&self.fixture.context)).unwrap(), 0, "deletions are left");
+        assert_eq!(block_on(finish_deletions(&self.fixture.context)).unwrap().left, 0, "deletions are left");
         self.check_no_orphan();
     }
 
@@ -551,7 +551,7 @@ fn an_outdated_node_does_not_delete_the_only_copy_as_an_unfinished_upload() {
     world.fixture.advance_clock(60_000);
     owner.driver.tick(&world.fixture, &mut owner.ml);
     owner.driver.settle(&mut world.fixture, &mut owner.ml);
-    assert!(block_on(finish_deletions(&world.fixture.context)).unwrap() > 0);
+    assert!(block_on(finish_deletions(&world.fixture.context)).unwrap().left > 0);
     assert_eq!(world.storage.objects.lock()[&1], world.published);
 }
 

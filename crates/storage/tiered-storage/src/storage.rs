@@ -13,7 +13,7 @@ use managed_ledger::{
     StoreSettings, StoredObject, TieredStorage, Transfer, Verification, finish_deletions,
 };
 use parking_lot::Mutex;
-use runtime::{Backoff, HashMap, TaskKind, random};
+use runtime::{BackgroundJob, Backoff, HashMap, TaskKind, random};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -334,9 +334,16 @@ async fn unless_cancelled(
 
 /// Finishes recorded deletions whenever it is woken, and keeps trying while some are left.
 async fn keep_deleting(mut wake_ups: mpsc::Receiver<Context>) {
+    let mut reading = BackgroundJob::new("read the recorded deletions of offloaded ledgers");
+    let mut deleting = BackgroundJob::new("delete copies of offloaded ledgers").urgent();
     while let Some(context) = wake_ups.recv().await {
+        // This also spaces the attempts at deletions that are not due yet, which is no failure.
         let mut backoff = Backoff::from_millis(1000, 60_000);
-        while !finish_deletions(&context).await.is_ok_and(|left| left == 0) {
+        loop {
+            let attempt = reading.record(finish_deletions(&context).await);
+            if attempt.and_then(|rest| deleting.record(rest.error.map_or(Ok(rest.left), Err))) == Some(0) {
+                break;
+            }
             // Wake-ups shorten the wait, but not below a second.
             sleep(Duration::from_secs(1)).await;
             drop(timeout(backoff.next_delay(), wake_ups.recv()).await);

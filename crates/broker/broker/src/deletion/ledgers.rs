@@ -11,6 +11,7 @@ use ledger::ErrorChain;
 use managed_ledger::{Context, ManagedLedger, SHADOW_SOURCE, has_deletions, node_created_ms, stored_list};
 use metadata::{Event, Expected, Watch};
 use pulsar_proto::TopicName;
+use runtime::BackgroundJob;
 use serde::{Deserialize, Serialize};
 use topics::ClosedTopic;
 use tracing::debug;
@@ -78,24 +79,25 @@ pub(super) async fn forget(storage: &Context, path: &str) {
 /// Finishes the recorded deletions of ledgers and of offloaded objects: now, when a broker leaves, and periodically.
 pub(crate) async fn delete_leftover_ledgers(storage: Context) {
     let mut brokers = storage.metadata.watch(REGISTRATIONS);
+    let mut job = BackgroundJob::new("delete the ledgers of deleted topics");
     loop {
         if let Some(tiered) = &storage.tiered
             && has_deletions(&storage).await.unwrap_or(false)
         {
             tiered.retry_deletions(&storage);
         }
-        finish_recorded_deletions(&storage).await;
-        let _ = tokio::time::timeout(INTERVAL, departure(&mut brokers)).await;
+        job.record(finish_recorded_deletions(&storage).await);
+        job.wait_or(INTERVAL, departure(&mut brokers)).await;
     }
 }
 
-/// Deletes the recorded ledgers whose topics are gone. After a failure the next round tries again.
-pub(crate) async fn finish_recorded_deletions(storage: &Context) {
-    for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
-        if let Err(error) = finish(storage, &format!("{ROOT}/{name}")).await {
-            debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
-        }
+/// Deletes the recorded ledgers whose topics are gone. Tries all records, and returns the first error.
+pub(crate) async fn finish_recorded_deletions(storage: &Context) -> Result<(), BrokerError> {
+    let mut outcome = Ok(());
+    for name in storage.metadata.children(ROOT).await.map_err(store_failed)? {
+        outcome = outcome.and(finish(storage, &format!("{ROOT}/{name}")).await);
     }
+    outcome
 }
 
 /// Waits until a broker may have left the cluster.

@@ -24,7 +24,8 @@ pub(crate) const MAX_WAITING_NAMESPACES: usize = 1024;
 pub(crate) async fn delete_orphans_of_namespaces(storage: Context, mut deleted: mpsc::Receiver<NamespaceName>) {
     let mut namespaces = Vec::new();
     while deleted.recv_many(&mut namespaces, MAX_WAITING_NAMESPACES).await > 0 {
-        finish_recorded_deletions(&storage).await;
+        // The background job repeats and reports what fails here.
+        let _ = finish_recorded_deletions(&storage).await;
         if let Err(error) = sweep(&storage, &std::mem::take(&mut namespaces)).await {
             info!(%error, "cannot list the ledgers: the orphans of a deleted namespace stay, if it had any");
         }

@@ -13,6 +13,7 @@ use ledger::ErrorChain;
 use managed_ledger::Position;
 use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
+use runtime::BackgroundJob;
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
 
@@ -21,9 +22,6 @@ use super::followed::{FollowedNamespace, Progress};
 use super::{TopicPolicyStore, change_events_topic};
 use crate::peer_client::ScopedClient;
 use crate::system_events::position;
-
-/// Base delay before reading again, which gives the topic's next owner time to take it over.
-const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,15 +99,16 @@ impl TopicPolicyStore {
 
     async fn keep_following(&self, name: &NamespaceName, followed: &FollowedNamespace) {
         let Ok(topic) = change_events_topic(name) else { return };
-        let mut failures = 0;
+        let mut job = BackgroundJob::new("read topic-level policies").about(name);
         loop {
             // Watch before checking, so that a creation of the topic after the check is noticed.
             let mut changes = self.tenancy.watch_topic(&topic);
             let result = match self.tenancy.managed_ledger_exists(&topic).await {
-                Ok(true) => self.read_events(&topic, followed).await,
+                Ok(true) => self.read_events(&topic, followed, &mut job).await,
                 Ok(false) => {
                     // No topic-level policy was ever set in this namespace, which is the usual case.
                     self.replace_topic_policies(name, TopicPoliciesTable::default(), Position::EARLIEST, followed);
+                    job.succeeded();
                     if changes.next().await.is_none() {
                         return;
                     }
@@ -117,19 +116,12 @@ impl TopicPolicyStore {
                 }
                 Err(error) => Err(error),
             };
-            if followed.is_interrupted.send_if_modified(|is_interrupted| !std::mem::replace(is_interrupted, true)) {
-                // The earlier failures belong to an interruption that has ended.
-                failures = 0;
+            followed.is_interrupted.send_if_modified(|is_interrupted| !std::mem::replace(is_interrupted, true));
+            if let Err(error) = result {
+                job.failed(&ErrorChain(&error));
             }
-            failures = if result.is_ok() { 0 } else { failures + 1 };
-            if let Err(error) = result
-                && failures % 10 == 3
-                && !error.is_stopping()
-            {
-                // Brief failures are normal when brokers restart, so only lasting ones are logged.
-                tracing::error!(%topic, error = %ErrorChain(&error), "cannot read topic-level policies: the last known ones stay in effect");
-            }
-            tokio::time::sleep(RETRY_DELAY * (failures + 1).min(20)).await;
+            // After a move, this gives the topic's next owner time to take it over.
+            job.back_off().await;
         }
     }
 
@@ -151,7 +143,12 @@ impl TopicPolicyStore {
     }
 
     /// Reads and applies events until the topic moves to another owner.
-    async fn read_events(&self, topic: &TopicName, followed: &FollowedNamespace) -> Result<(), BrokerError> {
+    async fn read_events(
+        &self,
+        topic: &TopicName,
+        followed: &FollowedNamespace,
+        job: &mut BackgroundJob,
+    ) -> Result<(), BrokerError> {
         let name = topic.namespace();
         let mut source = match self.owners.owner(topic).await? {
             (_, Owner::Us { .. }) => EventSource::local(self, topic).await?,
@@ -167,6 +164,7 @@ impl TopicPolicyStore {
                 && let Some(table) = table.take()
             {
                 self.replace_topic_policies(&name, table, read_to, followed);
+                job.succeeded();
             }
             let Some((position, messages)) = source.next(self, topic).await? else { return Ok(()) };
             for message in messages {

@@ -9,7 +9,7 @@ use broker::api::log_configs::LogRules;
 use broker::api::{BrokerError, TopicName};
 use broker::log_rules::{LogRulesStore, RECORDS};
 use runtime::clock::since_start;
-use runtime::{HashMap, TaskKind};
+use runtime::{BackgroundJob, HashMap, TaskKind};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 use uuid::Uuid;
@@ -37,12 +37,13 @@ pub(super) fn start(shared: &Arc<Shared>) {
 
 async fn keep_loading(shared: Weak<Shared>, interval: Duration) {
     let mut resting = Resting::default();
+    let mut job = BackgroundJob::new("list the Kafka topics for their retention");
     for pause in std::iter::once(interval.min(MAX_WAIT)).chain(std::iter::repeat(interval)) {
-        sleep(pause).await;
+        job.wait(pause).await;
         let (Some(shared), now) = (shared.upgrade(), since_start()) else { return };
         resting.retain(|_, (until, _)| *until > now);
         // Whatever fails is tried again in the next round.
-        for id in shared.store.children(RECORDS).await.unwrap_or_default() {
+        for id in job.record(shared.store.children(RECORDS).await).unwrap_or_default() {
             let Ok(id) = id.parse::<Uuid>() else { continue };
             if let Err(refusal) = load_partitions(&shared, id, &mut resting).await {
                 debug!(%id, error = %refusal.message, "cannot check the retention of a Kafka topic");

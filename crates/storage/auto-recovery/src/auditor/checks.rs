@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ledger::Quorums;
 use ledger::placement::Adherence;
-use ledger::{ErrorChain, Quorums};
 use parking_lot::Mutex;
 use runtime::random;
 use tokio::time::Instant;
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, info};
 
 use super::{AuditError, AuditorDriver, Check, JobResult, wall_clock_ms};
 use crate::catalog::{CatalogError, Registered};
@@ -47,10 +47,7 @@ impl AuditorDriver {
         timed.record(began.elapsed(), result.is_ok());
         match result {
             Ok(()) => JobResult::Checked,
-            Err(error) => {
-                warn!(?check, error = %ErrorChain(&error), "a periodic check of all ledgers failed; retrying");
-                JobResult::Failed
-            }
+            Err(error) => JobResult::Failed(error),
         }
     }
 

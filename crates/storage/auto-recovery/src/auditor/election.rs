@@ -8,10 +8,11 @@ use bookkeeper_proto::under_replication::{decode_holder, encode_holder};
 use leader_election::{Election, Role};
 use ledger::ErrorChain;
 use metadata::{CreateMode, Event, Expected, SessionState};
+use runtime::BackgroundJob;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::{AuditorDriver, RETRY_DELAY};
+use super::AuditorDriver;
 use crate::nodes::{NodeError, failed};
 
 /// Interval at which a candidate rechecks the election, in case it missed an event.
@@ -109,9 +110,10 @@ impl Candidate {
             tokio::time::sleep(metadata::REJOIN_TIME).await;
             self.settled_generation.store(generation, Ordering::Relaxed);
         }
-        if let Err(error) = self.driver.run().await {
-            warn!(error = %ErrorChain(&error), "the auditor cannot start; retrying");
-            tokio::time::sleep(RETRY_DELAY).await;
+        let mut job = BackgroundJob::new("audit the ledgers").urgent();
+        while let Err(error) = self.driver.run(&mut job).await {
+            job.failed(&ErrorChain(&error));
+            job.back_off().await;
         }
     }
 
@@ -119,19 +121,19 @@ impl Candidate {
         let store = self.driver.catalog.store.clone();
         let mut session = store.session();
         let mut election_events = store.watch(&self.driver.nodes.paths().election());
+        let mut job = BackgroundJob::new("join the auditor election").urgent();
         loop {
             let status = self.check_election().await;
             let generation = session.current();
             let is_auditor = matches!(status, Ok(ElectionStatus::Auditor)) && generation.state == SessionState::Alive;
             self.driver.stats.auditor.is_auditor.store(u64::from(is_auditor), Ordering::Relaxed);
-            if let Err(error) = &status {
-                warn!(error = %ErrorChain(error), "cannot join the auditor election; retrying");
-            }
+            job.record(status.as_ref().map_err(|error| ErrorChain(error)));
             let audit_or_wait = async {
-                if !is_auditor {
-                    return tokio::time::sleep(if status.is_ok() { RECHECK_INTERVAL } else { RETRY_DELAY }).await;
+                if is_auditor {
+                    self.audit().await;
+                } else {
+                    job.wait_for(tokio::time::sleep(RECHECK_INTERVAL)).await;
                 }
-                self.audit().await;
             };
             let own = self.node_path.clone();
             // The auditor reacts only to the deletion of its own node, other candidates to any deletion. New candidates

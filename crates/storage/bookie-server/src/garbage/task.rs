@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use runtime::TaskKind;
 use runtime::clock::{since_start, sleep_long};
+use runtime::{BackgroundJob, TaskKind};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tracing::{error, warn};
 
 use super::{Collector, GarbageError};
 
@@ -72,8 +71,14 @@ impl Drop for GarbageTask {
 async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::Receiver<()>, stats: Arc<GarbageStats>) {
     let Intervals { deleted_ledgers, over_replicated } = intervals;
     let mut over_replicated_at = over_replicated.map(|interval| since_start() + interval);
+    let mut job = BackgroundJob::new("finish a garbage collection pass").urgent();
+    let mut over_replicated_job = BackgroundJob::new("delete over-replicated ledgers").urgent();
     loop {
-        let interval = deleted_ledgers.map(|interval| collector.pause(interval));
+        // A ledger must be missing in several passes that lie apart, so the usual back-off is too short. A pass that has
+        // failed is only repeated in time to keep one failure from becoming a condition.
+        let is_failing = job.is_failing() || over_replicated_job.is_failing();
+        let longest = if is_failing { BackgroundJob::PATIENCE / 2 } else { Duration::MAX };
+        let interval = deleted_ledgers.map(|interval| collector.pause(interval).min(longest));
         let pause = async {
             match interval {
                 Some(interval) => sleep_long(interval).await,
@@ -90,33 +95,24 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
             },
         }
         let mut deleted = 0;
-        if over_replicated_at.is_some_and(|at| since_start() >= at) {
-            record_pass(collector.pass_over_replicated().await, &stats, &mut deleted);
+        if over_replicated_job.is_failing() || over_replicated_at.is_some_and(|at| since_start() >= at) {
+            deleted += record_pass(collector.pass_over_replicated().await, &stats, &mut over_replicated_job);
             over_replicated_at = over_replicated.map(|interval| since_start() + interval);
         }
-        record_pass(collector.pass().await, &stats, &mut deleted);
+        deleted += record_pass(collector.pass().await, &stats, &mut job);
         stats.deleted.fetch_add(deleted, Ordering::Relaxed);
         stats.is_forced.store(false, Ordering::Relaxed);
     }
 }
 
-fn record_pass(result: Result<u64, GarbageError>, stats: &GarbageStats, deleted: &mut u64) {
+/// Returns the number of deleted ledgers.
+fn record_pass(result: Result<u64, GarbageError>, stats: &GarbageStats, job: &mut BackgroundJob) -> u64 {
     stats.passes.fetch_add(1, Ordering::Relaxed);
     stats.is_stopped.store(result.is_err(), Ordering::Relaxed);
-    match result {
-        Ok(some) => *deleted += some,
-        Err(problem) => {
-            stats.failed_passes.fetch_add(1, Ordering::Relaxed);
-            let source = std::error::Error::source(&problem).map(ToString::to_string);
-            match problem {
-                // These need an operator: either the configured limit or the cluster's metadata is wrong.
-                GarbageError::TooMany { .. }
-                | GarbageError::OtherCluster { .. }
-                | GarbageError::Contradiction { .. } => {
-                    error!(%problem, source, "garbage collection stopped")
-                }
-                _ => warn!(%problem, source, "garbage collection pass failed; retrying in the next pass"),
-            }
-        }
-    }
+    stats.failed_passes.fetch_add(result.is_err().into(), Ordering::Relaxed);
+    let describe = |problem: GarbageError| match std::error::Error::source(&problem) {
+        Some(source) => format!("{problem}: {source}"),
+        None => problem.to_string(),
+    };
+    job.record(result.map_err(describe)).unwrap_or(0)
 }

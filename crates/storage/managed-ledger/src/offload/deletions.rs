@@ -150,11 +150,23 @@ pub(crate) async fn record(context: &Context, deletions: &[Deletion]) -> Result<
 
 /// Finishes recorded deletions of one managed ledger, and leaves those that cannot be finished now to be retried.
 pub(crate) async fn finish_or_retry(context: &Context, deletions: &[Deletion]) {
-    if finish(context, deletions, OnError::GiveUp).await > 0
+    let UnfinishedDeletions { left, error } = finish(context, deletions, OnError::GiveUp).await;
+    if let Some(error) = error {
+        tracing::warn!(%error, left, "cannot delete copies of offloaded ledgers; the deletion is recorded and will be retried");
+    }
+    if left > 0
         && let Some(tiered) = &context.tiered
     {
         tiered.retry_deletions(context);
     }
+}
+
+/// The recorded deletions that remain after an attempt.
+#[derive(Debug, Default)]
+pub struct UnfinishedDeletions {
+    pub left: usize,
+    /// Why one of them has failed, with its managed ledger. `None` if they are only not due yet.
+    pub error: Option<String>,
 }
 
 /// What becomes of the other deletions when one fails.
@@ -167,8 +179,10 @@ enum OnError {
 }
 
 /// Finishes recorded deletions of one managed ledger, and returns how many are left.
-async fn finish(context: &Context, deletions: &[Deletion], on_error: OnError) -> usize {
-    let Some(name) = deletions.first().map(|first| &first.copy.managed_ledger) else { return 0 };
+async fn finish(context: &Context, deletions: &[Deletion], on_error: OnError) -> UnfinishedDeletions {
+    let Some(name) = deletions.first().map(|first| &first.copy.managed_ledger) else {
+        return UnfinishedDeletions::default();
+    };
     let mut left = deletions.len();
     let finished = async {
         let wanted = deletions.iter().map(|deletion| deletion.copy.ledger.0).collect();
@@ -188,28 +202,30 @@ async fn finish(context: &Context, deletions: &[Deletion], on_error: OnError) ->
         }
         outcome
     };
-    if let Err(error) = finished.await {
-        tracing::warn!(managed_ledger = %name, %error, left, "cannot delete copies of offloaded ledgers; the deletion is recorded and will be retried");
-    }
-    left
+    let error = finished.await.err().map(|error| format!("{name}: {error}"));
+    UnfinishedDeletions { left, error }
 }
 
 /// Finishes the deletions that any broker of the cluster has recorded, and returns how many are left.
 ///
 /// # Errors
 /// The records cannot be read.
-pub async fn finish_deletions(context: &Context) -> Result<usize, MetadataError> {
+pub async fn finish_deletions(context: &Context) -> Result<UnfinishedDeletions, MetadataError> {
     let mut children = context.metadata.children(ROOT).await?;
     // This orders them by ledger id, so that a batch needs few pages of a long list.
     children.sort_by_key(String::len);
-    let mut left = 0;
+    let mut unfinished = UnfinishedDeletions::default();
     for batch in children.chunks(BATCH) {
-        left += finish_records(context, batch).await?;
+        finish_records(context, batch, &mut unfinished).await?;
     }
-    Ok(left)
+    Ok(unfinished)
 }
 
-async fn finish_records(context: &Context, children: &[String]) -> Result<usize, MetadataError> {
+async fn finish_records(
+    context: &Context,
+    children: &[String],
+    unfinished: &mut UnfinishedDeletions,
+) -> Result<(), MetadataError> {
     let mut deletions = Vec::new();
     for child in children {
         // A record of a later version is left to that version.
@@ -221,11 +237,12 @@ async fn finish_records(context: &Context, children: &[String]) -> Result<usize,
     for of_one in deletions.chunk_by(|a, b| a.copy.managed_ledger == b.copy.managed_ledger) {
         each.push(finish(context, of_one, OnError::GoOn));
     }
-    let (mut results, mut left) = (stream::iter(each).buffer_unordered(CONCURRENCY), 0);
-    while let Some(count) = results.next().await {
-        left += count;
+    let mut results = stream::iter(each).buffer_unordered(CONCURRENCY);
+    while let Some(of_one) = results.next().await {
+        unfinished.left += of_one.left;
+        unfinished.error = unfinished.error.take().or(of_one.error);
     }
-    Ok(left)
+    Ok(())
 }
 
 /// Returns whether any deletion is recorded.
