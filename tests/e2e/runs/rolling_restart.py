@@ -116,8 +116,8 @@ def watching(what: str, interval: float, look: Callable[[], list[str]]) -> Itera
     finally:
         is_over.set()
         thread.join()
-    worst = max(looks, key=len)
-    report(f"{what}: at most {len(worst)} in {len(looks)} looks {', '.join(worst[:3])}", not worst)
+    found = sorted({each for one in looks for each in one})
+    report(f"{what}: {len(found)} in {len(looks)} looks {', '.join(found[:10])}", not found)
 
 
 def leaderless(admin: confluent_kafka.admin.AdminClient) -> list[str]:
@@ -130,7 +130,7 @@ def leaderless(admin: confluent_kafka.admin.AdminClient) -> list[str]:
 
 def critical(reference: Reference) -> list[str]:
     alerts = reference.running()[0].get("/admin/v2/alerts")["alerts"]
-    return [case["cause"] for alert in alerts.values() for case in alert["worst"] if case["severity"] == "critical"]
+    return [name for name, alert in alerts.items() for case in alert["worst"] if case["severity"] == "critical"]
 
 
 def wait_until_stoppable(reference: Reference, node: Server) -> None:
@@ -170,7 +170,8 @@ def play(folder: pathlib.Path, partitions: int, rate: int, rounds: int) -> None:
         for client in clients:
             client.judge(began)
         status = reference.run("status")
-        report(status, "each reaches all that are up" in status)
+        is_whole = "3 of 3 nodes are up; 0 of" in status and "each reaches all that are up" in status
+        report("no ledger lacks a replica, and the nodes reach each other" if is_whole else status, is_whole)
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ mod pulsar;
 mod reference;
 mod server;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, Location, resume_unwind};
@@ -54,7 +54,11 @@ const LONGEST_SCRIPT: Duration = Duration::from_secs(6 * 60 * 60);
 /// The number of lines of the servers' log that a failing script prints.
 const LOG_TAIL: usize = 30;
 
+/// Nodes stop one after the other at the end of a script. Depending on the seed, the last ones have time to say so.
+const WARNINGS_AT_THE_END: [&str; 2] = ["cannot re-replicate a ledger", "connection lost"];
+
 thread_local! {
+    static LINES_BEFORE_THE_END: Cell<usize> = const { Cell::new(usize::MAX) };
     static ANNOUNCED: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -74,6 +78,7 @@ fn check(seeds: std::ops::Range<u64>, steps: Box<dyn FnOnce() -> LocalBoxFuture<
         log::begin_recording();
         let played = async {
             tokio::time::timeout(LONGEST_SCRIPT, steps()).await.expect("the script hangs");
+            LINES_BEFORE_THE_END.set(log::recorded().len());
             server::stop_all().await;
         };
         if let Err(panic) = AssertUnwindSafe(played).catch_unwind().await {
@@ -88,7 +93,10 @@ fn check(seeds: std::ops::Range<u64>, steps: Box<dyn FnOnce() -> LocalBoxFuture<
 
 fn check_log() -> Result<(), String> {
     let is_announced = |text: &str| ANNOUNCED.with_borrow(|parts| parts.iter().any(|part| text.contains(part)));
-    match log::recorded().into_iter().find(|line| line.level <= Level::WARN && !is_announced(&line.text)) {
+    let mut lines = log::recorded();
+    let at_the_end = lines.split_off(LINES_BEFORE_THE_END.get().min(lines.len()));
+    let at_the_end = at_the_end.into_iter().filter(|line| !WARNINGS_AT_THE_END.iter().any(|it| line.text.contains(it)));
+    match lines.into_iter().chain(at_the_end).find(|line| line.level <= Level::WARN && !is_announced(&line.text)) {
         Some(line) => Err(format!("this was not announced: {}", line.text)),
         None => Ok(()),
     }

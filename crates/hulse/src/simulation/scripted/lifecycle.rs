@@ -145,16 +145,19 @@ fn a_node_can_be_stopped_only_while_the_others_can_stand_in() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_node_can_be_stopped_while_another_lags() {
     script(async || {
         announce("");
-        let [first, second, third] = nodes("journalCommitOnIoThreads=false").await;
+        // One commit of the slow disk may take longer than a node tolerates by default.
+        let [first, second, third] = nodes("journalCommitOnIoThreads=false bookkeeperClientTimeoutInSeconds=600").await;
         first.subscribe("t", "s").await.close().await;
         let producer = first.producer("t").await;
         until_stoppable(&first).await;
         let owner = first.get("/lookup/v2/topic/persistent/public/default/t").await["brokerUrl"].to_string();
         let slow = if owner.contains(&format!("{}:", third.host())) { second } else { third };
-        slow.set_disk_speed(Speed { bytes_per_second: 50_000, ..Speed::CLOUD_VOLUME });
+        // The lag must outlast the minute between two searches for missed entries.
+        slow.set_disk_speed(Speed { bytes_per_second: 15_000, ..Speed::CLOUD_VOLUME });
         producer.publish(vec!["x".repeat(10_000); 250]).await;
         until_stop_is_refused(&first, &format!("{}:8080 is copying", slow.host())).await;
         slow.set_disk_speed(Speed::CLOUD_VOLUME);
@@ -210,7 +213,7 @@ fn a_leaving_node_tells_a_polling_kafka_client_the_new_leaders() {
             until_stop_is_refused(&first, "127.0.1.3:8080 is leaving").await;
         };
         tokio::join!(third.stop(), meanwhile);
-        third.start().await;
+        start_until_serving(&third).await;
         let began = Instant::now();
         third.stop().await;
         assert!(began.elapsed() < 3 * SECOND, "without such a client, a stop does not wait");
