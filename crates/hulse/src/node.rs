@@ -308,7 +308,6 @@ async fn serve_broker(
         locks,
         narrow_ledgers: narrow_ledgers.clone(),
         lacking_ledgers: lacking_ledgers.clone(),
-        writers_roll_over: writers_roll_over(&*store).await?,
         has_caught_up: has_widened.clone(),
         removal_lock: removal::LOCK,
     };
@@ -386,11 +385,6 @@ async fn note_catch_up(
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     is_caught_up.store(true, Ordering::Relaxed);
-}
-
-/// Whether all brokers close the ledgers that they have opened without a node when it is back. Those of 0.6 do not.
-async fn writers_roll_over(store: &dyn MetadataStore) -> Result<bool, cluster_version::VersionError> {
-    Ok(cluster_version::stored(store).await? >= cluster_version::ClusterVersion::V0_7)
 }
 
 fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {

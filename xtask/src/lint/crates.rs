@@ -47,7 +47,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("ledger", &["tls", "bookkeeper-proto", "metadata", "cluster-version"]),
     ("leader-election", &["metadata"]),
-    ("auto-recovery", &["bookkeeper-proto", "metadata", "leader-election", "ledger"]),
+    ("auto-recovery", &["bookkeeper-proto", "metadata", "cluster-version", "leader-election", "ledger"]),
     (
         "bookie-shell",
         &[

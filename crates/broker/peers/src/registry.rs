@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use crate::member::{Member, Record};
 use crate::{Service, legacy};
 
-/// Delay between attempts to register after a failure.
+/// How long a stop waits for the deletion of the registration, which otherwise ends with the session.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps this broker's node in the store until it is withdrawn or dropped.

@@ -105,7 +105,9 @@ impl Status {
             };
             Ok((ledger, metadata, !gaps.is_empty(), bytes, unchecked))
         };
-        let writers_roll_over = super::writers_roll_over(&*catalog.store).await?;
+        let writers_roll_over = auto_recovery::writers_roll_over(catalog).await?;
+        // A node that is down is expected back, but a full one takes no new ledger.
+        let usable_nodes = status.nodes.values().filter(|(presence, _)| *presence != Presence::ReadOnly).count();
         let mut ledgers = pin!(catalog.all().await?.map_ok(look).try_buffer_unordered(CONCURRENT_LEDGERS));
         while let Some((ledger, metadata, has_gaps, bytes, unchecked)) = ledgers.try_next().await? {
             status.unchecked.extend(unchecked);
@@ -114,7 +116,7 @@ impl Status {
                 lacks |= registered.presence(bookie) == Presence::Gone;
                 status.nodes.entry(bookie.clone()).and_modify(|(_, count)| *count += 1);
             }
-            lacks |= writers_roll_over && is_narrow(&metadata) && status.nodes.len() > metadata.write_quorum as usize;
+            lacks |= writers_roll_over && is_narrow(&metadata) && usable_nodes > metadata.write_quorum as usize;
             status.ledgers += 1;
             match metadata.state {
                 _ if !lacks && !is_narrow(&metadata) => {}

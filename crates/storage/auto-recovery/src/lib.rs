@@ -62,5 +62,5 @@ pub use inspect::inspect;
 pub use locks::Locks;
 pub use nodes::{NodeError, UnderReplication};
 pub use stats::Stats;
-pub use widening::{Widener, is_narrow};
+pub use widening::{Widener, is_narrow, writers_roll_over};
 pub use worker::{CONCURRENT_COPIES, Deferrals, RepairError, Repairer, Worker, WorkerConfig};

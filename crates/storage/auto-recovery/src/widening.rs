@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
+use cluster_version::ClusterVersion;
 use futures_util::{StreamExt as _, stream};
 use ledger::directory::RETURNS;
 use ledger::placement::RackMap;
@@ -53,8 +54,6 @@ pub struct Widener {
     pub narrow_ledgers: Arc<AtomicU64>,
     /// Receives the number of narrow ledgers for which the cluster has another bookie, even if that is down.
     pub lacking_ledgers: Arc<AtomicU64>,
-    /// Whether all brokers roll their narrow ledgers over. Otherwise an open one is neither waited for nor closed.
-    pub writers_roll_over: bool,
     /// Is set once a pass has found nothing to do.
     pub has_caught_up: Arc<AtomicBool>,
     /// The path of the ephemeral node that exists while a command removes or abandons nodes.
@@ -260,8 +259,13 @@ impl Widener {
                 due.extend(has_spare(&bookies.writable).then_some((ledger, is_open)));
             } else {
                 open += 1;
-                awaited.extend((self.writers_roll_over && has_spare(&bookies.writable)).then_some(ledger));
+                // A copy needs one writable bookie, but the writer's next ledger needs a whole ensemble of them.
+                let can_roll_over = sites.admitted(&metadata, &bookies.writable).len() > metadata.write_quorum as usize;
+                awaited.extend(can_roll_over.then_some(ledger));
             }
+        }
+        if !awaited.is_empty() && !writers_roll_over(catalog).await? {
+            awaited.clear();
         }
         known.sort_unstable();
         (progress.complete, progress.waiting) = (known, open + narrow - due.len());
@@ -298,6 +302,15 @@ impl SpareBookies {
 /// Whether a ledger has fewer than its [`wanted_replicas`].
 pub fn is_narrow(metadata: &LedgerMetadata) -> bool {
     wanted_replicas(metadata) > metadata.write_quorum as usize
+}
+
+/// Whether all brokers roll their narrow ledgers over when a bookie is back. Those of 0.6 do not, so until the upgrade
+/// is finalized, an open ledger is neither waited for nor closed.
+pub async fn writers_roll_over(catalog: &Catalog) -> Result<bool, CatalogError> {
+    let node =
+        catalog.store.get(cluster_version::NODE).await.map_err(catalog::failed("read", cluster_version::NODE))?;
+    let stored = cluster_version::decode(node.as_ref().map(|node| &node.value[..]));
+    Ok(stored.is_ok_and(|version| version >= ClusterVersion::V0_7))
 }
 
 #[cfg(test)]
@@ -343,7 +356,6 @@ pub(crate) mod tests {
             catalog,
             narrow_ledgers: Arc::clone(&narrow_ledgers),
             lacking_ledgers: Arc::default(),
-            writers_roll_over: true,
             has_caught_up: Arc::default(),
             removal_lock: LOCK,
         };
