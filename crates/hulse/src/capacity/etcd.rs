@@ -7,8 +7,8 @@ use conditions::{Check, Findings, Monitor, list, roughly};
 use metadata::{Address, ConnectError, ConnectOptions};
 use metadata_remote::{EtcdMembers, EtcdUpkeep, EtcdUsage, History};
 use parking_lot::Mutex;
-use runtime::TaskKind;
 use runtime::clock::since_start;
+use runtime::{BackgroundJob, TaskKind};
 use serde::{Deserialize, Serialize};
 use telemetry::Sample;
 use tracing::{error, info, warn};
@@ -29,9 +29,6 @@ const WARNING_INTERVAL: Duration = HOUR;
 /// over a long time, and once the history has reached its usual size after a start.
 const COMPACTED_WINDOW: Duration = Duration::from_secs(86_400);
 const SETTLING_TIME: Duration = Duration::from_secs(900);
-
-/// The delay after a check that got no answer.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The latest findings about one etcd cluster. Its upkeep ends when this is dropped.
 pub(crate) struct EtcdForecast {
@@ -171,9 +168,10 @@ impl Outlook {
 
 async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
     let (mut trend, mut warned, began) = (Trend::over(HOUR), None, since_start());
+    let mut job = BackgroundJob::new("measure and compact etcd");
     while forecast.strong_count() > 0 {
-        let Some(usage) = upkeep.check().await else {
-            tokio::time::sleep(RETRY_DELAY).await;
+        let Some(usage) = job.record(upkeep.check().await) else {
+            job.back_off().await;
             continue;
         };
         let (pause, now) = (usage.pause(), since_start());
@@ -209,6 +207,6 @@ async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
             }
             warned = Some((now, is_full));
         }
-        tokio::time::sleep(pause).await;
+        job.wait(pause).await;
     }
 }

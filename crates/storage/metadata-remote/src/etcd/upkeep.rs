@@ -145,15 +145,13 @@ impl EtcdUpkeep {
         EtcdMembers(self.members.clone())
     }
 
-    /// Measures the store, and compacts or frees it if that is due. Returns `None` if the member has not answered; the
-    /// next check then asks another.
-    pub async fn check(&mut self) -> Option<EtcdUsage> {
-        let checked = self.try_check().await;
-        if let Err(status) = &checked {
-            debug!(endpoint = self.members[self.current].0, error = describe(status), "cannot check the size of etcd");
+    /// Measures the store, and compacts or frees it if that is due. After a failure, the next check asks another member.
+    pub async fn check(&mut self) -> Result<EtcdUsage, String> {
+        self.try_check().await.map_err(|status| {
+            let reason = format!("{}: {}", self.members[self.current].0, describe(&status));
             self.current = (self.current + 1) % self.members.len();
-        }
-        checked.ok()
+            reason
+        })
     }
 
     async fn try_check(&mut self) -> Result<EtcdUsage, Status> {
