@@ -197,7 +197,7 @@ pub(crate) async fn bring_up_to_date_briefly(vhost: &Arc<VirtualHost>, queue: &A
     }
 }
 
-async fn is_swept_here(vhost: &VirtualHost, queue: &Queue) -> bool {
+pub(crate) async fn is_swept_here(vhost: &VirtualHost, queue: &Queue) -> bool {
     queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local_now(vhost, queue).await
 }
 
@@ -450,14 +450,18 @@ async fn remove(
     let mut forwarder = Forwarder::new(vhost, session.clone()).for_copies();
     let (mut removed, mut bytes, mut refusal) = (0, 0, None);
     let (mut stored, mut routed, mut last) = (queue.sweeper.stored.lock().await, BTreeSet::new(), None);
+    let mut has_overflowed = false;
     while bytes < MAX_TAKEN_BYTES
         && let Some(Item { id, message, .. }) = feed.next()
     {
-        let reason = match overflow {
-            _ if queue.has_expired(&message, now) => Reason::Expired,
-            1.. if id.position < allowed.from => Reason::MaxLength,
-            _ => break,
+        let overflows = overflow > 0 && id.position < allowed.from;
+        // A message expires only at the head, which it has not reached if it overflows together with the one before it.
+        let reason = match (overflows, queue.has_expired(&message, now)) {
+            (true, is_overdue) if has_overflowed || !is_overdue => Reason::MaxLength,
+            (_, true) => Reason::Expired,
+            (_, false) => break,
         };
+        has_overflowed = matches!(reason, Reason::MaxLength);
         // The limits and the dead letter exchange must be those of one policy.
         if queue.current().arguments != spec.arguments {
             break;

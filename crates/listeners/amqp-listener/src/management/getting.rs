@@ -74,7 +74,7 @@ impl Call {
     async fn take(
         &self,
         vhost: &Arc<VirtualHost>,
-        queue: &Queue,
+        queue: &Arc<Queue>,
         body: &Body,
         fate: Fate,
         mut ready: u64,
@@ -108,6 +108,11 @@ impl Call {
             if reason.is_some() {
                 overdue += 1;
             } else {
+                // A classic queue does not count the overdue messages that have come to its head now.
+                if ready > 0 && !queue.spec.arguments.quorum && sweeping::is_swept_here(vhost, queue).await {
+                    sweeping::bring_up_to_date_briefly(vhost, queue).await;
+                    ready = ready.min(queue.depth(broker).await?.ready());
+                }
                 rows.push(&self.view(queue, &item, body, ready).to_string())?;
                 if fate == Fate::Requeued {
                     requeued.push((item.id, item.is_batched.then_some(item.message)));

@@ -320,3 +320,31 @@ fn the_exchange_of_a_federation_link_passes_on_what_has_not_gone_round() {
         assert_eq!(channel.bodies(2).await, ["one hop", "own"]);
     });
 }
+
+#[test]
+fn overdue_messages_behind_a_live_one_overflow_with_it_or_expire_when_it_is_taken() {
+    for (overflows, expected) in [(true, ["maxlen", "maxlen", "expired"]), (false, ["expired", "expired", "rejected"])]
+    {
+        script(async move || {
+            let server = standalone("--amqp").await;
+            let mut channel = server.amqp().await;
+            channel.declare("dead", NONE).await;
+            channel.declare("q", super::dead_letters_to("dead")).await;
+            channel.publish("q", ["live"]).await;
+            set_policy(&server, "^q$", json!({"message-ttl": 1})).await;
+            channel.publish("q", ["overdue"; 2]).await;
+            wait(2 * SECOND).await;
+            if overflows {
+                set_policy(&server, "^q$", json!({"max-length": 1})).await;
+            } else {
+                let get = json!({"count": 1, "ackmode": "reject_requeue_false", "encoding": "auto"});
+                let (_, rows) = server.call("POST", "/api/queues/%2F/q/get", get).await;
+                assert!(rows.contains(r#""message_count":0"#), "{rows}");
+            }
+            channel.consume("dead").await;
+            for reason in expected {
+                assert_eq!(channel.delivery().await.content.headers["x-death"][0]["reason"], reason);
+            }
+        });
+    }
+}
