@@ -7,7 +7,6 @@ Pulsar's or Kafka's client. The other clients do not reconnect by themselves, so
 
 import base64
 import contextlib
-import json
 import os
 import pathlib
 import secrets
@@ -156,11 +155,11 @@ class Release(engines.Namespace):
         self.values["proxy"]["podTemplate"] = {"spec": {"securityContext": {"runAsUser": 123_456, "runAsGroup": 0}}}
         self.supply_ca_of_api()
         self.deploy()
-        racks = json.loads(self.admin("bookies", "racks-placement"))["default"]
+        racks = self.admin("bookies", "racks-placement")
         advertised = []
         for number in range(3):
             host = self.get("node", self.get("pod", f"demo-{self.store}-{number}")["spec"]["nodeName"])
-            assert racks[self.bookie_id(number)]["rack"] == "/" + host["metadata"]["labels"][ZONE_LABEL], racks
+            assert f"{self.bookie_id(number)}={{rack=/{host['metadata']['labels'][ZONE_LABEL]}}}" in racks, racks
             advertised.append(f"{self.get('pod', f'demo-{self.server}-{number}')['status']['hostIP']}:{port + number}")
         assert self.load("brokers", advertised[0]) == sorted(advertised)
 

@@ -12,6 +12,8 @@ import pathlib
 import secrets
 import subprocess
 import sys
+import threading
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -70,6 +72,15 @@ def running(namespace: Namespace, image: str) -> Iterator[Callable[..., Any]]:
             namespace.kubectl("delete", "pod/load")
 
 
+def log_pauses(streams: dict[str, protocol_load.Stream]) -> None:
+    """Says when a long pause began, for a search in the logs of the servers."""
+    while True:
+        time.sleep(1)
+        for name, stream in streams.items():
+            if 5 <= (pause := time.monotonic() - stream.last_confirmed) < 6 and not stream.is_finishing.is_set():
+                print(f"{name} pauses since {time.strftime('%T', time.gmtime(time.time() - pause))} UTC", flush=True)
+
+
 def serve(namespace: str) -> None:
     answers, sys.stdout = sys.stdout, sys.stderr
     login = Login(pathlib.Path("/hulse-jwt/broker.token").read_text(), "/hulse-tls/ca.crt")
@@ -87,6 +98,7 @@ def serve(namespace: str) -> None:
         client.subscribe(kept.topic, "late").close()
     for stream in streams.values():
         stream.start()
+    threading.Thread(target=log_pauses, args=[streams], daemon=True).start()
 
     def figures() -> dict[str, Any]:
         """Returns the longest pause and the failed sends of each stream since the last call."""
