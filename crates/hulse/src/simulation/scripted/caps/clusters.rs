@@ -65,6 +65,7 @@ fn a_resource_group_counts_across_the_cluster_only_with_its_key() {
             let passed = flood(&nodes[0], &topic_of_each(&nodes).await, "x", MINUTE).await;
             let allowed = brokers * 60 * RATE / 4;
             assert!(passed.abs_diff(allowed) <= allowed * 15 / 100, "{passed} instead of {allowed}");
+            announce_the_final_stop();
         });
     }
 }
