@@ -12,8 +12,9 @@ use pulsar_proto::fuzz;
 struct CountingAllocator;
 
 thread_local! {
-    static LIVE_BYTES: Cell<usize> = const { Cell::new(0) };
-    static PEAK_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// Is negative if the thread has freed a codec's context that another has allocated.
+    static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
+    static PEAK_BYTES: Cell<isize> = const { Cell::new(0) };
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator; this wrapper only updates thread-local counters.
@@ -21,7 +22,7 @@ thread_local! {
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         LIVE_BYTES.with(|live| {
-            live.set(live.get().wrapping_add(layout.size()));
+            live.set(live.get().wrapping_add_unsigned(layout.size()));
             PEAK_BYTES.with(|peak| peak.set(peak.get().max(live.get())));
         });
         // SAFETY: the caller keeps the contract of `alloc`.
@@ -29,7 +30,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE_BYTES.with(|live| live.set(live.get().wrapping_sub(layout.size())));
+        LIVE_BYTES.with(|live| live.set(live.get().wrapping_sub_unsigned(layout.size())));
         // SAFETY: the caller keeps the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -43,7 +44,7 @@ fn peak_bytes(body: impl FnOnce()) -> usize {
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);
     body();
-    PEAK_BYTES.get() - before
+    PEAK_BYTES.get().abs_diff(before)
 }
 
 /// Runs the decoder that `pulsar_wire` selects for `kind` and checks its peak memory use.
@@ -54,6 +55,15 @@ fn check(kind: u8, bytes: &[u8]) {
     // An empty sub-message of two bytes decodes to a struct of about a hundred bytes.
     let bound = fuzz::LIMIT_BYTES * 3 + 200 * bytes.len() + (1 << 20);
     assert!(peak <= bound, "{peak} bytes for {} (bound {bound})", bytes.len());
+}
+
+#[test]
+fn a_used_zstd_decoder_does_not_allocate_the_declared_window() {
+    let mut input = fuzz::compressed(2, vec![1; 100]);
+    check(fuzz::DECOMPRESS, &input);
+    // The byte after the codec, the length, the magic and the descriptor declares a window of 8 MB.
+    input[8] = 13 << 3;
+    check(fuzz::DECOMPRESS, &input);
 }
 
 proptest! {

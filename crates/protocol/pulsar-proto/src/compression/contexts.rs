@@ -16,6 +16,9 @@ const MAX_UNUSED: usize = 8;
 /// A decoder's buffer grows with its output, so the decoder of a larger frame is not kept.
 const MAX_DECODED_BYTES: usize = 1 << 20;
 
+/// A used decoder allocates the window that a frame declares, and a new one only what the frame fills.
+const MAX_REUSED_WINDOW_BYTES: u64 = 256 << 10;
+
 /// The window that RFC 8878 asks every decoder to support. Compressors do not exceed it by default.
 const ZSTD_WINDOW_BYTES: usize = 8 << 20;
 const ZSTD_BLOCK_BYTES: usize = 128 << 10;
@@ -45,8 +48,12 @@ pub fn release() {
 /// Takes one zstd frame from `input`, and appends its content to `out`. It stops when that exceeds `limit_bytes` by one.
 pub fn read_zstd_frame(input: &mut &[u8], out: &mut Vec<u8>, limit_bytes: usize) -> io::Result<()> {
     let mut decoder = ZSTD_DECODERS.take(&()).unwrap_or_default();
-    // The decoder buffers a whole window of output before returning any.
-    decoder.set_max_window_size(ZSTD_WINDOW_BYTES.max(limit_bytes) as u64);
+    decoder.set_max_window_size(MAX_REUSED_WINDOW_BYTES);
+    if decoder.reset(*input).is_err() {
+        *decoder = FrameDecoder::new();
+        // The decoder buffers a whole window of output before returning any.
+        decoder.set_max_window_size(ZSTD_WINDOW_BYTES.max(limit_bytes) as u64);
+    }
     let frame = StreamingDecoder::new_with_decoder(input, &mut *decoder).map_err(io::Error::other)?;
     let room = limit_bytes.saturating_sub(out.len());
     if frame.take((room as u64).saturating_add(1)).read_to_end(out)? <= room.min(MAX_DECODED_BYTES) {
