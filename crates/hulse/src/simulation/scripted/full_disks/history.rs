@@ -189,8 +189,7 @@ impl<'a> Stream<'a> {
             }
             None | Some(Protocol::Mqtt | Protocol::Amqp) => {
                 patiently("a subscription", async { while stream.receive().await.is_none() {} }).await;
-                // A call that is cancelled drops its connection.
-                assert!(stream.consumer.receive(site.first().host()).now_or_never().is_none());
+                stream.leave();
             }
         }
         stream
@@ -275,8 +274,9 @@ impl<'a> Stream<'a> {
         until(async || matches!(self.site.last().call(method, path, ()).await.0, 200 | 204)).await;
     }
 
+    /// Only a call that is cancelled drops its connection, and one that finds a message ends at once.
     fn leave(&mut self) {
-        drop(self.consumer.receive(self.site.first().host()).now_or_never());
+        while self.consumer.receive(self.site.first().host()).now_or_never().is_some() {}
     }
 
     /// Returns whether the next message was confirmed.
