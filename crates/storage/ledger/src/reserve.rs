@@ -6,6 +6,10 @@
 
 use bytes::Bytes;
 
+/// A copy that lets larger ledgers be deleted, such as a compacted system log or a remainder, may take this much of the
+/// reserve. A larger one would leave no room for sessions and offsets.
+pub const MAX_COPY_BYTES: u64 = 2 << 20;
+
 /// The key of the request. Only the ledger's creator acts on it, so it is not stored.
 const KEY: &str = "hulse.reserve";
 

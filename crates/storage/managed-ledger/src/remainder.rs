@@ -16,7 +16,7 @@ use bookkeeper_proto::{EntryId, LedgerId, LedgerMetadata, LedgerState};
 use bytes::Bytes;
 use cluster_version::ClusterVersion;
 use futures_util::future::join_all;
-use ledger::{AbandonOnDrop, ErrorChain, LedgerError, OpenLedger, WriteError};
+use ledger::{AbandonOnDrop, ErrorChain, LedgerError, OpenLedger, WriteError, reserve};
 use prost::Message;
 
 use crate::effect::{self, ReadError};
@@ -273,6 +273,9 @@ impl CopyWork {
         loop {
             for payload in batch.drain(..) {
                 bytes += payload.len() as u64;
+                if bytes > reserve::MAX_COPY_BYTES {
+                    output.leave_reserve();
+                }
                 if output.add(payload.into()).is_err() {
                     return Ok(bytes);
                 }
@@ -312,7 +315,9 @@ impl CopyWork {
         let LedgerLocations { name, config, .. } = &self.locations;
         let fields = [("application", "pulsar"), ("component", COMPONENT), ("pulsar/managed-ledger", &**name)];
         let fields = fields.map(|(key, value)| (key.to_owned(), Bytes::copy_from_slice(value.as_bytes())));
-        fields.into_iter().chain(config.groups.iter().map(|groups| groups.to_custom_metadata())).collect()
+        let groups = config.groups.iter().map(|groups| groups.to_custom_metadata());
+        let is_small = self.entry_bytes * self.header.ids.len() as u64 <= reserve::MAX_COPY_BYTES;
+        fields.into_iter().chain(groups).chain(is_small.then(reserve::request)).collect()
     }
 }
 

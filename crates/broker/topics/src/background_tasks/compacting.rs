@@ -24,10 +24,6 @@ use crate::topic::{from_txn_position, to_txn_position};
 /// allowed.
 pub(super) const IO_WINDOW_BYTES: usize = 1 << 20;
 
-/// A system topic whose compacted ledger is at most this large is compacted on a full disk too, which gives back the
-/// [reserve](ledger::reserve) that its records have taken. A larger copy would leave no room for new records.
-const MAX_BYTES_IN_RESERVE: u64 = 2 << 20;
-
 /// The input of one compaction run.
 #[derive(Debug)]
 pub(crate) struct CompactionJob {
@@ -300,7 +296,7 @@ impl CompactionJob {
                 }
                 unconfirmed_bytes += kept.len();
                 copied_bytes += kept.len() as u64;
-                if copied_bytes > MAX_BYTES_IN_RESERVE {
+                if copied_bytes > ledger::reserve::MAX_COPY_BYTES {
                     output.leave_reserve();
                 }
                 output.add(label.take().map(|label| insert_label(&label, &kept, 0).into()).unwrap_or(kept))?;
@@ -344,7 +340,7 @@ impl CompactionJob {
             ("pulsar/compactedTo", self.id_of(self.end).to_bytes(0).into()),
         ];
         let groups = self.groups.as_ref().map(Groups::to_custom_metadata);
-        let is_small = self.previous.as_ref().is_none_or(|previous| previous.bytes <= MAX_BYTES_IN_RESERVE);
+        let is_small = self.previous.as_ref().is_none_or(|previous| previous.bytes <= ledger::reserve::MAX_COPY_BYTES);
         let reserve = (is_small && self.uses_reserve).then(ledger::reserve::request);
         fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(groups).chain(reserve).collect()
     }

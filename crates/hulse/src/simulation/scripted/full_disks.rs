@@ -4,7 +4,7 @@
 
 mod history;
 
-use client::OutgoingMessage;
+use client::{ConsumerOptions, OutgoingMessage, SubscriptionType};
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{ListOffsetsRequest, TopicName};
 use tokio::time::timeout;
@@ -107,6 +107,30 @@ fn an_mqtt_session_ends_while_its_will_cannot_be_stored() {
             assert!(!site.first().mqtt(Login::lasting("absent")).await.has_resumed);
         });
     }
+}
+
+#[test]
+fn one_waiting_message_does_not_keep_the_disks_full() {
+    on_both_sites(async |site, restart| {
+        let server = site.first();
+        let shared = || ConsumerOptions { subscription_type: SubscriptionType::Shared, ..ConsumerOptions::default() };
+        server.post("namespaces/public/default/carryRemainders", true).await;
+        server.subscribe_with("t", "s", shared()).await.close().await;
+        let producer = server.producer("t").await;
+        let deliver_at_ms = Some(unix_ms() + DAY.as_millis() as u64);
+        producer.send(OutgoingMessage { deliver_at_ms, ..message("reminder") }).await.unwrap();
+        producer.publish(backlog()).await;
+        producer.close().await;
+        // The ledger with the last entry stays whole.
+        server.put(&topic("t/unload"), ()).await;
+        server.publish("t", ["last"]).await;
+        site.fill("ballast", restart).await;
+
+        let consumer = server.subscribe_with("t", "s", shared()).await;
+        consumer.take(BACKLOG + 1).await;
+        site.until_writable().await;
+        assert_eq!(server.read("t").await[0], "reminder");
+    });
 }
 
 #[test]
