@@ -14,6 +14,7 @@ pytestmark = pytest.mark.long
 
 DISK_MB = 1024
 MESSAGE_BYTES = 512 << 10
+RESUME_BYTES = 8 << 20
 TOPIC = "persistent://public/default/backlog"
 MQTT_TOPIC, MQTT_MESSAGES = "readings", 100
 
@@ -72,10 +73,10 @@ def fill(reference, client):
                 return confirmed
 
 
-def is_writable(reference):
+def is_writable(reference, message=b"x"):
     with contextlib.closing(reference.login().pulsar(reference.url, operation_timeout_seconds=3)) as client:
         try:
-            client.create_producer("probe", send_timeout_millis=3000).send(b"x")
+            client.create_producer("probe", send_timeout_millis=3000).send(message)
         except pulsar.PulsarException:
             return False
         return True
@@ -107,6 +108,8 @@ def test_consumers_empty_full_nodes_after_a_restart(tmp_path, disks):
             node.start(wait=False)
         for node in reference.all:
             until(lambda node=node: is_ready(node), ANSWER_SECONDS, "the start of a full node")
+        # A log that has started again takes what still fits, up to the margin at which a running one resumes.
+        assert not all(is_writable(reference, payload(0)) for _ in range(RESUME_BYTES // MESSAGE_BYTES + 1))
         assert not is_writable(reference)
 
         returned = time.monotonic()
