@@ -3,13 +3,13 @@
 //! The files are looked at when the value is used, so there is no task, and an idle process does nothing.
 
 use std::error::Error;
-use std::iter::successors;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use runtime::ErrorChain;
 use runtime::clock::since_start;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ impl<T> Reloaded<T> {
     ) -> Result<Self, E> {
         let loaded = stamps(&files);
         let current = Current { value: Arc::new(load()?), loaded, refused: None, checked_at: since_start() };
-        let load = Box::new(move || load().map_err(|error| with_causes(&error)));
+        let load = Box::new(move || load().map_err(|error| ErrorChain(&error).to_string()));
         Ok(Self { kind, files, interval: interval.unwrap_or(DEFAULT_INTERVAL), load, current: Mutex::new(current) })
     }
 
@@ -90,8 +90,4 @@ impl<T> Reloaded<T> {
 fn stamps(files: &[PathBuf]) -> Stamps {
     let found = files.iter().map(|file| std::fs::metadata(file).ok());
     found.map(|file| file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()))).collect()
-}
-
-fn with_causes(error: &(dyn Error + 'static)) -> String {
-    Vec::from_iter(successors(Some(error), |&error| error.source()).map(ToString::to_string)).join(": ")
 }

@@ -41,7 +41,6 @@
 
 mod access;
 mod bookies;
-mod chain;
 pub mod directory;
 mod ensemble_change;
 mod ensemble_slots;
@@ -64,7 +63,6 @@ mod writer;
 pub use access::BookieAccess;
 pub use bookies::{Bookies, FixedBookies, Lag, NotEnoughBookies};
 pub use bookkeeper_proto::{EnsembleSlotId, Fenced};
-pub use chain::ErrorChain;
 pub use ensemble_slots::{EnsembleChangeOutcome, EnsembleSlots, FailedSlots, ReplacementBookie};
 pub use error::LedgerError;
 pub use explicit_lac::{ExplicitLac, LacBroadcast};
@@ -75,6 +73,7 @@ pub use ledgers::narrowing::{Narrowing, set_wanted_replicas, wanted_replicas};
 pub use ledgers::{LedgerHandle, Ledgers, LedgersConfig, NewLedger, OnDamage, ReplicaCheck, Speculation, Verify};
 pub use open_ledger::{OpenLedger, WriteError};
 pub use recovery::{Recovery, RecoveryEffect, RecoveryError, RecoveryEvent};
+pub use runtime::ErrorChain;
 pub use writer::{
     AddError, ChangeReason, EnsembleChange, LedgerWriter, NewAdd, NotOpen, OnFailure, Quorums, WriterEffect,
     WriterEffects, WriterEvent,

@@ -41,6 +41,7 @@ macro_rules! return_if_simulated {
 mod backoff;
 pub mod clock;
 mod cutoff;
+mod error_chain;
 mod hashing;
 mod heartbeat;
 mod jobs;
@@ -55,6 +56,7 @@ mod worker;
 
 pub use backoff::{Backoff, RetryTimer};
 pub use cutoff::{Cutoff, GuardedSocket};
+pub use error_chain::ErrorChain;
 pub use hashing::{HashMap, HashSet, RandomState};
 pub use heartbeat::{Heartbeat, Liveness, Silence, probe};
 pub use jobs::{BackgroundJob, JobReport, job_reports};

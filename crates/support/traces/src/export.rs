@@ -199,10 +199,9 @@ impl Sender {
         let body = self.encode(records).map_err(|error| error.to_string())?.into();
         let request = Request { method: Method::POST, url: &settings.url, headers, body };
         let limits = Limits { time: settings.timeout, response_bytes: MAX_RESPONSE_BYTES };
-        let response = http_client::send(request, limits, self.tls.as_ref()).await.map_err(|error| {
-            let chain = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-            chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-        })?;
+        let response = http_client::send(request, limits, self.tls.as_ref())
+            .await
+            .map_err(|error| runtime::ErrorChain(&error).to_string())?;
         if !response.status.is_success() {
             return Err(format!("the collector responded with status {}", response.status));
         }

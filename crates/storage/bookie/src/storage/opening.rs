@@ -252,11 +252,5 @@ fn map_in_parallel<T: Sync, R: Send>(all: &[T], task: impl Fn(&T) -> R + Sync) -
 }
 
 fn error_chain(error: &dyn std::error::Error) -> Arc<str> {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(error) = next {
-        text = format!("{text}: {error}");
-        next = error.source();
-    }
-    text.into()
+    runtime::ErrorChain(error).to_string().into()
 }
