@@ -137,9 +137,11 @@ impl Broker {
         Ok(roles)
     }
 
-    /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the
-    /// log too.
+    /// Reports a denied request to the audit trail, and logs why it was denied. Both are rate-limited, so that a client
+    /// that floods a listener cannot flood them too.
     pub fn log_denial(&self, caller: &Caller, permission: Permission, object: Resource<'_>, denied: &Denied) {
+        let original = caller.original_principal();
+        telemetry::audit_refusal(caller.role(), original, caller.address(), &permission, object.name());
         if self.inner().denial_log_limit.lock().allow(since_start(), &()) {
             let (from, object) = (caller.address().map(tracing::field::display), format!("{:.500}", object.name()));
             let (role, mut denied) = (caller.role().map(telemetry::logged_role), denied.clone());

@@ -5,6 +5,7 @@ use std::fmt::{self, Write as _};
 use std::io;
 
 use serde_json::Value;
+use telemetry::{CUT, Escaped, needs_escape};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::debug_fn;
@@ -13,26 +14,20 @@ use tracing_subscriber::fmt::format::debug_fn;
 /// raised.
 const MAX_VALUE_BYTES: usize = 8192;
 
-/// Marks the end of a value that was cut.
-const CUT: char = '…';
-
 /// Formats the fields of events and spans in the text format.
 pub(super) fn text_fields() -> impl for<'writer> FormatFields<'writer> + Send + Sync + 'static {
     debug_fn(|out, field, value| {
         if field.name() != "message" {
             write!(out, "{}=", field.name().trim_start_matches("r#"))?;
         }
-        write!(Escaped { out, left_bytes: Some(MAX_VALUE_BYTES) }, "{value:?}")
+        write!(Escaped::new(out, MAX_VALUE_BYTES), "{value:?}")
     })
     .delimited(" ")
 }
 
 /// Returns one value as the text format writes it.
 pub(super) fn escaped(value: fmt::Arguments<'_>) -> String {
-    let mut text = String::new();
-    // A value whose formatting fails is kept as far as it got.
-    let _ = Escaped { out: &mut text, left_bytes: Some(MAX_VALUE_BYTES) }.write_fmt(value);
-    text
+    telemetry::escaped(value, MAX_VALUE_BYTES)
 }
 
 /// Writes lines of the JSON format, each of which must arrive in one call. JSON itself escapes only the ASCII control
@@ -63,34 +58,6 @@ impl<W: io::Write> io::Write for JsonLines<W> {
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
     }
-}
-
-/// Escapes one value of the text format.
-struct Escaped<'a, W> {
-    out: &'a mut W,
-    /// `None` once the value has been cut.
-    left_bytes: Option<usize>,
-}
-
-impl<W: fmt::Write> fmt::Write for Escaped<'_, W> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for character in text.chars() {
-            let Some(left_bytes) = self.left_bytes else { break };
-            self.left_bytes = left_bytes.checked_sub(character.len_utf8());
-            match self.left_bytes {
-                None => self.out.write_char(CUT)?,
-                Some(_) if needs_escape(character) => write!(self.out, "{}", character.escape_default())?,
-                Some(_) => self.out.write_char(character)?,
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Whether a character ends a line, controls a terminal, or changes the direction in which text is displayed.
-fn needs_escape(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 fn shorten(value: &mut Value) {

@@ -17,6 +17,7 @@ pub struct AuditLog {
 pub struct AuditedChange {
     /// The object of the change.
     pub path: String,
+    change: Option<String>,
     protocol: &'static str,
     caller: Caller,
     method: &'static str,
@@ -40,11 +41,26 @@ impl AuditLog {
     /// name of the request.
     pub fn begin(self, caller: &Caller, method: &'static str, path: String) -> AuditedChange {
         let (protocol, caller) = (self.protocol, caller.clone());
-        AuditedChange { path, protocol, caller, method, status: DISCONNECTED, error: None, is_dry_run: false }
+        AuditedChange {
+            path,
+            change: None,
+            protocol,
+            caller,
+            method,
+            status: DISCONNECTED,
+            error: None,
+            is_dry_run: false,
+        }
     }
 }
 
 impl AuditedChange {
+    /// Adds the new values, which must contain no secret.
+    pub fn with_change(mut self, change: String) -> AuditedChange {
+        self.change = Some(change);
+        self
+    }
+
     /// Writes no record if the request only asks whether the change would be valid.
     pub fn unless(mut self, is_dry_run: bool) -> AuditedChange {
         self.is_dry_run = is_dry_run;
@@ -68,6 +84,7 @@ impl Drop for AuditedChange {
             protocol: Some(self.protocol),
             method: self.method,
             path: &self.path,
+            change: self.change.as_deref(),
             status: self.status,
             error: self.error.as_deref(),
         };

@@ -29,9 +29,14 @@ impl AuditEvent<'_> {
 
     /// Writes the audit line, without the tokens in the query.
     pub fn log(&self) {
+        self.log_change(None);
+    }
+
+    /// Like [`Self::log`], with the new values, which must contain no secret.
+    pub fn log_change(&self, change: Option<&str>) {
         let Self { role, original, from, method, path, status } = *self;
         let (method, path, status) = (method.as_str(), &without_token(path), status.as_u16());
-        AuditRecord { role, original, from, protocol: None, method, path, status, error: None }.log();
+        AuditRecord { role, original, from, protocol: None, method, path, change, status, error: None }.log();
     }
 }
 

@@ -3,7 +3,6 @@
 //! The caller keeps its loop and its state. A [`BackgroundJob`] decides when the next run is due and what the log says
 //! about a failure, and [`job_reports`] tells the metrics and conditions. No task or timer is added for that.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::{Backoff, clock};
+use crate::{Backoff, clock, server_local};
 
 /// A job that waits for events mostly keeps a copy of something, which is out of date until it succeeds.
 const EVENT_BACKOFF: Backoff = Backoff::from_millis(250, 2000);
@@ -24,10 +23,6 @@ const PERIODIC_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
 
 /// Longer periods go by [`clock::sleep_long`].
 const LONGEST_TIMER: Duration = Duration::from_secs(300);
-
-thread_local! {
-    static OF_THREAD: RefCell<Registry> = RefCell::default();
-}
 
 /// The schedule and the record of one loop. Dropping it withdraws its failure.
 ///
@@ -60,9 +55,9 @@ pub struct JobReport {
     pub failure: Option<(Duration, String)>,
 }
 
-/// The jobs of one server. Embedded servers share a process, so each thread gets this from the one that starts it.
-#[derive(Clone, Default)]
-pub(crate) struct Registry(Arc<Mutex<BTreeMap<&'static str, Weak<Record>>>>);
+/// The jobs of one server.
+#[derive(Default)]
+struct Registry(Mutex<BTreeMap<&'static str, Weak<Record>>>);
 
 /// What the jobs of one name share.
 #[derive(Default)]
@@ -91,7 +86,7 @@ pub fn job_reports() -> Vec<JobReport> {
             failure: oldest.map(|failure| (clock::session_time() - failure.since, failure.reason.clone())),
         }
     };
-    Registry::current().0.lock().values().filter_map(Weak::upgrade).map(report).collect()
+    server_local::<Registry>().0.lock().values().filter_map(Weak::upgrade).map(report).collect()
 }
 
 impl BackgroundJob {
@@ -100,7 +95,7 @@ impl BackgroundJob {
 
     /// `name` follows "cannot" in the log and in the condition, and is a label of metrics.
     pub fn new(name: &'static str) -> Self {
-        let record = Registry::current().record(name);
+        let record = server_local::<Registry>().record(name);
         let id = record.next_id.fetch_add(1, Ordering::Relaxed);
         BackgroundJob { record, id, subject: None, patience: Self::PATIENCE, failures: 0, has_warned: false }
     }
@@ -212,30 +207,6 @@ impl Drop for BackgroundJob {
 }
 
 impl Registry {
-    pub(crate) fn current() -> Registry {
-        return_if_simulated!(world => Self::of_simulated(world.running()));
-        OF_THREAD.with_borrow(Registry::clone)
-    }
-
-    #[cfg(simulation)]
-    fn of_simulated(process: crate::simulation::Process) -> Registry {
-        thread_local! {
-            static ALL: RefCell<Vec<(crate::simulation::Process, Registry)>> = RefCell::default();
-        }
-        ALL.with_borrow_mut(|all| {
-            all.iter().find(|(owner, _)| *owner == process).map(|(_, jobs)| jobs.clone()).unwrap_or_else(|| {
-                let jobs = Registry::default();
-                all.push((process, jobs.clone()));
-                jobs
-            })
-        })
-    }
-
-    /// Makes the calling thread a part of the server that has these jobs.
-    pub(crate) fn adopt_thread(self) {
-        OF_THREAD.set(self);
-    }
-
     fn record(&self, name: &'static str) -> Arc<Record> {
         let mut all = self.0.lock();
         all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {

@@ -14,7 +14,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
-use crate::jobs::Registry;
+use crate::server_local::ServerLocals;
 use crate::supervision::{Supervised, TaskKind};
 
 type AnyResult = Box<dyn Any + Send>;
@@ -109,9 +109,9 @@ fn spawn_job(name: &'static str, task: BoxFuture<'static, AnyResult>) -> JoinHan
 #[inline(never)]
 fn blocking_boxed(name: &'static str, work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     return_if_simulated!(_ => spawn_job(name, Box::pin(async { work() })));
-    let jobs = Registry::current();
+    let server = ServerLocals::current();
     tokio::task::spawn_blocking(move || {
-        jobs.adopt_thread();
+        server.adopt_thread();
         catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| TaskKind::Job(name).on_panic(panic))
     })
 }

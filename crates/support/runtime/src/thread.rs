@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-use crate::jobs::Registry;
+use crate::server_local::ServerLocals;
 use crate::{TaskKind, spawn_local};
 
 /// The size of a thread's pool for blocking work, unless it is given. This is tokio's default.
@@ -58,9 +58,9 @@ impl Thread {
             Ok(Thread { handle: Handle::current(), thread: None, running })
         });
         let (start, started) = std::sync::mpsc::sync_channel(1);
-        let jobs = Registry::current();
+        let server = ServerLocals::current();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            jobs.adopt_thread();
+            server.adopt_thread();
             // Tasks of this kind of runtime wake each other without a system call; those of a `LocalSet` do not.
             let mut builder = Builder::new_current_thread();
             match builder.enable_all().max_blocking_threads(pool_threads).build_local(Default::default()) {

@@ -6,13 +6,15 @@
 //! This crate knows nothing of HTTP or of what is measured.
 
 mod audit;
+mod escaping;
 mod latencies;
 pub mod log_filter;
 mod page;
 mod readings;
 mod roles;
 
-pub use audit::AuditRecord;
+pub use audit::{AuditKind, AuditRecord, AuditReport, AuditSink, audit_login, audit_refusal, set_audit_sink};
+pub use escaping::{CUT, Escaped, escaped, needs_escape};
 pub use latencies::{Latencies, LocalLatencies};
 pub use page::{Labels, Number, Page, Sample};
 pub use readings::{LatencyCounts, Window};
