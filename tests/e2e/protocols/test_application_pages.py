@@ -35,6 +35,8 @@ def test_a_first_program_in_go(tmp_path):
     follow(blocks(GO, RUN), tmp_path, seconds=900)  # The first run compiles the client.
 
 
-@pytest.mark.parametrize("name", ["consuming", "rest", "scalable-topics", "schemas", "shadow-topics", "topics"])
+@pytest.mark.parametrize(
+    "name", ["consuming", "producing", "rest", "scalable-topics", "schemas", "shadow-topics", "topics"]
+)
 def test_a_guide_on_messaging(name, tmp_path):
     follow(on_a_server(name), tmp_path)
