@@ -132,7 +132,7 @@ def test_a_worker_that_cannot_reach_its_server_says_so_at_once(configured, tmp_p
     certificate, key = Authority(tmp_path / "certificates").sign("broker")
     server.settings |= {"brokerServicePort": "", "brokerServicePortTls": free_port()}
     server.settings |= {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key}
-    server.announce("the functions worker cannot start")
+    server.announce("cannot start the functions worker")
     server.start()
     assert "brokerClientTrustCertsFilePath" in functions.refused("status", "--name", "up")
     until(lambda: "brokerClientTrustCertsFilePath" in server.log_text(), 20, "the warning")

@@ -16,7 +16,7 @@ use load_balancer::{LoadReport, MODULAR_LOAD_MANAGER};
 use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionState};
 use parking_lot::Mutex;
 use policies::LeaderBroker;
-use runtime::clock;
+use runtime::{BackgroundJob, clock};
 use tokio::time::Instant;
 
 use crate::lifecycle::{Lifecycle, Stage};
@@ -27,8 +27,8 @@ pub(crate) const REGISTRATIONS: &str = cluster_version::PULSAR_BROKERS;
 /// The node of the leader broker.
 const LEADER: &str = "/loadbalance/leader";
 
-/// Delay between attempts to register after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The name of a background job.
+const RESTORING: &str = "restore the registration of this broker";
 
 /// A metadata store that is away delays a stop by this long.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -90,8 +90,8 @@ impl Registration {
         }
     }
 
-    /// Creates the node and returns whether that succeeded. A failure is logged.
-    pub(super) async fn register(&self) -> bool {
+    /// Creates the node, in place of any that exists.
+    pub(super) async fn register(&self) -> Result<(), MetadataError> {
         let mut created = self.create().await;
         if matches!(created, Err(MetadataError::BadVersion { .. }))
             && self.store.delete(&self.path, Expected::Any).await.is_ok()
@@ -99,16 +99,13 @@ impl Registration {
             // The node was left by an earlier run or session of this broker that has not expired yet.
             created = self.create().await;
         }
-        if let Err(error) = &created {
-            tracing::warn!(path = self.path, %error, "cannot register this broker");
-        }
-        created.is_ok()
+        created
     }
 
-    /// Creates the node if it is missing, and returns whether it exists. An existing node is left alone: two brokers
-    /// with the same id would otherwise replace each other's without end.
-    async fn restore(&self) -> bool {
-        self.create().await.err().is_none_or(|error| error.is_bad_version())
+    /// Creates the node if it is missing. An existing node is left alone: two brokers with the same id would otherwise
+    /// replace each other's without end.
+    async fn restore(&self) -> Result<(), MetadataError> {
+        self.create().await.or_else(|error| if error.is_bad_version() { Ok(()) } else { Err(error) })
     }
 
     async fn create(&self) -> Result<(), MetadataError> {
@@ -131,10 +128,7 @@ impl Registration {
     /// Ends the start, and returns when the other brokers can see that.
     pub(super) async fn begin_serving(&self) {
         self.lifecycle.advance(Stage::Serving(Instant::now()));
-        let mut job = runtime::BackgroundJob::new("tell the other brokers that this one is serving");
-        while job.record(self.write_stage().await).is_none() {
-            job.wait(RETRY_DELAY).await;
-        }
+        BackgroundJob::new("tell the other brokers that this one is serving").retry(|| self.write_stage()).await;
     }
 
     /// Tells the other brokers to send no more bundles here, and gives up the leadership.
@@ -156,15 +150,23 @@ impl Registration {
         }
     }
 
-    /// Registers again after each lost session, and whenever the node is deleted, until the returned future is dropped.
+    /// Registers again if the first attempt has failed, after each lost session, and whenever the node is deleted, until
+    /// the returned future is dropped.
     ///
     /// The watches start with this call rather than with the first poll, so that a loss in between is not missed.
-    pub(super) fn keep_registered(self: Arc<Self>) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn keep_registered(
+        self: Arc<Self>,
+        first_attempt: Result<(), MetadataError>,
+    ) -> impl Future<Output = ()> + Send + 'static {
         let mut watch = self.store.session();
         let mut generation = watch.current().generation;
         // A standalone broker has no peer that could delete its node.
         let mut node = self.election.is_some().then(|| self.store.watch(&self.path));
         async move {
+            let mut job = BackgroundJob::new("register this broker").urgent();
+            if job.record(first_attempt).is_none() {
+                job.retry(|| self.register()).await;
+            }
             loop {
                 let node_lost = async {
                     while let Some(node) = &mut node
@@ -184,15 +186,16 @@ impl Registration {
                 let session = watch.current();
                 if session.state == SessionState::Alive && session.generation != generation {
                     while watch.current() == session {
-                        if self.register().await {
+                        if job.record(self.register().await).is_some() {
                             generation = session.generation;
                             break;
                         }
-                        tokio::time::sleep(RETRY_DELAY).await;
+                        job.back_off().await;
                     }
                 } else if may_be_lost {
-                    while watch.current().generation == generation && !self.restore().await {
-                        tokio::time::sleep(RETRY_DELAY).await;
+                    let mut job = BackgroundJob::new(RESTORING);
+                    while watch.current().generation == generation && job.record(self.restore().await).is_none() {
+                        job.back_off().await;
                     }
                 }
             }
@@ -205,18 +208,18 @@ impl Registration {
         self.absences.fetch_add(1, Ordering::Relaxed);
         work.await;
         self.absences.fetch_sub(1, Ordering::Relaxed);
-        while !self.restore().await {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        BackgroundJob::new(RESTORING).retry(|| self.restore()).await;
     }
 
     /// Deletes the node, with as many attempts as that takes.
     pub(super) async fn delete(&self) {
         // A creation that is under way ends first.
         drop(self.is_withdrawn.lock().await);
-        while self.store.delete(&self.path, Expected::Any).await.is_err_and(|error| !error.is_not_found()) {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        let delete = || async {
+            let deleted = self.store.delete(&self.path, Expected::Any).await;
+            deleted.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+        };
+        BackgroundJob::new("withdraw the registration of this broker").retry(delete).await;
     }
 
     /// Returns the load report that was written last.

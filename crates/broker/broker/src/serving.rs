@@ -224,7 +224,7 @@ impl Broker {
         let counter = "/counters/producer-name/-";
         let registration = Arc::new(Registration::new(store.clone(), &config));
         // These writes run concurrently so that they share one commit.
-        let (initialised, instance, _) = tokio::join!(
+        let (initialised, instance, first_registration) = tokio::join!(
             initialise,
             store.create(counter, Bytes::new(), CreateMode::EphemeralSequential),
             registration.register(),
@@ -417,7 +417,7 @@ impl Broker {
         }
         let (session, nodes) =
             (ownership.clone().follow_session(tokio::time::sleep), ownership.follow_nodes(tokio::time::sleep));
-        let registered = registration.keep_registered();
+        let registered = registration.keep_registered(first_registration);
         broker.spawn_on(CONTROL_SHARD, TaskKind::Duty("metadata session"), move || session);
         broker.spawn_on(CONTROL_SHARD, TaskKind::Critical("ownership nodes"), move || nodes);
         broker.spawn_on(CONTROL_SHARD, TaskKind::Duty("broker registration"), move || registered);

@@ -54,7 +54,7 @@ use function_runtime::{BrokerAccess, StateStore, Supervisor};
 use metadata::MetadataStore;
 use pulsar_proto::{NamespaceName, TopicName};
 use regex::Regex;
-use runtime::{TaskKind, clock};
+use runtime::{BackgroundJob, TaskKind, clock};
 use tenant_budget::TenantPermits;
 use tokio::sync::OnceCell;
 
@@ -147,20 +147,10 @@ impl Worker {
     pub fn start(self: &Arc<Self>) {
         let worker = self.clone();
         *self.joining.lock() = Some(runtime::spawn(TaskKind::Critical("joining the functions workers"), async move {
-            for attempt in 1u64.. {
-                match worker.join().await {
-                    Ok(_) => return,
-                    // In a cluster, the brokers and bookies may still be starting.
-                    Err(refusal) if attempt % 30 == 0 || attempt == 1 && worker.settings.lease.is_none() => {
-                        tracing::warn!(reason = refusal.reason, "the functions worker cannot start; retrying")
-                    }
-                    Err(refusal) if attempt == 1 => {
-                        tracing::info!(reason = refusal.reason, "the functions worker cannot start yet")
-                    }
-                    Err(refusal) => tracing::debug!(reason = refusal.reason, "the functions worker cannot start yet"),
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+            let job = BackgroundJob::new("start the functions worker");
+            // In a cluster, the brokers and bookies may still be starting.
+            let mut job = if worker.settings.lease.is_none() { job.urgent() } else { job };
+            job.retry(|| async { worker.join().await.map_err(|refusal| refusal.reason) }).await;
         }));
     }
 

@@ -12,12 +12,12 @@ use function_model::proto::{
 };
 use function_model::{FunctionName, InstanceName};
 use prost::Message as _;
-use runtime::random;
+use runtime::{BackgroundJob, random};
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::Settings;
 use crate::refusal::Refusal;
-use crate::{RETRY_DELAY, Settings};
 
 /// The known fields of `FunctionMetaData`, and of the messages in it.
 const KNOWN_FIELDS: Shape = {
@@ -219,17 +219,18 @@ impl Logs {
     /// Applies the messages of one topic to the tables, for ever.
     pub(crate) async fn follow(&self, client: &Client, settings: &Settings, log: Log) {
         let mut resume_at = StartPosition::Earliest;
+        let mut job = BackgroundJob::new("read a topic of the functions workers").urgent();
         loop {
             let current = self.readers.lock()[log as usize].clone();
             let (id, message) = match current.next().await {
                 Ok(message) => (message.id().id(), Some(message)),
                 Err(ReceiveError::Unreadable { id, .. }) => (id, None),
                 Err(error) => {
-                    warn!(%error, "cannot read a topic of the functions workers; retrying");
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    if let Ok(new) = reader(client, settings, log, resume_at).await {
-                        self.readers.lock()[log as usize] = new;
-                    }
+                    job.failed(&error);
+                    job.back_off().await;
+                    let reopen = || async { reader(client, settings, log, resume_at).await.map_err(|it| it.reason) };
+                    let new = job.retry(reopen).await;
+                    self.readers.lock()[log as usize] = new;
                     continue;
                 }
             };

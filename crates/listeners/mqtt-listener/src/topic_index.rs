@@ -15,11 +15,10 @@ use broker::api::{
 };
 use mqtt_proto::topic;
 use parking_lot::Mutex;
-use runtime::{HashMap, HashSet, TaskKind};
+use runtime::{BackgroundJob, HashMap, HashSet, TaskKind};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tracing::warn;
 
 use crate::names::{self, Filter, Subscription};
 use crate::router::Router;
@@ -182,11 +181,12 @@ async fn follow(watched: Weak<Watched>, broker: Broker, mut watcher: TopicWatche
         }
         let namespace = watcher.namespace().clone();
         drop(watcher);
+        let mut job = BackgroundJob::new("follow new topics for MQTT wildcards").about(&namespace).urgent();
+        job.failed(&"--memory-limit has no room for the topic list");
         watcher = loop {
-            warn!(%namespace, "MQTT wildcards miss the new topics of other protocols until --memory-limit has room for the topic list");
-            tokio::time::sleep(WATCH_RETRY_DELAY).await;
+            job.wait(WATCH_RETRY_DELAY).await;
             let Some(watched) = watched.upgrade() else { return };
-            if let Ok(watcher) = watched.list(&broker, &namespace).await {
+            if let Some(watcher) = job.record(watched.list(&broker, &namespace).await) {
                 break watcher;
             }
         };

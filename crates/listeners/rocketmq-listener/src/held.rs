@@ -24,11 +24,12 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::{KeyValue, MessageMetadata};
+use runtime::BackgroundJob;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, error};
+use tracing::error;
 
 pub(crate) use self::deleted::{Gone, expire_deletions};
 use crate::mapping::Entry;
@@ -42,6 +43,9 @@ const SUBSCRIPTION: &str = "release";
 
 /// The interval at which a broker checks whether it owns a topic.
 pub(crate) const OWNERSHIP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A tenure always ends with an error, so it counts as a success when it has lasted this long.
+const SUCCESSFUL_TENURE: Duration = Duration::from_secs(60);
 
 /// The topics, and this broker's producers on them.
 pub(crate) struct Held {
@@ -186,20 +190,29 @@ impl HoldingTopic {
 
     /// Runs `tenure` whenever the topic exists and this broker owns it.
     pub(crate) async fn serve(&self, broker: &Broker, mut tenure: impl AsyncFnMut() -> BrokerError) -> Infallible {
+        let mut job = BackgroundJob::new("release the waiting messages of RocketMQ").about(&self.name);
         loop {
             match broker.topic_exists(&self.name).await {
                 // No other broker can create it, so an idle standalone needs no timer.
                 Ok(false) if broker.config().initializes_cluster => {
+                    job.succeeded();
                     self.on_created.notified().await;
                     continue;
                 }
                 Ok(true) if self.check_owner(broker).await.is_ok() => {
-                    let reason = tenure().await;
-                    debug!(topic = %self.name, %reason, "stopped releasing held messages");
-                    sleep(OWNERSHIP_INTERVAL / 8).await;
+                    let mut running = std::pin::pin!(tenure());
+                    let reason = match timeout(SUCCESSFUL_TENURE, &mut running).await {
+                        Ok(reason) => reason,
+                        Err(_) => {
+                            job.succeeded();
+                            running.await
+                        }
+                    };
+                    job.failed(&reason);
+                    job.back_off().await;
                     continue;
                 }
-                Ok(_) | Err(_) => {}
+                other => _ = job.record(other),
             }
             // The check is repeated in both cases.
             let _ = timeout(OWNERSHIP_INTERVAL, self.on_created.notified()).await;

@@ -27,7 +27,7 @@ use ledger::directory::{LocalBookie, RemoteBookies};
 use ledger::remote::RemoteBookie;
 use ledger::{BookieAccess as _, ErrorChain, Quorums, write_cache};
 use parking_lot::Mutex;
-use runtime::Backoff;
+use runtime::{BackgroundJob, Backoff};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
@@ -116,16 +116,21 @@ impl Comparison {
 
     async fn fill_all(&self, mut incomplete: Incomplete) {
         let mut backoff = Backoff::from_millis(1000, 60_000);
+        let mut job = BackgroundJob::new("copy the entries that its bookie may have lost");
         while !incomplete.is_empty() {
             backoff.wait().await;
+            let mut result = Ok(());
             for (ledger, confirmed) in std::mem::take(&mut incomplete) {
-                let filled = self.fill(ledger, confirmed).await;
-                match filled.inspect_err(|error| debug!(%ledger, error = %ErrorChain(error), "cannot copy entries yet"))
-                {
+                match self.fill(ledger, confirmed).await {
                     Ok(true) => (self.doubt_up_to)(ledger, EntryId::NONE),
-                    Ok(false) | Err(_) => incomplete.push((ledger, confirmed)),
+                    Ok(false) => incomplete.push((ledger, confirmed)),
+                    Err(error) => {
+                        result = Err(format!("ledger {ledger}: {}", ErrorChain(&error)));
+                        incomplete.push((ledger, confirmed));
+                    }
                 }
             }
+            job.record(result);
         }
     }
 

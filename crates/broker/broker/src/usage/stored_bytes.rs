@@ -14,8 +14,8 @@ use managed_ledger::{OpenError, SHADOW_SOURCE, stored_list};
 use metadata::Event;
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
-use runtime::HashMap;
 use runtime::clock::since_start;
+use runtime::{BackgroundJob, HashMap};
 use tokio::time::timeout;
 
 use super::ROUND;
@@ -157,6 +157,7 @@ impl StoredBytes {
 pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<StoredBytes>>) {
     let mut watch = sources.tenancy.watch_below(&format!("{MANAGED_LEDGERS}/{tenant}"));
     let (mut event, mut is_listed) = (None, false);
+    let mut job = BackgroundJob::new("measure what a tenant stores").about(&tenant);
     loop {
         while let Some(event) = event.take().or_else(|| watch.try_next()) {
             match event {
@@ -170,7 +171,7 @@ pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<S
                 Event::Resync => is_listed = false,
             }
         }
-        if !is_listed && let Ok(topics) = list(&sources, &tenant).await {
+        if !is_listed && let Some(topics) = job.record(list(&sources, &tenant).await) {
             let stored = &mut *stored.lock();
             stored.unread.extend(topics.into_iter().filter(counts_for_tenant).chain(stored.topics.keys().cloned()));
             is_listed = true;
@@ -183,13 +184,17 @@ pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<S
             has_failed |= node.is_err();
             match node {
                 Ok(node) => stored.lock().on_node(topic, node),
-                Err(_) => _ = stored.lock().unread.insert(topic),
+                Err(error) => {
+                    job.failed(&format_args!("{topic}: {error}"));
+                    stored.lock().unread.insert(topic);
+                }
             }
         }
         pause_after(&sources, count).await;
         if has_failed {
-            tokio::time::sleep(ROUND).await;
+            job.wait(ROUND).await;
         } else if is_all {
+            job.succeeded();
             let overdue = stored.lock().on_all_read(since_start());
             let lengths = join_all(overdue.iter().map(|(_, ledger)| read_length(&sources, LedgerId(*ledger)))).await;
             let count = overdue.len();

@@ -15,6 +15,7 @@ use kafka_groups::consumer_protocol::{PROTOCOL_TYPE, Subscription};
 use kafka_groups::{Answer, Call, Coordinator, Description, Listing, Partition, Request, Resolved, StoredOffset};
 use parking_lot::Mutex;
 use policies::acls::{Kind, Operation};
+use runtime::BackgroundJob;
 use runtime::clock::unix_ms;
 use serde::Serialize;
 use tokio::sync::Notify;
@@ -123,10 +124,11 @@ pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible 
     let lag = &tenure.view().lag;
     loop {
         lag.scraped.notified().await;
+        let mut job = BackgroundJob::new("measure the lag of Kafka groups").about(tenure.log());
         let mut left = REFRESHES;
         while left > 0 {
-            let samples = samples(shared, tenure).await;
-            *lag.samples.lock() = samples;
+            let rows = measure(shared, tenure, Selection::default(), None).await.map_err(|refusal| refusal.message);
+            *lag.samples.lock() = samples(job.record(rows).unwrap_or_default());
             tokio::time::sleep(REFRESH_INTERVAL).await;
             left = if lag.scraped.notified().now_or_never().is_some() { REFRESHES } else { left - 1 };
         }
@@ -134,9 +136,9 @@ pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible 
     }
 }
 
-async fn samples(shared: &Arc<Shared>, tenure: &Tenure) -> Vec<Sample> {
+fn samples(rows: Vec<TopicLag>) -> Vec<Sample> {
     let mut samples = Vec::new();
-    for row in measure(shared, tenure, Selection::default(), None).await.unwrap_or_default() {
+    for row in rows {
         let labels = vec![("tenant", row.tenant), ("group", row.group), ("topic", row.topic)];
         let gauge =
             |name, labels, value: Option<u64>| Some(Sample { name, kind: "gauge", labels, value: value? as f64 });

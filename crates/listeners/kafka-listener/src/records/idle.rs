@@ -38,18 +38,21 @@ pub(super) fn start(shared: &Arc<Shared>) {
 async fn keep_loading(shared: Weak<Shared>, interval: Duration) {
     let mut resting = Resting::default();
     let mut job = BackgroundJob::new("list the Kafka topics for their retention");
+    // The failure of one topic must not bring the next round of all topics forward.
+    let mut checks = BackgroundJob::new("check the retention of an idle Kafka topic");
     for pause in std::iter::once(interval.min(MAX_WAIT)).chain(std::iter::repeat(interval)) {
         job.wait(pause).await;
         let (Some(shared), now) = (shared.upgrade(), since_start()) else { return };
         resting.retain(|_, (until, _)| *until > now);
-        // Whatever fails is tried again in the next round.
+        let mut result = Ok(());
         for id in job.record(shared.store.children(RECORDS).await).unwrap_or_default() {
             let Ok(id) = id.parse::<Uuid>() else { continue };
             if let Err(refusal) = load_partitions(&shared, id, &mut resting).await {
-                debug!(%id, error = %refusal.message, "cannot check the retention of a Kafka topic");
+                result = Err(refusal.message);
             }
             sleep(TOPIC_PAUSE).await;
         }
+        checks.record(result);
     }
 }
 
@@ -64,6 +67,7 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
     let limits_size = policies.retention.as_ref().is_some_and(|policy| policy.retention_size_in_mb > 0);
     let count = broker.partitioned_metadata(&topic).await?.map_or(0, |metadata| metadata.partitions);
     let mut owners = broker.owners().bundle_owners();
+    let mut result = Ok(());
     for index in 0..count.max(1) {
         let partition = if count == 0 { topic.clone() } else { topic.partition(index) };
         let owner = owners.owner_of(&partition).await?;
@@ -74,11 +78,11 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
         match load_if_changed(broker.log_rules(), &partition, rested_bytes).await {
             Ok(None) => continue,
             Ok(Some(bytes)) => _ = resting.insert(partition, (since_start() + rest(rules, minutes), bytes)),
-            Err(error) => debug!(topic = %partition, %error, "cannot load an idle Kafka partition"),
+            Err(error) => result = Err(BrokerError::new(error.kind, format!("{partition}: {error}"))),
         }
         sleep(LOAD_PAUSE).await;
     }
-    Ok(())
+    Ok(result?)
 }
 
 /// Returns the size that is left, or `None` if there was nothing to load. A partition can outgrow its size limit at any
