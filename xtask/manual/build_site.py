@@ -5,7 +5,6 @@ where each row of the table is a part. Any other file that a page links to becom
 """
 
 import argparse
-import json
 import posixpath
 import re
 import shutil
@@ -15,10 +14,18 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import search_index
+
 HERE = Path(__file__).resolve().parent
 INDEX = "docs/README.md"
-# It mentions nearly every subject, and would come before the pages that explain them.
-CHANGELOG = "CHANGELOG.md"
+# They mention nearly every subject, and would come before the pages that explain them.
+UNSEARCHED = ("CHANGELOG.md", INDEX)
+# By how the heading of a part begins. The general guides have the weight 1, and come before those on special subjects.
+SEARCH_WEIGHTS = {
+    ("Evaluate", "Move", "Use other", "Process", "Connect other", "Span"): 0.87,
+    ("Look something up", "Look up"): 0.7,
+    ("Understand", "Contribute", "Examples"): 0.5,
+}
 IMAGES = (".png", ".svg")
 # Code is matched first, so that text in it which looks like a link stays as it is.
 LINK = re.compile(r'^```.*?^```|`[^`\n]*`|(?P<before>\]\(|<img src=")(?P<path>[^)"#\s]+)', re.DOTALL | re.MULTILINE)
@@ -33,20 +40,21 @@ def build(root: Path, out: Path) -> Path:
     sources, site = out / "src", out / "site"
     if sources.exists():
         shutil.rmtree(sources)
-    unsearched = "".join(f"{json.dumps(page)} = {{ enable = false }}\n" for page in stage(root, sources))
-    settings = (HERE / "book.toml").read_text("utf-8")
-    (out / "book.toml").write_text(f"{settings}\n[output.html.search.chapter]\n{unsearched}", "utf-8")
+    weights = stage(root, sources)
+    shutil.copy(HERE / "book.toml", out)
     shutil.copy(HERE / "site.css", out)
     run_mdbook(out)
+    [index] = site.glob("searchindex*.js")
+    index.write_text(search_index.script(site, weights), "utf-8")
     if broken := broken_links(site):
         raise ManualError("\n".join(broken))
     return site / "index.html"
 
 
-def stage(root: Path, sources: Path) -> list[str]:
+def stage(root: Path, sources: Path) -> dict[str, float]:
     """Writes mdBook's sources: the navigation, its pages, and all that they link to.
 
-    Returns the pages that the search leaves out: the changelog, and those that were made from source files.
+    Returns the weight of each page that is searched, by its path on the site.
     """
     parts = navigation((root / INDEX).read_text("utf-8"))
     listed = [page for pages in parts.values() for page in pages]
@@ -74,7 +82,16 @@ def stage(root: Path, sources: Path) -> list[str]:
         raise ManualError("\n".join(defects))
     parts["Examples and source files"] = sorted(file for file in titles if file not in listed)
     (sources / "SUMMARY.md").write_text(summary(parts, titles), "utf-8")
-    return [name_on_site(file) for file in titles if file == CHANGELOG or not file.endswith(".md")]
+    return {
+        page.removesuffix(".md") + ".html": search_weight(heading)
+        for heading, pages in parts.items()
+        for page in pages
+        if page.endswith(".md") and page not in UNSEARCHED
+    }
+
+
+def search_weight(part: str) -> float:
+    return next((weight for starts, weight in SEARCH_WEIGHTS.items() if part.startswith(starts)), 1)
 
 
 def navigation(index: str) -> dict[str, list[str]]:

@@ -1,12 +1,17 @@
-"""The program that builds the manual's site finds the defects that it promises to find. These tests need no mdBook."""
+"""The build of the manual's site finds the defects that it promises to find, and its search follows its rules."""
 
 import runpy
+import subprocess
 import types
 
+import languages
 import pytest
 from harness import ROOT
 
-site = types.SimpleNamespace(**runpy.run_path(str(ROOT / "xtask/manual/build_site.py")))
+PROGRAMS = ROOT / "xtask/manual"
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(PROGRAMS)
+    site = types.SimpleNamespace(**runpy.run_path(str(PROGRAMS / "build_site.py")))
 INDEX = "# Index\n\n[This](first.md).\n\n| Task | Pages |\n|---|---|\n| Run it | [A](run/a.md#x), [B](first.md) |\n"
 MANUAL = {"README.md": "# Hulse\n", "docs/README.md": INDEX, "docs/first.md": "# First\n", "docs/run/a.md": "# Run\n"}
 
@@ -41,9 +46,47 @@ def test_source_files_directories_and_images_come_along(tmp_path):
     assert sources["SUMMARY.md"].endswith("- [Demo](demo/README.md)\n- [a.py](demo/a.py.md)\n")
 
 
-def test_the_search_leaves_out_the_changelog_and_source_files(tmp_path):
+def test_the_search_leaves_out_the_index_the_changelog_and_source_files(tmp_path):
     files = {"docs/first.md": "[changes](../CHANGELOG.md) [code](../a.py)", "CHANGELOG.md": "# Changes\n", "a.py": ""}
-    assert site.stage(write(tmp_path / "repository", MANUAL | files), tmp_path / "src") == ["CHANGELOG.md", "a.py.md"]
+    searched = site.stage(write(tmp_path / "repository", MANUAL | files), tmp_path / "src")
+    assert list(searched) == ["README.html", "docs/first.html", "docs/run/a.html"]
+
+
+def test_each_weight_of_the_search_names_a_part_of_the_manual():
+    parts = site.navigation((ROOT / site.INDEX).read_text())
+    starts = [start for group in site.SEARCH_WEIGHTS for start in group]
+    # `stage` adds the part of the examples.
+    assert [start for start in starts if not any(part.startswith(start) for part in parts)] == ["Examples"]
+
+
+def test_the_first_result_of_a_search(tmp_path):
+    languages.need("mdbook")
+    languages.need("node")
+    tls = "## TLS\n\nRenew the certificate.\n\n"
+    table = "## Table\n\n| Key |\n|---|\n| `maxWidgetSize` |\n" + "| red |\n| apple |\n| ledger |\n" * 5
+    files = {
+        "docs/README.md": INDEX + "| Look up | [Keys](keys.md) |\n| Use it | [Guide](guide.md) |\n",
+        "docs/run/a.md": "# X\n\n" + "Filler. " * 100,
+        "docs/keys.md": "# Keys\n\n" + tls,
+        "docs/guide.md": f"# Guide\n\n{tls}{table}\n## Ledgers\n\nText.\n\n## Fruit\n\nAn apple turns red.\n",
+    }
+    expected = {
+        "certificate": "tls",  # A guide comes before the reference.
+        "how do I renew my zebra": "tls",  # No word is required.
+        "ssl": "tls",
+        "certifi": "tls",
+        "certifciate": "tls",
+        "ledger": "ledgers",  # A heading beats repetitions.
+        "apple red": "fruit",  # One sentence beats scattered rows.
+        "maxWidgetSize": "table",
+        "widget size": "table",
+    }
+    built = site.build(write(tmp_path / "repository", MANUAL | files), tmp_path / "out").parent
+    command = ["node", PROGRAMS / "search.cjs", built, *expected, "zebra", "the"]
+    lines = subprocess.check_output(command, text=True).splitlines()
+    first = {query: lines[lines.index(query) + 1].split()[0].removeprefix("docs/guide.html#") for query in expected}
+    assert first == expected
+    assert lines[-2:] == ["zebra", "the"]
 
 
 @pytest.mark.parametrize(
