@@ -27,7 +27,7 @@ top:
   separateHosts:
   zones: { enabled, label }
   dnsCacheSeconds:
-  metadata: { store, url, movedFrom, configPath, replicas, rejoin, images: { etcd, zookeeper }, storage: *storage,
+  metadata: { store, url, movedFrom, configPath, replicas, rejoin, restoring, images: { etcd, zookeeper }, storage: *storage,
     memory, cpu, resources: *resources, nodeSelector, tolerations, affinity, podTemplate }
 
 # Each of node, bookie, autorecovery, broker and proxy.

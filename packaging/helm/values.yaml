@@ -154,8 +154,10 @@ metadata:
   # 1, 3 or 5. It cannot be changed after the installation.
   replicas: 3
   # Whether a member of etcd that has lost its volume joins again. That needs `sh` and `etcdctl` in the image, so `auto`
-  # means: only with the following image or a copy of it.
+  # means: only with the following image or a copy of it. The images that etcd itself builds, such as 3.6.5-0, have no shell.
   rejoin: auto
+  # Serve no clients and leave the store alone, for `hulse metadata restore`. docs/start/kubernetes.md has the steps.
+  restoring: false
   images:
     etcd: registry.k8s.io/etcd:3.5.21-0
     zookeeper: zookeeper:3.9

@@ -43,9 +43,9 @@ const COMPUTE_SHARDS: u32 = 4;
 
 /// The steps of `kubernetes_run.py`, in groups that share an installation.
 const KUBERNETES_STEPS: [(&str, &[&str]); 3] = [
-    ("upgrade", &["upgrade", "roll_back"]),
+    ("upgrade", &["upgrade", "roll_back", "roll_back_chart"]),
     ("changes", &["reconfigure", "renew_certificate", "delete_pod", "scale", "enlarge_volumes"]),
-    ("losses", &["lose_etcd_volume", "lose_data_volume", "delete_all_pods"]),
+    ("losses", &["lose_etcd_volume", "lose_data_volume", "delete_all_pods", "restore_metadata"]),
 ];
 
 /// Runs `cargo xtask test`. Only a failure of the gate stops the other parts.

@@ -6,6 +6,7 @@
 {{- $secrets := include "hulse.secrets" . | fromJsonArray -}}
 {{- $isServer := eq .component (include "hulse.server" .root) -}}
 {{- $isCurrent := not (include "hulse.isEarlierImage" .root) -}}
+{{- $isRestoring := .root.Values.metadata.restoring -}}
 {{- $zoneLabel := and (has .component (list "node" "bookie")) (include "hulse.zoneLabel" .root) -}}
 metadata:
   labels:
@@ -16,6 +17,7 @@ metadata:
 spec:
   {{- include "hulse.pod" (dict "root" .root "user" 10000) | nindent 2 }}
   {{- include "hulse.scheduling" . | trim | nindent 2 }}
+  {{- if not $isRestoring }}
   initContainers:
     # Waits for the metadata store, and sets the cluster up if no other pod has.
     - name: initialize
@@ -62,9 +64,14 @@ spec:
         - { name: data, mountPath: /data }
         {{- include "hulse.mounts" $secrets | nindent 8 }}
     {{- end }}
+  {{- end }}
   containers:
     - name: {{ .component }}
       {{- include "hulse.container" .root | nindent 6 }}
+      {{- if and $isRestoring (not (has .component (list "node" "bookie"))) }}
+      # No server runs, but the tools find its files here.
+      args: [prepare-pod, --wait=31536000]
+      {{- else }}
       args:
         - {{ .component }}
         - --conf=/etc/hulse/{{ if and $isServer (include "hulse.nodePorts" .root | fromJson) }}$(POD_NAME){{ else }}{{ .component }}{{ end }}.conf
@@ -74,6 +81,10 @@ spec:
         {{- if has .component (list "node" "broker" "bookie") }}
         - --memory-limit={{ include "hulse.memoryLimit" $values }}
         {{- end }}
+        {{- if $isRestoring }}
+        - --without-metadata
+        {{- end }}
+      {{- end }}
       env:
         {{- include "hulse.variables" . | nindent 8 }}
       {{- if and (or $isServer (eq .component "proxy")) (semverCompare ">=1.30-0" .root.Capabilities.KubeVersion.Version) }}
@@ -82,7 +93,9 @@ spec:
       {{- end }}
       ports:
         {{- include "hulse.containerPorts" .ports | trim | nindent 8 }}
+      {{- if not $isRestoring }}
       {{- .probes | nindent 6 }}
+      {{- end }}
       resources: {{ include "hulse.resources" $values }}
       volumeMounts:
         {{- if $values.storage }}

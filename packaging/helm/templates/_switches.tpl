@@ -21,6 +21,12 @@
     {{- $_ := set $found $name (int $port) -}}
   {{- end -}}
 {{- end -}}
+{{- if eq (len $found) 2 -}}
+  {{- $servers := int (get .Values (include "hulse.server" .)).replicas -}}
+  {{- if lt (sub (max $found.kafka $found.rocketmq) (min $found.kafka $found.rocketmq)) $servers -}}
+    {{- fail (printf "each broker takes a node port of its own: set protocols.nodePorts.kafka and .rocketmq at least %d apart" $servers) -}}
+  {{- end -}}
+{{- end -}}
 {{ toJson $found }}
 {{- end -}}
 

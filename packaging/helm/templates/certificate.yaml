@@ -13,6 +13,10 @@
 {{- end }}
 {{- with ($.Values.protocols).externalDomain }}{{ $names = append $names (print "*." .) }}{{ end }}
 {{- $own := dict "secretName" $.Values.tls.secret "dnsNames" (concat $names (.dnsNames | default list) | uniq) }}
+{{- with $host := (($.Values.protocols).nodePorts).host }}
+{{- $field := regexMatch "^[0-9.]+$|:" $host | ternary "ipAddresses" "dnsNames" }}
+{{- $_ := set $own $field (append (coalesce (get $own $field) (get $.Values.tls.certificate $field) | default list) (trimAll "[]" $host) | uniq) }}
+{{- end }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -2,6 +2,7 @@
 {{- fail (printf "mode is `%v`: expected standalone or cluster, or nodes" .Values.mode) }}
 {{- end }}
 {{- if eq .Values.mode "standalone" }}
+{{- if (.Values.metadata).restoring }}{{ fail "metadata.restoring is for mode nodes or cluster" }}{{ end }}
 {{- $self := dict "root" . "component" "standalone" }}
 {{- $config := include "hulse.switchedKeys" $self | fromYaml }}
 {{- range $key, $value := .Values.config }}{{ $_ := set $config $key $value }}{{ end }}

@@ -115,6 +115,7 @@ def test_the_chart_uses_an_existing_metadata_store(tmp_path):
 
 
 def test_the_chart_refuses_values_that_cannot_work(tmp_path):
+    overlapping = {"kafka": True, "rocketmq": True, "nodePorts": {"kafka": 31002, "rocketmq": 31000}}
     for values, reason in [
         ({"mode": "clustered"}, "expected standalone or cluster"),
         ({"mode": "cluster", "config": {"maxTenants": 1}}, "use broker.config"),
@@ -127,6 +128,8 @@ def test_the_chart_refuses_values_that_cannot_work(tmp_path):
         ({"resources": {"limits": {"memory": "512m"}}}, "at least 86Mi"),
         ({"protocols": {"externalDomain": "example.com"}}, "use config.advertisedAddress"),
         ({"mode": "nodes", "protocols": {"nodePorts": {"kafka": 31000}}}, "needs protocols.kafka"),
+        ({"mode": "nodes", "protocols": overlapping}, "at least 3 apart"),
+        ({"metadata": {"restoring": True}}, "for mode nodes or cluster"),
         ({"mode": "nodes", "zones": {"enabled": True}}, "set serviceAccount.create"),
         ({"console": {"ingress": {"host": "hulse.test"}}}, "set authentication.enabled"),
         ({"tls": {"certificate": {"issuerRef": {"name": "ca"}}}}, "needs tls.enabled"),
@@ -302,14 +305,14 @@ def test_overlays_add_replace_and_remove_fields(tmp_path, mode):
 
 
 def test_a_certificate_an_ingress_node_ports_and_zones(tmp_path):
-    values = {"tls": {"certificate": {"issuerRef": {"name": "ca"}, "dnsNames": ["hosts.test"]}}}
+    values = {"tls": {"certificate": {"issuerRef": {"name": "ca"}, "dnsNames": ["own.test"]}}}
     values |= {"console": {"ingress": {"host": "console.test"}}, "zones": {"enabled": True}}
     values["protocols"] = {"rocketmq": True, "nodePorts": {"rocketmq": 31009, "host": "hosts.test"}}
     resources = render_chart(tmp_path, values, *PRODUCTION_NODES)
     assert "annotations" not in resources["Service", "demo"]["metadata"], "values are ignored"
     certificate = resources["Certificate", "demo"]["spec"]
     assert (certificate["secretName"], certificate["issuerRef"]) == ("hulse-tls", {"name": "ca"})
-    assert {"demo.apps.svc", "*.demo-node.apps.svc.cluster.local", "hosts.test"} < set(certificate["dnsNames"])
+    assert {"demo.apps.svc", "*.demo-node.apps.svc.cluster.local", "own.test", "hosts.test"} < set(certificate["dnsNames"])
     ((path,),) = (rule["http"]["paths"] for rule in resources["Ingress", "demo"]["spec"]["rules"])
     assert path["backend"]["service"] == {"name": "demo", "port": {"name": "https"}}
     assert [port["nodePort"] for port in resources["Service", "demo-node-2"]["spec"]["ports"]] == [31011]
@@ -318,6 +321,9 @@ def test_a_certificate_an_ingress_node_ports_and_zones(tmp_path):
     assert pod["topologySpreadConstraints"][0]["topologyKey"] == "topology.kubernetes.io/zone"
     containers = pod["initContainers"] + pod["containers"]
     assert [each["name"] for each in containers if "account" in str(each["volumeMounts"])] == ["prepare"]
+    values["protocols"]["nodePorts"]["host"] = "192.0.2.7"
+    certificate = render_chart(tmp_path, values, *PRODUCTION_NODES)["Certificate", "demo"]["spec"]
+    assert certificate["ipAddresses"] == ["192.0.2.7"] and "192.0.2.7" not in certificate["dnsNames"]
 
 
 def test_other_images_get_no_commands_that_they_may_lack(tmp_path):

@@ -1,7 +1,7 @@
 """Operates the chart's production values on the Kubernetes of KUBECONFIG, under a checked load in all protocols.
 
 It works in a namespace of its own, and needs helm, kubectl, volumes and the images that `support/engines.py` describes.
-No step may lose a confirmed message. A planned step may pause a publisher for five seconds, and fail no send of
+No step may lose a confirmed message. A planned step may pause a client for five seconds, and fail no send of
 Pulsar's or Kafka's client. The other clients do not reconnect by themselves, so only their pauses count.
 """
 
@@ -35,6 +35,8 @@ ZONE_LABEL = "kubernetes.io/hostname"
 STEPS = {
     "upgrade": True,
     "roll_back": True,
+    # The previous chart does not wait for DNS caches, so the manual advises against this.
+    "roll_back_chart": False,
     "reconfigure": True,
     "renew_certificate": True,
     "delete_pod": True,
@@ -43,6 +45,7 @@ STEPS = {
     "lose_etcd_volume": False,
     "lose_data_volume": False,
     "delete_all_pods": False,
+    "restore_metadata": False,
 }
 
 
@@ -63,7 +66,17 @@ class Release(engines.Namespace):
             self.values[component]["storage"] = {"size": "4Gi"}
 
     def deploy(self, chart: pathlib.Path = CHART, **replaced: Any) -> None:
+        self.keep_addresses_of_proxies()
         self.apply_chart(chart, self.values | replaced, f"--values={CHART / PRODUCTION[self.mode]}")
+
+    def keep_addresses_of_proxies(self) -> None:
+        """Takes the manual's step for proxies without `preStop`, whose addresses would vanish while still in use."""
+        for pod in self.get("pods", "--selector=app.kubernetes.io/component=proxy")["items"]:
+            if "lifecycle" not in pod["spec"]["containers"][0] and "ephemeralContainers" not in pod["spec"]:
+                name, options = pod["metadata"]["name"], ["--profile=restricted", "--image-pull-policy=IfNotPresent"]
+                self.kubectl("debug", name, *options, f"--image={self.image}", "--", "sleep", "1d")
+                running = "--for=jsonpath={.status.ephemeralContainerStatuses[0].state.running}"
+                self.kubectl("wait", running, f"pod/{name}", "--timeout=300s")
 
     def install(self, is_previous: bool) -> None:
         self.kubectl("label", "namespace", self.name, "pod-security.kubernetes.io/enforce=restricted")
@@ -142,7 +155,10 @@ class Release(engines.Namespace):
         self.deploy()
 
     def roll_back(self) -> None:
-        self.helm("rollback", "demo")
+        self.deploy(**engines.image_values(engines.previous_image()))
+
+    def roll_back_chart(self) -> None:
+        self.helm("rollback", "demo", "1")
         self.settle()
 
     def reconfigure(self) -> None:
@@ -236,15 +252,42 @@ class Release(engines.Namespace):
         self.kubectl("delete", "pods", "--selector=app.kubernetes.io/instance=demo", "--grace-period=1")
         self.settle()
 
+    def restore_metadata(self) -> None:
+        """Loses all volumes of etcd after a backup, and follows the manual."""
+        pod, conf, copy = f"demo-{self.server}-0", f"--conf=/etc/hulse/{self.server}.conf", self.folder / "backup"
+
+        def stop_servers() -> None:
+            sets = ["node"] if self.mode == "nodes" else ["broker", "bookie", "autorecovery"]
+            workloads = ["deployment/demo-proxy", *(f"statefulset/demo-{each}" for each in sets)]
+            self.kubectl("delete", "--cascade=foreground", *workloads)
+
+        self.inside(pod, "hulse", "metadata", "backup", conf, "/tmp/backup")
+        self.kubectl("cp", f"{pod}:/tmp/backup", copy)
+        # The backup does not know the next ledgers.
+        self.admin("namespaces", "unload", "public/default")
+        self.kubectl("delete", "--cascade=foreground", "statefulset/demo-metadata")
+        self.kubectl("delete", "pvc", *(f"data-demo-metadata-{number}" for number in range(3)))
+        stop_servers()
+        self.deploy(metadata=self.values["metadata"] | {"restoring": True})
+        self.kubectl("cp", copy, f"{pod}:/tmp/backup")
+        self.inside(pod, "hulse", "metadata", "restore", conf, "/tmp/backup", "--yes")
+        stop_servers()
+        self.deploy()
+
     def play(self, step: str) -> None:
         began = time.monotonic()
         getattr(self, step)()
         figures = self.load("figures")
-        pauses = ", ".join(f"{name} {each['pause']:.1f}" for name, each in figures.items())
+        pauses = ", ".join(f"{name} {each['pause']:.1f}/{each['silence']:.1f}" for name, each in figures.items())
         failed = [each["failed"] for name, each in figures.items() if name.startswith(("pulsar", "kafka"))]
-        is_smooth = not any(failed) and all(each["pause"] <= LONGEST_PAUSE_SECONDS for each in figures.values())
-        line = f"{self.mode}, {step}: {time.monotonic() - began:.0f} s; longest pauses in s: {pauses}"
-        report(f"{line}; failed sends: {[*filter(None, failed)] or 0}", is_smooth or not STEPS[step])
+        longest = max(each[name] for each in figures.values() for name in ("pause", "silence"))
+        is_smooth = not any(failed) and longest <= LONGEST_PAUSE_SECONDS
+        confirmed, lost = (sum(each[name] for each in figures.values()) for name in ("confirmed", "lost"))
+        repeated = sum(sum(figures[name]["failed"].values()) for name in ("mqtt", "amqp", "rocketmq"))
+        line = f"{self.mode}, {step}: {time.monotonic() - began:.0f} s; {confirmed} confirmed, {lost} lost"
+        line += f"; failed sends: {[*filter(None, failed)] or 0}; reconnections of the other publishers: {repeated}"
+        line += f"; longest pauses of publisher/consumer in s: {pauses}"
+        report(line, not lost and (is_smooth or not STEPS[step]))
 
     def remove(self) -> None:
         with contextlib.suppress(Failed):

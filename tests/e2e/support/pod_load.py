@@ -20,6 +20,7 @@ from typing import Any
 
 import languages
 import protocol_load
+import pulsar
 from engines import Namespace, output
 from every_protocol import publish_kafka
 from harness import ROOT
@@ -68,6 +69,7 @@ def running(namespace: Namespace, image: str) -> Iterator[Callable[..., Any]]:
 
         try:
             yield call
+            process.communicate(timeout=60)
         finally:
             namespace.kubectl("delete", "pod/load")
 
@@ -77,12 +79,14 @@ def log_pauses(streams: dict[str, protocol_load.Stream]) -> None:
     while True:
         time.sleep(1)
         for name, stream in streams.items():
-            if 5 <= (pause := time.monotonic() - stream.last_confirmed) < 6 and not stream.is_finishing.is_set():
+            if 5 <= (pause := time.monotonic() - stream.last_received) < 6 and not stream.is_finishing.is_set():
                 print(f"{name} pauses since {time.strftime('%T', time.gmtime(time.time() - pause))} UTC", flush=True)
 
 
 def serve(namespace: str) -> None:
     answers, sys.stdout = sys.stdout, sys.stderr
+    # The first client decides where all of a process log. This file says which connection has caused a pause.
+    pulsar.Client("pulsar://localhost", logger=pulsar.FileLogger(pulsar.LoggerLevel.Info, "/tmp/pulsar.log")).close()
     login = Login(pathlib.Path("/hulse-jwt/broker.token").read_text(), "/hulse-tls/ca.crt")
     common, run = {"login": login, "rate": MESSAGES_PER_SECOND}, secrets.token_hex(3)
     url, hosts = f"pulsar+ssl://demo.{namespace}.svc:6651", [f"demo-protocols.{namespace}.svc"]
@@ -99,17 +103,22 @@ def serve(namespace: str) -> None:
     for stream in streams.values():
         stream.start()
     threading.Thread(target=log_pauses, args=[streams], daemon=True).start()
+    counted: dict[str, set[int]] = {name: set() for name in streams}
 
     def figures() -> dict[str, Any]:
-        """Returns the longest pause and the failed sends of each stream since the last call."""
+        """Returns what each stream has confirmed, lost and failed to send since the last call, and its pauses."""
+        confirmed = {name: stream.confirmed.copy() - counted[name] for name, stream in streams.items()}
         # A message can arrive before its publisher has noted the pause, but the next one cannot.
         for _ in range(2):
             protocol_load.wait_for_traffic([*streams.values()])
         found = {}
         for name, stream in streams.items():
             failed = {error: count for error, count in stream.errors.copy().items() if error.startswith("publish")}
-            found[name] = {"pause": stream.longest_pause, "failed": failed}
-            stream.longest_pause = 0.0
+            found[name] = {"pause": stream.longest_pause, "silence": stream.longest_silence, "failed": failed}
+            # Later messages have arrived, and each stream keeps its order.
+            found[name] |= {"confirmed": len(confirmed[name]), "lost": len(confirmed[name] - set(stream.seen))}
+            counted[name] |= confirmed[name]
+            stream.longest_pause = stream.longest_silence = 0.0
             stream.errors.clear()
         return found
 
@@ -121,8 +130,11 @@ def serve(namespace: str) -> None:
         missing = {kept.payload(number) for number in kept.confirmed}
         with kept.client(url) as client:
             consumer = client.subscribe(kept.topic, "late")
-            while missing:
-                missing.discard(consumer.receive(120_000).data())
+            with contextlib.suppress(pulsar.Timeout):
+                while missing:
+                    missing.discard(consumer.receive(120_000).data())
+        if missing:
+            violations.append(f"{kept.topic}: {len(missing)} lost from the backlog")
         return {"violations": violations, "confirmed": sum(len(stream.confirmed) for stream in streams.values())}
 
     for name, *arguments in map(str.split, sys.stdin):
@@ -132,3 +144,5 @@ def serve(namespace: str) -> None:
 
 if __name__ == "__main__":
     serve(sys.argv[1])
+    # The threads of the native clients would abort an ordinary exit.
+    os._exit(0)

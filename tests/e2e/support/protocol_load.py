@@ -46,6 +46,7 @@ class Stream:
         self.sent, self.confirmed, self.seen, self.altered = 0, set(), [], []
         self.errors = collections.Counter()
         self.last_confirmed, self.longest_pause = time.monotonic(), 0.0
+        self.last_received, self.longest_silence = time.monotonic(), 0.0
         self.is_subscribed, self.is_finishing, self.is_closed = (threading.Event() for _ in range(3))
         self.consumer = threading.Thread(target=self.repeat, args=(self.consume, self.is_closed), daemon=True)
 
@@ -76,6 +77,8 @@ class Stream:
             self.last_confirmed, self.longest_pause = now, max(self.longest_pause, now - self.last_confirmed)
 
     def received(self, body: bytes) -> None:
+        now = time.monotonic()
+        self.last_received, self.longest_silence = now, max(self.longest_silence, now - self.last_received)
         number = body.partition(b" ")[0]
         if number.isdigit() and int(number) <= self.sent and body == self.payload(int(number)):
             self.seen.append(int(number))
