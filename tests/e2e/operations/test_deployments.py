@@ -312,7 +312,8 @@ def test_a_certificate_an_ingress_node_ports_and_zones(tmp_path):
     assert "annotations" not in resources["Service", "demo"]["metadata"], "values are ignored"
     certificate = resources["Certificate", "demo"]["spec"]
     assert (certificate["secretName"], certificate["issuerRef"]) == ("hulse-tls", {"name": "ca"})
-    assert {"demo.apps.svc", "*.demo-node.apps.svc.cluster.local", "own.test", "hosts.test"} < set(certificate["dnsNames"])
+    names = {"demo.apps.svc", "*.demo-node.apps.svc.cluster.local", "own.test", "hosts.test"}
+    assert names < set(certificate["dnsNames"])
     ((path,),) = (rule["http"]["paths"] for rule in resources["Ingress", "demo"]["spec"]["rules"])
     assert path["backend"]["service"] == {"name": "demo", "port": {"name": "https"}}
     assert [port["nodePort"] for port in resources["Service", "demo-node-2"]["spec"]["ports"]] == [31011]
