@@ -30,9 +30,9 @@ const STOP_WORDS = new Set(
 
 // Questions are full of these words. Some are rare in the manual, and would otherwise outweigh the subject.
 const VAGUE_WORDS = new Set(
-  `after again already always another anything automatically before best between big each every everything getting good handle
-  happens just keeps like long look make many mean much need never number old one only other out over own per possible put right run
-  same something specific still support take tell than too try up usage way while will without work works working wrong`.split(/\s+/),
+  `after again already always another anything automatically before best between each every everything getting good handle
+  happens just keeps like long look make many mean much need never number off old one only other out over own per possible put right run
+  same something specific still support take tell than too try turn up usage way while will without work works working wrong`.split(/\s+/),
 );
 
 /** Takes the place of mdBook's index, which its search box loads with `elasticlunr` once this script has run. */
@@ -40,6 +40,14 @@ function install({ sections, synonyms }) {
   window.search.doc_urls = sections.map((section) => section.url);
   window.search.results_options = { limit_results: MAX_RESULTS, teaser_word_count: 30 };
   elasticlunr.Index.load = () => new Index(sections, synonyms);
+  const results = window.document?.getElementById("mdbook-searchresults");
+  if (results) new MutationObserver(() => results.querySelectorAll("a").forEach(dropStopWords)).observe(results, { childList: true });
+}
+
+/** The page of a result highlights the words of the query even within others, so "a" would mark each such letter. */
+function dropStopWords(link) {
+  const words = wordsOf(new URLSearchParams(link.search).get("highlight"));
+  link.search = `highlight=${encodeURIComponent(words.join(" "))}`;
 }
 
 class Index {
@@ -85,7 +93,7 @@ class Index {
 
   /** Returns the best sections, in the form that mdBook shows. */
   search(query) {
-    const typed = wordsOf(query);
+    const typed = wordsOf(query.replace(/^what is an? /i, "concepts "));
     const pairs = pairsOf(typed.map(stem));
     const words = typed.map((word, at) => this.match(stem(word), this.readings(word, [pairs[at - 1], pairs[at]])));
     const phrases = pairs.map((pair) => this.match(pair, new Map([[pair, PAIR]])));
@@ -165,7 +173,7 @@ function isName(word) {
 }
 
 function wordsOf(text) {
-  const plain = text.toLowerCase().replace(/\b(\w+n['’]t|cannot|cant|wont|doesnt|unable)\b/g, "not");
+  const plain = text.toLowerCase().replace(/\b(\w+n['’]t|cannot|cant|wont|doesnt|unable)\b/g, "not").replace(/\blog (in|on)$/, "login");
   return (plain.match(/\w+/g) ?? []).filter((word) => !STOP_WORDS.has(word));
 }
 
