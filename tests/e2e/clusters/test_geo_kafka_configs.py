@@ -1,5 +1,6 @@
 """The configs and the partitions of a Kafka topic are the same in all its regions."""
 
+import os
 import tarfile
 
 import geo
@@ -11,6 +12,7 @@ from hulse import free_port, until
 from kafka_records_wire import batch, keyed
 from kafka_support import SECONDS, result
 from test_geo_replication import start
+from test_kafka_as_produced import GZIP, converted
 from test_kafka_log import alter, config, consumed_by_key, days, log_start, restart, rotating_keys
 from test_kafka_records import Clients, numbered, send
 
@@ -122,3 +124,22 @@ def test_the_golden_directory_of_kafkas_log_rules(start, tmp_path):
         wire = b.wire()
         until(lambda: wire.fetch("public/geo/cleaned", 0).end >= 10, SECONDS, "the other five batches")
         assert [value for _, value in wire.read_all("public/geo/cleaned")] == numbered(5, 5)
+
+
+def test_another_region_gets_compressed_batches_in_pulsars_format(start):
+    ports = {name: free_port() for name in "ab"}
+    keys = {name: {"kafkaListeners": f"PLAINTEXT://127.0.0.1:{port}"} for name, port in ports.items()}
+    servers = [start(name, kafkaNamespace="geo", **keys[name]) for name in "ab"]
+    geo.join(servers)
+    a, b = (Clients(server, [ports[server.name]]) for server in servers)
+    with a.cleanup, b.cleanup:
+        topic, wire = a.topic(retention_ms="-1"), a.wire()
+        values = [os.urandom(10_000).hex().encode() for _ in range(30)]
+        sent = [batch(value, codec=GZIP) for value in values]
+        # The backlog takes several turns of the shard.
+        b.server.stop()
+        assert {wire.produce(topic, one)[0] for one in sent} == {0} and converted(a, topic) == 0
+        b.server.start()
+        until(lambda: geo.caught_up(a.server, f"{topic}-partition-0", "b"), what="the copies")
+        assert b.wire().read_all(topic) == list(enumerate(values))
+        assert not {bytes(one[61:]) for one in b.wire().raw_batches(topic, 30)} & {one[61:] for one in sent}

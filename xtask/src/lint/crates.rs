@@ -31,14 +31,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("pulsar-proto", &["checksum"]),
     ("http-client", &["tls"]),
     ("traces", &["tls", "pulsar-proto", "http-client"]),
-    ("authentication", &["tls", "http-client", "java-properties"]),
     ("avro", &[]),
     ("client", &["avro", "tls", "pulsar-proto", "http-client", "java-properties", "lenient-json"]),
     ("cli-common", &["client"]),
-    ("cli-tools", &["pulsar-proto", "authentication", "client", "cli-common", "java-properties"]),
     ("bookkeeper-proto", &["checksum"]),
     ("metadata", &["tls", "disk"]),
     ("cluster-version", &["bookkeeper-proto", "metadata"]),
+    ("audit-trail", &["metadata"]),
+    ("authentication", &["tls", "pulsar-proto", "http-client", "java-properties", "metadata", "cluster-version"]),
+    ("cli-tools", &["pulsar-proto", "authentication", "client", "cli-common", "java-properties"]),
     ("metadata-remote", &["tls", "http-client", "java-properties", "metadata"]),
     ("bookie", &["checksum", "disk", "bookkeeper-proto"]),
     (
@@ -69,7 +70,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tiered-storage", &["aws-credentials", "bookkeeper-proto", "ledger", "managed-ledger"]),
     ("policies", &["avro", "pulsar-proto"]),
     ("authorization", &["pulsar-proto", "policies"]),
-    ("compaction", &["pulsar-proto"]),
+    ("compaction", &["pulsar-proto", "kafka-records"]),
     ("delayed-delivery", &["bookkeeper-proto", "managed-ledger"]),
     ("transactions", &["pulsar-proto"]),
     ("replication", &["checksum", "pulsar-proto", "managed-ledger"]),
@@ -118,6 +119,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
+            "kafka-records",
             "auto-recovery",
             "bookkeeper-proto",
             "checksum",
@@ -149,6 +151,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "network",
         &[
+            "authentication",
             "proxy-protocol",
             "tls",
             "connection-limit",
@@ -166,6 +169,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "pulsar-listener",
         &[
+            "kafka-records",
             "gateway",
             "network",
             "tls",
@@ -237,6 +241,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "web-console",
         &[
+            "audit-trail",
             "broker-checks",
             "conditions",
             "avro",

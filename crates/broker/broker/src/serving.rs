@@ -54,6 +54,7 @@ use crate::peer_client::PeerClient;
 use crate::placement::Placement;
 use crate::registration::{Registration, announced_listeners};
 use crate::replication::Replication;
+use crate::roles::Roles;
 use crate::routing::TopicRouter;
 use crate::scalable::{ScalableTopics, SegmentHost};
 use crate::schema_checks::TopicSchemas;
@@ -200,6 +201,7 @@ pub(crate) struct Inner {
     pub(crate) backlog_quotas: Arc<BacklogQuotaChecker>,
     pub(crate) bookie_cluster: Arc<BookieCluster>,
     pub(crate) usage_sharing: Arc<UsageSharing>,
+    pub(crate) roles: Arc<Roles>,
     upgrades: Upgrades,
 }
 
@@ -322,6 +324,7 @@ impl Broker {
         let bookie_cluster = BookieCluster::new(&resources);
         let usage_sharing = UsageSharing::new(&resources, &catalog, &router);
         usage_sharing.start().await;
+        let roles = Roles::start(&resources).await?;
         let weak = Arc::new(WeakBroker::default());
         let host: Arc<dyn SegmentHost> = weak.clone();
         let scalable =
@@ -391,6 +394,7 @@ impl Broker {
             backlog_quotas,
             bookie_cluster,
             usage_sharing,
+            roles,
             upgrades,
         };
         let broker = Broker { inner: Arc::new(inner), listener: None };
@@ -580,6 +584,11 @@ impl Broker {
     #[inline]
     pub fn cluster_version(&self) -> ClusterVersion {
         self.inner.ledgers.compatibility().in_force()
+    }
+
+    /// Whether messages may be stored in a format of this version that Java brokers do not know.
+    pub fn allows_own_format(&self, needed: ClusterVersion) -> bool {
+        self.inner.ledgers.compatibility().allows_own_format(needed)
     }
 
     /// Returns the version that the operator has finalized, as last read from the metadata store.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
+use kafka_records::PlainEntry;
 use managed_ledger::{Entry, Position};
 use prost::Message as _;
-use pulsar_proto::compression::decompress;
 use pulsar_proto::frame::PayloadBlock;
+use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::MessageMetadata;
 use schemas::Translator;
 
@@ -55,14 +56,14 @@ impl StoredMessage {
         let block = PayloadBlock::parse(entry.payload()).map_err(|error| corrupt(error.to_string()))?;
         let metadata = block.metadata().map_err(|error| corrupt(error.to_string()))?;
         let stored_bytes = block.bytes().len() - metadata.len();
-        let metadata = MessageMetadata::decode(metadata).map_err(|error| corrupt(error.to_string()))?;
-        let stored = block.payload().map_err(|error| corrupt(error.to_string()))?;
-        let payload = if metadata.encryption_keys.is_empty() {
-            let size = metadata.uncompressed_size() as usize;
-            decompress(metadata.compression(), &stored, size, max_bytes).map_err(|error| corrupt(error.to_string()))?
-        } else {
-            stored
+        let (metadata, payload) = match MetadataPeek::parse(metadata) {
+            Ok(peek) if !peek.encrypted => {
+                let plain = PlainEntry::of(&block, &peek, max_bytes).map_err(|error| corrupt(error.to_string()))?;
+                (plain.metadata, plain.payload)
+            }
+            Ok(_) | Err(_) => (metadata.into(), block.payload().map_err(|error| corrupt(error.to_string()))?),
         };
+        let metadata = MessageMetadata::decode(&*metadata).map_err(|error| corrupt(error.to_string()))?;
         Ok(Self {
             position: entry.position,
             broker_timestamp_ms: broker.as_ref().and_then(|broker| broker.broker_timestamp),

@@ -1,10 +1,11 @@
 //! Removes messages from a batch without shifting the others, because clients identify a message by its batch index.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use kafka_records::PlainEntry;
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchReader;
-use pulsar_proto::compression::{compress, decompress};
+use pulsar_proto::compression::compress;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CompressionType, SingleMessageMetadata};
 
@@ -29,8 +30,8 @@ pub(crate) fn filter_batch(
     mut stays: impl FnMut(u32, &SingleMessageMetadata) -> bool,
 ) -> Result<Remainder, Unreadable> {
     let payload = block.payload().map_err(|_| Unreadable)?;
-    let size = metadata.uncompressed_size_bytes as usize;
-    let batch = decompress(metadata.compression, &payload, size, max_batch_bytes).map_err(|_| Unreadable)?;
+    let plain = PlainEntry::of(block, metadata, max_batch_bytes).map_err(|_| Unreadable)?;
+    let batch = &plain.payload;
     let mut reader = BatchReader::new(batch.clone(), metadata.messages());
     // Validate the whole batch first, because `stays` records the messages it is called for.
     if reader.clone().any(|message| message.is_err()) {
@@ -60,8 +61,7 @@ pub(crate) fn filter_batch(
         _ if left == 0 => Ok(Remainder::Nothing),
         None => Ok(Remainder::Everything),
         Some(filtered) => {
-            let encoded = block.metadata().map_err(|_| Unreadable)?;
-            Ok(Remainder::Some(build(encoded, metadata.compression, payload.len(), &filtered.freeze())))
+            Ok(Remainder::Some(build(&plain.metadata, plain.compression, payload.len(), &filtered.freeze())))
         }
     }
 }
@@ -116,6 +116,7 @@ const COMPACTED_BATCH_INDEXES: u32 = 31;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pulsar_proto::compression::decompress;
 
     #[test]
     fn a_batch_that_would_grow_takes_the_codec_that_keeps_it_small() {

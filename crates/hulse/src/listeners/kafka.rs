@@ -127,9 +127,9 @@ impl Parse for Mechanisms {
 }
 
 impl Parse for EntryFormat {
-    const EXPECTED: &'static str = "pulsar, kafka or mixed_kafka";
+    const EXPECTED: &'static str = "auto, pulsar, kafka or mixed_kafka";
     fn parse(text: &str) -> Option<Self> {
-        one_of(text, &["pulsar", "kafka", "mixed_kafka"]).map(Self)
+        one_of(text, &["auto", "pulsar", "kafka", "mixed_kafka"]).map(Self)
     }
 }
 
@@ -164,7 +164,7 @@ keys! {
     "connectionMaxIdleMs" max_idle_ms: i64 = "600000", "ms", "Time after which a Kafka connection without requests is closed. -1 or 0 means never.";
     "maxQueuedRequests" max_queued_requests: AtLeastOne = "500", "requests", "Maximum number of unanswered requests of a Kafka connection. At this limit the broker stops reading from it.";
     "requestTimeoutMs" request_timeout_ms: AtLeastOne = "30000", "ms", "Maximum time for which the broker goes on with the Produce requests of a Kafka client that has disconnected.";
-    "entryFormat" entry_format: EntryFormat = "pulsar", "name", "How the records of Kafka producers are stored: pulsar, which all clients can read, or kafka or mixed_kafka, which keep Kafka's bytes.";
+    "entryFormat" entry_format: EntryFormat = "auto", "name", "How the records of Kafka producers are stored. auto keeps compressed batches as produced, and converts them for other clients; before cluster version 0.7 and beside Java brokers it means pulsar, which converts all before storing them. With kafka or mixed_kafka, Pulsar clients need a plug-in.";
     "kafkaCompressionType" compression: Codec = "none", "name", "The codec of the record batches into which Pulsar entries are converted for Kafka consumers: none, gzip, snappy, lz4 or zstd.";
     "skipMessagesWithoutIndex" skips_messages_without_index: bool = "false", "", "Let Kafka consumers skip entries that a Java broker has stored without an index, instead of failing on them.";
     "kafkaLogRetentionCheckIntervalMs" log_retention_check_ms: AtLeastOne = "300000", "ms", "Interval at which Kafka partitions without clients are loaded for retention and compaction.";

@@ -3,6 +3,7 @@
 //! The allocator maps a large block afresh each time, and the page faults that follow cost more than the conversion.
 //! Producers under full load send such batches all the time.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -43,6 +44,15 @@ pub(crate) fn freeze(mut buffer: Vec<u8>) -> Bytes {
         buffer.shrink_to_fit();
     }
     if is_pooled(buffer.capacity()) { Bytes::from_owner(Lent(buffer)) } else { buffer.into() }
+}
+
+/// Keeps the buffer of decompressed records for reuse.
+pub(crate) fn recycle(records: Cow<'_, [u8]>) {
+    if let Cow::Owned(buffer) = records
+        && is_pooled(buffer.capacity())
+    {
+        drop(Lent(buffer));
+    }
 }
 
 fn is_pooled(capacity: usize) -> bool {

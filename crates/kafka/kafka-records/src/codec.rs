@@ -6,11 +6,11 @@ use std::fmt;
 use std::io::{Read, Write as _};
 use std::str::FromStr;
 
-use pulsar_proto::compression::contexts::{self, Deflate};
+use pulsar_proto::compression::contexts::{self, Deflate, ZstdError};
 use pulsar_proto::proto::CompressionType;
 
-use crate::BatchError;
 use crate::lz4_header::smaller_headers;
+use crate::{BatchError, buffers};
 
 /// The compression of a record batch. The numbers are those of the batch's attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,16 +63,25 @@ impl Codec {
 
     /// Decompresses the records of a batch into at most `limit_bytes`.
     pub(crate) fn decompress(self, mut input: &[u8], limit_bytes: usize) -> Result<Cow<'_, [u8]>, BatchError> {
-        let mut out = Output { codec: self, bytes: Vec::new(), limit_bytes };
+        let expansion = match self {
+            Codec::None => 0,
+            Codec::Snappy | Codec::Lz4 => 5,
+            Codec::Gzip | Codec::Zstd => 8,
+        };
+        let bytes = buffers::take(input.len().saturating_mul(expansion).min(limit_bytes));
+        let mut out = Output { codec: self, bytes, limit_bytes };
         match self {
             Codec::None => return Ok(Cow::Borrowed(input)),
             Codec::Gzip => out.read(flate2::bufread::MultiGzDecoder::new(input))?,
             Codec::Lz4 => out.lz4_frame(input)?,
             Codec::Zstd => {
                 while !input.is_empty() {
-                    contexts::read_zstd_frame(&mut input, &mut out.bytes, limit_bytes)
-                        .map_err(|error| out.corrupt(error))?;
-                    out.check(out.bytes.len())?;
+                    contexts::read_zstd_frame(&mut input, &mut out.bytes, limit_bytes).map_err(
+                        |error| match error {
+                            ZstdError::TooLarge => BatchError::TooLarge { limit_bytes },
+                            ZstdError::Window { .. } | ZstdError::Corrupt(_) => out.corrupt(error),
+                        },
+                    )?;
                 }
             }
             Codec::Snappy if input.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES]) => {

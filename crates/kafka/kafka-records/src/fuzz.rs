@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     Batch, BatchWriter, Codec, Converted, EntryFormat, EntryOptions, HEADER_BYTES, Header, OffsetRange, ReadOptions,
-    join_chunks, to_batch, to_entry,
+    join_chunks, to_batch, to_entry, to_pulsar,
 };
 
 const LIMIT_BYTES: usize = 1 << 20;
@@ -32,6 +32,7 @@ pub fn kafka_records(input: &[u8]) {
         round_trip(&batch);
     }
     let entry = Bytes::copy_from_slice(input);
+    to_pulsar(entry.clone());
     let batches = match to_batch(&entry, OffsetRange { first: 7, count: 3 }, &READ) {
         Converted::Batch(batches) => Some(batches),
         Converted::LastChunk(_) => join_chunks(vec![entry.clone(), entry], 7, &READ),
@@ -53,11 +54,13 @@ pub fn seed(codec: u8) -> Vec<u8> {
 /// What is accepted must come back unchanged.
 fn round_trip(bytes: &[u8]) {
     let Ok(sent) = Batch::parse_produced(bytes) else { return };
-    for format in [EntryFormat::Pulsar, EntryFormat::Kafka] {
+    let kept = EntryFormat::AsProduced { max_message_bytes: LIMIT_BYTES };
+    for (format, converts) in [(EntryFormat::Pulsar, false), (EntryFormat::Kafka, false), (kept, false), (kept, true)] {
         let options = EntryOptions { format, limit_bytes: LIMIT_BYTES, ..EntryOptions::default() };
         let Ok(entry) = to_entry(&sent, &options) else { return };
+        let entry = if converts { to_pulsar(entry.into_bytes()) } else { entry.into_bytes() };
         let offsets = OffsetRange { first: 0, count: sent.header.count };
-        let Converted::Batch(read) = to_batch(entry.bytes(), offsets, &READ) else { panic!("records are visible") };
+        let Converted::Batch(read) = to_batch(&entry, offsets, &READ) else { panic!("records are visible") };
         let read = Batch::parse(&read).expect("the conversion writes valid batches").0;
         let records = sent.decompress(LIMIT_BYTES).expect("it was decompressed before");
         assert_eq!(read.header.count, sent.header.count);

@@ -3,7 +3,8 @@
 //! The crate converts between bytes and does no I/O. It must not know topics, connections or Kafka's error codes.
 //!
 //! Read first: [`Batch`], then [`to_entry`] (what a Kafka producer stores) and [`to_batch`] (what a Kafka consumer
-//! gets). The head of `fields` has the mapping field by field.
+//! gets). The head of `fields` has the mapping field by field. A compressed batch may be stored as it was produced, so
+//! other code reads the messages of an entry through [`PlainEntry`] or [`to_messages`], and sends it through [`to_pulsar`].
 //!
 //! `tests/golden.rs` reads batches that real clients wrote, `tests/conversion.rs` has one rule per test and the round
 //! trip as a property, and `tests/hostile.rs` has lying batches and decompression bombs.
@@ -15,6 +16,7 @@
 //!   with a header that says so, and is never dropped.
 //! - Nothing is allocated per record, and no buffer grows beyond the limit that the caller gives.
 
+mod as_produced;
 mod batch;
 mod buffers;
 mod chunks;
@@ -33,6 +35,7 @@ mod value_prefix;
 mod varint;
 mod writer;
 
+pub use as_produced::{PlainEntry, is_as_produced, to_pulsar};
 pub use batch::{Batch, HEADER_BYTES, Header, Headers, Producer, Record, Records};
 pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};

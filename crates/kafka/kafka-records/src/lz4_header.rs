@@ -6,7 +6,7 @@
 //! | bytes | content |
 //! |--|--|
 //! | 4 | magic |
-//! | 1 | flags: bit 3 says that the content size follows |
+//! | 1 | flags: bit 3 says that the content size follows, and bit 5 that the blocks are independent |
 //! | 1 | bits 6-4: the code of the block size, from 4 for 64 KB to 7 for 4 MB |
 //! | 0 or 8 | content size |
 //! | 1 | the second byte of the XXH32 of the fields after the magic |
@@ -15,6 +15,7 @@ use twox_hash::XxHash32;
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 const HAS_CONTENT_SIZE: u8 = 0x08;
+const INDEPENDENT_BLOCKS: u8 = 0x20;
 const SIZE_CODE: u8 = 0x70;
 
 /// Returns the frame's header with each smaller block size that is likely to suffice, or `None` if it is not valid.
@@ -30,6 +31,11 @@ pub(crate) fn smaller_headers(frame: &[u8]) -> Option<impl Iterator<Item = Vec<u
         header
     });
     (*rest.first()? == checksum(fields)).then_some(headers)
+}
+
+/// Whether no block of the frame refers to an earlier one. Kafka's Java client reads no other frames.
+pub(crate) fn has_independent_blocks(frame: &[u8]) -> bool {
+    frame.strip_prefix(&MAGIC).and_then(<[u8]>::first).is_some_and(|flags| flags & INDEPENDENT_BLOCKS != 0)
 }
 
 fn checksum(fields: &[u8]) -> u8 {

@@ -5,9 +5,9 @@ use pulsar_proto::compression::decompress;
 use pulsar_proto::proto::CompressionType;
 use pulsar_proto::wire::Reader;
 
-use crate::Batch;
 use crate::fields::{entry, single};
 use crate::stored::{self, Message, Metadata};
+use crate::{Batch, is_as_produced};
 
 /// Returns the largest timestamp that a Kafka producer has given to a record of an entry, in Unix milliseconds.
 ///
@@ -17,6 +17,9 @@ pub fn largest_timestamp(entry: &Bytes, limit_bytes: usize) -> Option<i64> {
     let (encoded, payload) = stored::split(entry)?;
     let metadata = Metadata::parse(encoded).filter(|all| !all.has_append_time && !all.peek.encrypted)?;
     let peek = &metadata.peek;
+    if is_as_produced(entry) {
+        return Some(Batch::parse(&payload).ok()?.0.header.max_timestamp_ms);
+    }
     if metadata.is_kafka_format {
         let (mut rest, mut room, mut largest) = (&payload[..], limit_bytes, None);
         // Not every producer fills in the largest timestamp in the header.

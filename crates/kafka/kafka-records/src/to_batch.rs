@@ -255,7 +255,11 @@ fn renumber(metadata: &Metadata<'_>, mut rest: &[u8], offsets: OffsetRange, opti
             room = room.checked_sub(records.len())?;
             codec.compress(&records, &mut out);
         }
-        let header = Header { base_offset: next as i64, leader_epoch: options.leader_epoch, codec, ..stored };
+        let mut header = Header { base_offset: next as i64, leader_epoch: options.leader_epoch, codec, ..stored };
+        if metadata.has_append_time {
+            header.has_append_time = true;
+            header.max_timestamp_ms = metadata.publish_time_ms();
+        }
         with_transaction(header, metadata).write(&mut out[start..]);
         next += u64::from(stored.count);
     }

@@ -14,9 +14,9 @@ use crate::fields::{
     APPEND_TIME, BASE64, BASE64_ENCODED, ENCODING_PREFIX, KAFKA_FORMAT, NULL_ENCODED, TEXT_ENCODED, entry, property,
     single,
 };
-use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, buffers, varint};
+use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, as_produced, buffers, lz4_header, varint};
 
-/// How batches are stored: Kafka-on-Pulsar's key `entryFormat`. Readers understand both, whatever the key says.
+/// How batches are stored: Kafka-on-Pulsar's key `entryFormat`. Readers understand all, whatever the key says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EntryFormat {
     /// As a Pulsar batch, which every client reads.
@@ -24,6 +24,9 @@ pub enum EntryFormat {
     Pulsar,
     /// As the Kafka batch. Pulsar clients need Kafka-on-Pulsar's payload processor to read it.
     Kafka,
+    /// A compressed batch stays as it is, and the broker converts it for other readers. Any other is stored as with
+    /// [`Self::Pulsar`], and so is one that might exceed this limit on messages once it is converted.
+    AsProduced { max_message_bytes: usize },
 }
 
 /// A name that no [`EntryFormat`] has.
@@ -64,7 +67,7 @@ pub struct EntryOptions<'a> {
     pub has_append_time: bool,
     /// The first and the last timestamp that a record may have. One without a timestamp is always accepted.
     pub timestamps_ms: Option<(i64, i64)>,
-    /// Every record needs a key. The entry is then always a Pulsar batch, because compaction reads no other.
+    /// Every record needs a key. [`EntryFormat::Kafka`] is then ignored, because compaction does not read it.
     pub is_compacted: bool,
     /// The limit for the decompressed records, and for their uncompressed Pulsar form.
     pub limit_bytes: usize,
@@ -78,11 +81,21 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
 /// Like [`to_entry`]. Also returns the smallest and the largest timestamp that readers will see, because not every
 /// producer fills in the header correctly.
 pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
-    let (header, mut times_ms) = (&batch.header, [i64::MAX, i64::MIN]);
     let records = batch.decompress(options.limit_bytes)?;
-    let mut size = Size(0);
+    let entry = build(batch, &records, options);
+    buffers::recycle(records);
+    entry
+}
+
+fn build(
+    batch: &Batch<'_>,
+    records: &[u8],
+    options: &EntryOptions<'_>,
+) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
+    let (header, mut times_ms) = (&batch.header, [i64::MAX, i64::MIN]);
+    let mut plain_bytes = 0;
     let (mut first_key, mut all_have_keys) = (None, true);
-    for (record, index) in header.records(&records).zip(0..) {
+    for (record, index) in header.records(records).zip(0..) {
         let record = record?;
         if let Some(reason) = refusal(&record, index, options) {
             return Err(BatchError::Record { index, reason });
@@ -95,23 +108,24 @@ pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(
         }
         times_ms = [times_ms[0].min(record.timestamp_ms), times_ms[1].max(record.timestamp_ms)];
         (first_key, all_have_keys) = (first_key.or(record.key), all_have_keys && record.key.is_some());
-        put_single_metadata(&record, &mut size);
-        size.0 += SIZE_BYTES + record.value.map_or(0, <[u8]>::len);
+        plain_bytes += message_bytes(&record);
     }
-    if size.0 > options.limit_bytes {
+    if plain_bytes > options.limit_bytes {
         return Err(BatchError::TooLarge { limit_bytes: options.limit_bytes });
     }
+    let max_timestamp_ms = times_ms[1];
     if options.has_append_time {
         times_ms = [options.publish_time_ms as i64; 2];
     }
     let codec = options.codec.unwrap_or(header.codec);
     if options.format == EntryFormat::Kafka && !options.is_compacted {
-        return Ok((kafka_entry(batch, &records, codec, options), times_ms));
+        return Ok((kafka_entry(batch, records, codec, options), times_ms));
     }
     // Key_Shared subscriptions go by the key of the entry. Pulsar's own producers give it the key of its first message.
     let key = first_key.filter(|key| all_have_keys && key.len() <= MAX_ENTRY_KEY_BYTES);
-    let start = |codec: Codec, payload_bytes| {
-        start_block(header, options, payload_bytes + 2 * key.map_or(0, <[u8]>::len), |out| {
+    let key_bytes = 2 * key.map_or(0, <[u8]>::len);
+    let start = |mark: &[u8], codec: Codec, payload_bytes| {
+        start_block(mark, header, options, payload_bytes + key_bytes, |out| {
             if let Some(key) = key {
                 put_key(key, entry::KEY, entry::KEY_IS_BASE64, out);
             }
@@ -121,7 +135,7 @@ pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(
             if codec != Codec::None {
                 out.number(entry::COMPRESSION, codec.for_pulsar() as u64);
             }
-            out.number(entry::UNCOMPRESSED_SIZE, size.0 as u64);
+            out.number(entry::UNCOMPRESSED_SIZE, plain_bytes as u64);
             if header.codec.is_raw_snappy(batch.body) {
                 out.number(entry::RAW_SNAPPY, 1);
             }
@@ -129,13 +143,22 @@ pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(
     };
     let mut block;
     if codec == Codec::None {
-        block = start(codec, size.0);
-        put_messages(header, &records, &mut block);
+        block = start(&[], codec, plain_bytes);
+        put_messages(header, records, &mut block);
+    } else if codec == header.codec
+        && records.len() <= as_produced::MAX_RECORDS_RATIO * plain_bytes
+        && may_keep(batch, plain_bytes + key_bytes, options.format)
+    {
+        block = start(as_produced::MARK, Codec::None, HEADER_BYTES + batch.body.len());
+        let batch_at = block.len();
+        block.resize(batch_at + HEADER_BYTES, 0);
+        block.extend_from_slice(batch.body);
+        Header { base_offset: -1, max_timestamp_ms, ..*header }.write(&mut block[batch_at..]);
     } else {
-        let mut plain = Vec::with_capacity(size.0);
-        put_messages(header, &records, &mut plain);
+        let mut plain = Vec::with_capacity(plain_bytes);
+        put_messages(header, records, &mut plain);
         let compressed = pulsar_proto::compression::compress(codec.for_pulsar(), &plain.into());
-        block = start(codec, compressed.len());
+        block = start(&[], codec, compressed.len());
         block.extend_from_slice(&compressed);
     }
     Ok((finish_block(block), times_ms))
@@ -177,9 +200,20 @@ fn refusal(record: &Record<'_>, index: u32, options: &EntryOptions<'_>) -> Optio
     }
 }
 
+/// Whether a compressed batch may be stored as produced, because the consumers of both protocols could then take it.
+fn may_keep(batch: &Batch<'_>, plain_bytes: usize, format: EntryFormat) -> bool {
+    const METADATA_BYTES: usize = 1024;
+    let EntryFormat::AsProduced { max_message_bytes } = format else { return false };
+    // Snappy has the worst case of all codecs.
+    let largest_bytes = (plain_bytes + plain_bytes / 6).max(batch.body.len()) + METADATA_BYTES;
+    largest_bytes <= max_message_bytes.min(as_produced::MAX_PLAIN_BYTES)
+        && !batch.header.has_append_time
+        && (batch.header.codec != Codec::Lz4 || lz4_header::has_independent_blocks(batch.body))
+}
+
 /// Builds an entry in the format [`EntryFormat::Kafka`].
 fn kafka_entry(batch: &Batch<'_>, records: &[u8], codec: Codec, options: &EntryOptions<'_>) -> PayloadBlock {
-    let mut block = start_block(&batch.header, options, HEADER_BYTES + batch.body.len(), |out| {
+    let mut block = start_block(&[], &batch.header, options, HEADER_BYTES + batch.body.len(), |out| {
         put_property(entry::PROPERTY, [KAFKA_FORMAT.0, b""], Text::Plain(KAFKA_FORMAT.1), out);
     });
     let start = block.len();
@@ -201,17 +235,19 @@ fn kafka_entry(batch: &Batch<'_>, records: &[u8], codec: Codec, options: &EntryO
 
 /// Writes a payload block up to its payload, and leaves the checksum open.
 fn start_block(
+    first_fields: &[u8],
     header: &Header,
     options: &EntryOptions<'_>,
     more_bytes: usize,
     more_fields: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
-    const OTHER_FIELDS_BYTES: usize = 128;
+    const OTHER_FIELDS_BYTES: usize = 160;
     let capacity = OTHER_FIELDS_BYTES + options.producer_name.len() + options.more_metadata.len() + more_bytes;
     let mut out = buffers::take(capacity);
     out.extend_from_slice(&CHECKSUM_MAGIC);
     out.resize(CHECKSUM_BYTES, 0);
     sized(&mut out, |out| {
+        out.extend_from_slice(first_fields);
         out.text(entry::PRODUCER_NAME, Text::Plain(options.producer_name.as_bytes()));
         out.number(entry::SEQUENCE_ID, options.sequence_id);
         out.number(entry::PUBLISH_TIME, options.publish_time_ms);
@@ -235,9 +271,22 @@ fn finish_block(mut block: Vec<u8>) -> PayloadBlock {
 /// Appends checked records as the messages of a Pulsar batch.
 fn put_messages(header: &Header, records: &[u8], out: &mut Vec<u8>) {
     for record in header.records(records).flatten() {
-        sized(out, |out| put_single_metadata(&record, out));
-        out.extend_from_slice(record.value.unwrap_or_default());
+        put_message(&record, out);
     }
+}
+
+#[inline]
+pub(crate) fn put_message(record: &Record<'_>, out: &mut Vec<u8>) {
+    sized(out, |out| put_single_metadata(record, out));
+    out.extend_from_slice(record.value.unwrap_or_default());
+}
+
+/// The bytes that [`put_message`] appends.
+#[inline]
+pub(crate) fn message_bytes(record: &Record<'_>) -> usize {
+    let mut size = Size(SIZE_BYTES + record.value.map_or(0, <[u8]>::len));
+    put_single_metadata(record, &mut size);
+    size.0
 }
 
 /// Appends what `write` appends, after its size.
@@ -301,7 +350,7 @@ fn put_property(field: u32, name: [&[u8]; 2], value: Text<'_>, out: &mut impl Pr
 
 /// Bytes, and how they become the text of a protobuf field.
 #[derive(Clone, Copy)]
-enum Text<'a> {
+pub(crate) enum Text<'a> {
     Plain(&'a [u8]),
     Base64(&'a [u8]),
 }
@@ -322,7 +371,7 @@ impl<'a> Text<'a> {
 }
 
 /// Takes protobuf fields, to write them or to count their size.
-trait Protobuf {
+pub(crate) trait Protobuf {
     fn varint(&mut self, value: u64);
 
     fn raw(&mut self, text: Text<'_>);

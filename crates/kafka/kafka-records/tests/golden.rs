@@ -5,11 +5,11 @@ use pulsar_proto::transaction::{Outcome, TxnId, marker};
 
 use crate::support::{Owned, READ, fetch, options, read, some, store, write};
 
-fn golden(name: &str) -> Vec<u8> {
+pub(crate) fn golden(name: &str) -> Vec<u8> {
     std::fs::read(format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"))).expect("the file is in the repository")
 }
 
-fn records() -> Vec<Owned> {
+pub(crate) fn records() -> Vec<Owned> {
     let headers = vec![("h".into(), some("text")), ("h".into(), some(b"\xff\0")), ("n".into(), None)];
     vec![
         Owned { time: 1_700_000_000_000, key: some("key"), value: some("value ".repeat(50)), headers },

@@ -16,7 +16,6 @@
 //! | ListOffsets, DeleteRecords and the like | `queries`, `time_search` |
 
 mod appending;
-mod background;
 mod cache;
 mod changes;
 mod failed_batches;
@@ -51,7 +50,8 @@ use self::partition::Partitions;
 use self::producer_ids::ProducerIds;
 use crate::{Api, Area, ConnectionState, Sample, Settings, Shared, api};
 
-pub(crate) use self::background::in_background;
+pub(crate) use network::in_background;
+
 pub(crate) use self::memory::Held;
 pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::prefixes::Prefixes;
@@ -66,7 +66,8 @@ pub(crate) struct Records {
     partitions: Partitions,
     /// Limits the reads for time indexes that are in memory at once.
     indexing: Arc<TenantPermits>,
-    entry_format: EntryFormat,
+    /// `None` leaves the choice to the broker.
+    entry_format: Option<EntryFormat>,
     /// The codec of all batches that consumers get. `None` keeps the codec of each entry.
     fetch_codec: Option<Codec>,
 }
@@ -97,17 +98,18 @@ impl Area for Records {
 
     fn new(settings: &Settings) -> Records {
         let codec = settings.records.compression.parse().expect("the configuration has checked the codec");
+        let format = Some(&settings.records.entry_format).filter(|name| *name != "auto");
         Records {
             producer_ids: ProducerIds::default(),
             partitions: Partitions::default(),
             indexing: Arc::new(TenantPermits::new(2)),
-            entry_format: settings.records.entry_format.parse().expect("the configuration has checked the format"),
+            entry_format: format.map(|name| name.parse().expect("the configuration has checked the format")),
             fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
         }
     }
 
     fn start(shared: &Arc<Shared>) {
-        background::allow_conversions(shared.concurrent_conversions());
+        network::allow_conversions(shared.concurrent_conversions());
         idle::start(shared);
     }
 

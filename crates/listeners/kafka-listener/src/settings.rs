@@ -42,7 +42,7 @@ pub struct Settings {
 /// The settings of Produce and Fetch.
 #[derive(Clone, Debug)]
 pub struct RecordSettings {
-    /// `pulsar`, `kafka` or `mixed_kafka`.
+    /// `auto`, `pulsar`, `kafka` or `mixed_kafka`.
     pub entry_format: String,
     /// `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     pub compression: String,

@@ -32,6 +32,7 @@ use tracing::{Instrument as _, debug, info_span, warn};
 use super::close_reason::CloseReason;
 use super::credentials::{Authenticated, AuthenticationFailure, Credentials};
 use super::feeds::Watched;
+use super::home::Home;
 use super::liveness::Liveness;
 use super::publish_pause::PublishPause;
 use super::resources::{ConsumerSlot, Consumers, ProducerSlot, Producers, RequestOutcome};
@@ -99,6 +100,7 @@ pub(super) struct Connection {
     pub(super) peer: Peer,
     /// Authorizes all requests of this connection. It has the client's role after the handshake.
     pub(super) broker_session: broker::api::Session,
+    pub(super) home: Home,
     pub(super) credentials: Credentials,
     /// The result of a finished authentication that the event loop has not yet handled.
     pub(super) authentication_result: Option<Result<Authenticated, AuthenticationFailure>>,
@@ -157,6 +159,7 @@ impl Connection {
             peer: Peer { address: Arc::clone(&address), ..Peer::default() },
             address,
             broker_session: shared.broker.session(Caller::new(None, None, Some(remote))),
+            home: Home::default(),
             credentials: Credentials::default(),
             authentication_result: None,
             requests: FuturesUnordered::new(),
@@ -482,6 +485,9 @@ impl Connection {
             if let Poll::Ready(closed) = self.transport.poll_closed(cx) {
                 return Poll::Ready(Wakeup::Closed(closed.into()));
             }
+            if self.credentials.proxy_validity.poll_revoked(cx).is_ready() {
+                return Poll::Ready(Wakeup::Closed(Closed::Revoked.into()));
+            }
             progress |= self.outbox().poll_ready(cx).is_ready();
             progress |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
             // Handle frames that are already in memory without waiting for a read that may never happen.
@@ -511,6 +517,9 @@ impl Connection {
         }
         self.producers.forget_old_closings();
         self.consumers.forget_closed_translators();
+        if self.consumers.typed.has_converted {
+            self.shared.kafka_batches.expire();
+        }
         self.transport.tick();
         self.taken.shrink_to(RETAINED_BATCH_CAPACITY);
         Ok(())
@@ -537,7 +546,8 @@ impl Connection {
                 PendingOutput::FromShard(mut outgoing) => {
                     let queued_weight = outgoing.weight();
                     if let Outgoing::Message(message) = &mut outgoing
-                        && self.consumers.typed.translate(message).map_err(CloseReason::SchemaUnavailable)?.is_pending()
+                        && let translated = self.consumers.typed.translate(message, &self.shared.kafka_batches)
+                        && translated.map_err(CloseReason::SchemaUnavailable)?.is_pending()
                     {
                         self.taken.push_front(PendingOutput::FromShard(outgoing));
                         break;
@@ -721,6 +731,9 @@ fn keepalive(period: Duration) -> Interval {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        if self.consumers.typed.has_converted {
+            self.shared.kafka_batches.clear();
+        }
         self.close_resources();
         self.shared.topic_list_history.closed(&self.list_requester());
     }

@@ -38,6 +38,8 @@ mod close_reason;
 mod connection;
 mod credentials;
 mod feeds;
+mod home;
+mod kafka_batches;
 mod listener;
 mod liveness;
 mod local;
@@ -60,6 +62,7 @@ use std::sync::Arc;
 use broker::api::Broker;
 use tokio::sync::Semaphore;
 
+use self::kafka_batches::KafkaBatches;
 use self::session::AuthenticationMode;
 use self::topic_list_history::TopicListHistory;
 
@@ -109,6 +112,7 @@ struct Shared {
     lookups: Arc<Semaphore>,
     topic_list_history: TopicListHistory,
     background_pool: background_pool::BackgroundPool,
+    kafka_batches: Arc<KafkaBatches>,
 }
 
 impl Shared {
@@ -117,6 +121,7 @@ impl Shared {
             lookups: Arc::new(Semaphore::new(broker.config().max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
             topic_list_history: TopicListHistory::default(),
             background_pool: background_pool::BackgroundPool::new(),
+            kafka_batches: Arc::new(KafkaBatches::new(broker.new_outbox(), broker.config().max_outbound_bytes / 16)),
             gateway: gateway::Gateway::new(broker.clone()),
             config,
             broker,

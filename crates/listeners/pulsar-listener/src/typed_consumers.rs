@@ -1,5 +1,5 @@
 //! Passes the messages of consumers with a schema through the broker's [`Translator`], so that they can read what
-//! Confluent's serializers have written.
+//! Confluent's serializers have written. Before that, [`KafkaBatches`] converts a stored Kafka batch for any consumer.
 //!
 //! A translation may have to wait for a schema. What the connection has queued behind the message then waits too, which
 //! keeps the order of messages and answers.
@@ -12,8 +12,11 @@ use broker::api::{BrokerError, OutgoingMessage, Translator};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use kafka_records::is_as_produced;
 use pulsar_proto::entry_metadata::prefix_len;
 use rustc_hash::FxHashMap;
+
+use crate::kafka_batches::KafkaBatches;
 
 #[derive(Default)]
 pub(super) struct TypedConsumers {
@@ -21,6 +24,8 @@ pub(super) struct TypedConsumers {
     pub(super) translators: FxHashMap<u64, Arc<Translator>>,
     /// The translation of the first queued message.
     running: Option<Box<Translation>>,
+    /// Whether the connection has used [`KafkaBatches`], and so must see to it that their memory is freed.
+    pub(super) has_converted: bool,
 }
 
 type Translation = MaybeDone<BoxFuture<'static, Result<Bytes, BrokerError>>>;
@@ -28,9 +33,18 @@ type Translation = MaybeDone<BoxFuture<'static, Result<Bytes, BrokerError>>>;
 impl TypedConsumers {
     /// Translates the first queued message if it needs that. After `Pending`, call it again with the same message.
     #[inline]
-    pub(super) fn translate(&mut self, message: &mut OutgoingMessage) -> Poll<Result<(), BrokerError>> {
+    pub(super) fn translate(
+        &mut self,
+        message: &mut OutgoingMessage,
+        batches: &Arc<KafkaBatches>,
+    ) -> Poll<Result<(), BrokerError>> {
         let running = match (&mut self.running, self.translators.get(&message.consumer_id)) {
             (Some(running), _) => running,
+            (running, translator) if is_as_produced(&message.entry) => {
+                self.has_converted = true;
+                let work = convert(block_of(&message.entry).into_owned(), Arc::clone(batches), translator.cloned());
+                running.insert(Box::new(maybe_done(work.boxed())))
+            }
             (running, Some(translator)) if translator.concerns_pulsar(&block_of(&message.entry)) => running
                 .insert(Box::new(maybe_done(translator.clone().for_pulsar(block_of(&message.entry).into_owned())))),
             (None, _) => return Poll::Ready(Ok(())),
@@ -48,15 +62,25 @@ impl TypedConsumers {
     /// Holds back every further message of a connection that is closing and drops its queued messages. Otherwise the next
     /// one would get the translation of a dropped one.
     pub(super) fn stop(&mut self) {
-        if !self.translators.is_empty() || self.running.is_some() {
-            self.running = Some(Box::new(maybe_done(std::future::pending().boxed())));
-        }
+        self.running = Some(Box::new(maybe_done(std::future::pending().boxed())));
     }
 
     /// Ready unless the first queued message waits for its translation.
     #[inline]
     pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.running.as_mut().map_or(Poll::Ready(()), |running| running.poll_unpin(cx))
+    }
+}
+
+async fn convert(
+    stored: Bytes,
+    batches: Arc<KafkaBatches>,
+    translator: Option<Arc<Translator>>,
+) -> Result<Bytes, BrokerError> {
+    let block = batches.convert(stored).await?;
+    match translator.filter(|translator| translator.concerns_pulsar(&block)) {
+        Some(translator) => translator.for_pulsar(block).await,
+        None => Ok(block),
     }
 }
 

@@ -5,7 +5,7 @@ pub mod contexts;
 
 use bytes::Bytes;
 
-use self::contexts::Deflate;
+use self::contexts::{Deflate, ZstdError};
 use crate::proto::CompressionType;
 
 /// An error from decompressing a payload.
@@ -52,10 +52,12 @@ pub fn decompress(
             zlib.total_out() as usize
         }
         CompressionType::Zstd => {
-            out.reserve_exact(uncompressed_bytes + 1);
-            contexts::read_zstd_frame(&mut &payload[..], &mut out, uncompressed_bytes)
-                .map_err(|error| corrupt(error.to_string()))?;
-            out.len()
+            out.reserve_exact(uncompressed_bytes);
+            match contexts::read_zstd_frame(&mut &payload[..], &mut out, uncompressed_bytes) {
+                Ok(()) => out.len(),
+                Err(ZstdError::TooLarge) => return Err(wrong_size),
+                Err(error) => return Err(corrupt(error.to_string())),
+            }
         }
         CompressionType::Snappy => {
             // The decoder returns an error if the output buffer is too small.
@@ -78,6 +80,7 @@ pub fn compress(codec: CompressionType, payload: &Bytes) -> Bytes {
         CompressionType::Zstd => {
             let mut out = Vec::new();
             contexts::write_zstd_frame(payload, &mut out);
+            out.shrink_to_fit();
             out.into()
         }
         CompressionType::Snappy => {
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn zstd_block_cannot_expand_beyond_its_maximum_size() {
+    fn zstd_block_cannot_expand_beyond_the_declared_size() {
         // A window of 128 KiB and one raw block, then a block of 1000 sequences that each repeat 64 KiB or more.
         let mut bomb = vec![0x28, 0xb5, 0x2f, 0xfd, 0x00, 7 << 3, 8 << 3, 0, 0];
         bomb.extend_from_slice(b"aaaaaaaa");
@@ -130,7 +133,7 @@ mod tests {
         bomb.extend_from_slice(&(((block.len() as u32) << 3) | 0b101).to_le_bytes()[..3]);
         bomb.extend_from_slice(&block);
         let error = decompress(CompressionType::Zstd, &bomb.into(), 10, 10).unwrap_err();
-        assert!(matches!(&error, DecompressError::Corrupt { reason, .. } if reason.contains("131072")), "{error}");
+        assert_eq!(error, DecompressError::WrongSize { expected_bytes: 10 });
     }
 
     proptest! {

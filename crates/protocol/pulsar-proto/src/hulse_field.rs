@@ -16,6 +16,8 @@ pub enum HulseField {
     ValueHead = 1004,
     /// 1 if a Kafka producer has sent the batch as Snappy without the framing of snappy-java.
     RawSnappy = 1005,
+    /// The version of the format of an entry that holds a compressed Kafka batch as it was produced.
+    AsProduced = 1006,
 }
 
 impl HulseField {
@@ -25,8 +27,15 @@ impl HulseField {
     /// source position, so the two can be told apart.
     #[inline]
     pub fn of(number: u32, is_copy: bool) -> Option<HulseField> {
-        let all =
-            [Self::KafkaTimestamp, Self::SourcePosition, Self::Amqp, Self::Mqtt, Self::ValueHead, Self::RawSnappy];
+        let all = [
+            Self::KafkaTimestamp,
+            Self::SourcePosition,
+            Self::Amqp,
+            Self::Mqtt,
+            Self::ValueHead,
+            Self::RawSnappy,
+            Self::AsProduced,
+        ];
         match all.into_iter().find(|field| *field as u32 == number)? {
             Self::SourcePosition if !is_copy => Some(Self::Mqtt),
             field => Some(field),

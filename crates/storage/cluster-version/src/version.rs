@@ -45,6 +45,9 @@ impl ClusterVersion {
                 "AMQP gets operator policies, patterns with look-around, virtual hosts of any name, and their deletion.",
                 "After --accept-older-store, brokers wait for all bookies, and recover what was written since the snapshot.",
                 "An MQTT client can reconnect while its will cannot be stored, as on a full disk.",
+                "Unless entryFormat is set, compressed Kafka batches are stored as produced, which Java brokers do not convert.",
+                "Tokens can be revoked, and superusers and the administrators of tenants can create users with passwords.",
+                "With authentication, the audit trail is kept in the metadata store, where it takes up to 22 MiB.",
                 "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.",
             ],
         }

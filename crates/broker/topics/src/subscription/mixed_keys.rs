@@ -10,9 +10,9 @@
 //! keys are not tracked. **Invariant:** only the pinned consumer holds mixed entries, and no other holds any of their keys.
 
 use bytes::Bytes;
+use kafka_records::PlainEntry;
 use managed_ledger::Position;
 use pulsar_proto::batch::BatchReader;
-use pulsar_proto::compression::decompress;
 use pulsar_proto::hash::murmur3;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::{PayloadBlock, entry_metadata};
@@ -238,12 +238,11 @@ impl OtherKeys {
         let Some(peek) = peek.filter(|peek| peek.is_batch() && !peek.encrypted && peek.schema_version.is_none()) else {
             return OtherKeys::Hashes(hashes);
         };
-        let (payload, size) = (block.payload().unwrap_or_default(), peek.uncompressed_size_bytes as usize);
-        let Ok(batch) = decompress(peek.compression, &payload, size, MAX_INSPECTED_BYTES) else {
+        let Ok(plain) = PlainEntry::of(&block, &peek, MAX_INSPECTED_BYTES) else {
             return OtherKeys::Unknown;
         };
-        for message in BatchReader::new(batch, peek.messages()) {
-            // A batch that is stored in Kafka's format cannot be read this way.
+        for message in BatchReader::new(plain.payload, peek.messages()) {
+            // A batch that is stored by `entryFormat=kafka` cannot be read this way.
             let Ok(single) = message.map(|message| message.metadata) else { return OtherKeys::Unknown };
             // Only Pulsar's producers number their messages. They can batch by key, so Pulsar's rule stays for them.
             if single.sequence_id.is_some() {

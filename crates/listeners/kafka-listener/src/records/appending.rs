@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use broker::api::time_index::TimeRange;
 use broker::api::{
-    BrokerError, BrokerErrorKind, NewProducer, Outbox, Peer, Producer, ProducerSequence, PublishHeader, PublishRefusal,
-    Sequencing, TxnId, ValidPublish, shared_producer,
+    Broker, BrokerError, BrokerErrorKind, ClusterVersion, NewProducer, Outbox, Peer, Producer, ProducerSequence,
+    PublishHeader, PublishRefusal, Sequencing, TxnId, ValidPublish, shared_producer,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
 use kafka_records::{
-    Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_timed_entry,
+    Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, is_as_produced, to_timed_entry,
 };
 use pulsar_proto::PayloadBlock;
 use runtime::clock::since_start;
@@ -59,7 +59,9 @@ pub(super) struct Target {
     name: String,
     /// The sequence id of the next message that has none from an idempotent producer.
     next_sequence: AtomicU64,
-    format: EntryFormat,
+    /// `None` follows the cluster, which may change while the producer is open.
+    format: Option<EntryFormat>,
+    broker: Broker,
     codec: Option<Codec>,
     /// What a batch may decompress to.
     limit_bytes: usize,
@@ -147,7 +149,7 @@ impl Part {
             publish_time_ms: now_ms,
             transaction: *transaction,
             more_metadata: &[],
-            format: target.format,
+            format: target.format(),
             codec: target.codec,
             has_append_time: config.uses_log_append_time,
             timestamps_ms: config
@@ -156,7 +158,7 @@ impl Part {
             is_compacted: config.is_compacted,
             limit_bytes,
         };
-        let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
+        let converting_since = (options.format != EntryFormat::Kafka).then(since_start);
         let batch = Batch { header, body: &records[HEADER_BYTES..] };
         let converted = target.entry_of(&batch, &options);
         let (block, [min_ms, max_ms]) = match converted {
@@ -167,13 +169,15 @@ impl Part {
                 return Ok(());
             }
         };
-        if target.wants_original(self.bytes)
+        let is_kept = is_as_produced(block.bytes());
+        if !is_kept
+            && target.wants_original(self.bytes)
             && let Some(original) = Original::new(&header, records, &block)
         {
             target.partition.cache.lock().push_original(original);
         }
         target.next_sequence.fetch_add(header.count.into(), Relaxed);
-        if let Some(started) = converting_since {
+        if let Some(started) = converting_since.filter(|_| !is_kept) {
             let counters = &target.partition.counters;
             counters.converted_in.fetch_add(header.count.into(), Relaxed);
             counters.converting_in_ns.fetch_add((since_start() - started).as_nanos() as u64, Relaxed);
@@ -216,10 +220,20 @@ impl Stage {
 }
 
 impl Target {
+    fn format(&self) -> EntryFormat {
+        match self.format {
+            Some(format) if !self.topic.config.is_compacted => format,
+            None if self.broker.allows_own_format(ClusterVersion::V0_7) => {
+                EntryFormat::AsProduced { max_message_bytes: self.broker.config().max_message_bytes }
+            }
+            Some(_) | None => EntryFormat::Pulsar,
+        }
+    }
+
     /// A batch that is too large for one entry, as it is or decompressed, becomes an uncompressed Pulsar batch. The
     /// topic splits no other, because it must not spend its thread on decompressing.
     fn entry_of(&self, batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
-        let is_plain = self.format == EntryFormat::Pulsar && self.codec.unwrap_or(batch.header.codec) == Codec::None;
+        let is_plain = options.format != EntryFormat::Kafka && self.codec.unwrap_or(batch.header.codec) == Codec::None;
         let Some(max_bytes) = self.topic.config.split_above_bytes.filter(|_| !is_plain) else {
             return to_timed_entry(batch, options);
         };
@@ -283,7 +297,8 @@ impl Target {
             sent_bytes: AtomicUsize::new(0),
             name: created.name,
             next_sequence: AtomicU64::new(0),
-            format: if topic.config.is_compacted { EntryFormat::Pulsar } else { records.entry_format },
+            format: records.entry_format,
+            broker: cx.broker().clone(),
             codec: topic.config.compression.and_then(|codec| codec.parse().ok()),
             limit_bytes: cx.shared.produce_limit_bytes(&topic.config),
             topic,

@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
 use bytes::Bytes;
-use kafka_records::{ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, join_chunks, to_batch};
+use kafka_records::{
+    ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks, to_batch,
+};
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::CompressionType;
@@ -281,6 +283,10 @@ fn batch_of(
     options: &ReadOptions,
     fits: impl Fn(&Bytes) -> bool,
 ) -> Converted {
+    // Such a batch only gets a new header, which costs less than keeping it.
+    if options.codec.is_none() && options.reads_zstd && is_as_produced(&entry.payload) {
+        return to_batch(&entry.payload, offsets_of(entry), options);
+    }
     let mut cache = partition.cache.lock();
     if let Some(batch) = cache.get(&CacheKey::of(entry, options)).filter(|_| options.value_prefix.is_none()) {
         return Converted::Batch(batch);
@@ -338,6 +344,9 @@ fn codec_bytes(entry: &FetchedEntry, options: &ReadOptions) -> Option<usize> {
     match metadata.compression {
         // The size in a chunk is that of its whole message, which is converted elsewhere.
         _ if entry.facts.chunk.is_some() && metadata.num_chunks_from_msg > Some(1) => None,
+        CompressionType::None if is_as_produced(&entry.payload) => {
+            (options.codec.is_some() || !options.reads_zstd).then_some(metadata.uncompressed_size_bytes as usize)
+        }
         CompressionType::None => options.codec.map(|_| entry.payload.len()),
         _ => Some(metadata.uncompressed_size_bytes as usize),
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use broker::api::time_index::{Stretch, TimeIndex, TimeKind, TimeRange};
 use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, TenantPermits, TopicName, search_from};
-use kafka_records::{ReadOptions, visit_timestamps};
+use kafka_records::{Codec, ReadOptions, visit_timestamps};
 
 use super::partition::Partition;
 use super::reading::{limit_work, offsets_of};
@@ -126,7 +126,7 @@ impl TimeSearch {
         while !offsets.is_empty() && scanned.first.is_none() {
             let _permit = if known.is_none() { Some(self.indexing.acquire(self.topic.tenant()).await) } else { None };
             let (mut entries, mut end) = self.read(offsets.start, max_bytes).await?;
-            limit_work(&mut entries, &mut end, &options);
+            limit_work(&mut entries, &mut end, &ReadOptions { codec: Some(Codec::None), ..options });
             let read = offsets.start..end.clamp(offsets.start + 1, offsets.end);
             (offsets.start, max_bytes) = (read.end, MAX_READ_BYTES.min(2 * max_bytes));
             let bytes = entries.iter().map(|entry| entry.payload.len() as u64).sum();

@@ -3,14 +3,13 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use pulsar_proto::compression::contexts::{ZstdError, read_zstd_frame};
 
 use super::{MAX_BODY_BYTES, Malformed};
 
 const COMPRESSED_FLAG: i32 = 1;
 
-/// The window that RFC 8878 asks every decoder to support. A decoder buffers a whole window.
-const ZSTD_WINDOW_BYTES: u64 = 8 << 20;
-
+const TOO_LARGE: Malformed = Malformed("the body has more than 4 MiB once it is decompressed");
 const CORRUPT: Malformed = Malformed("the body cannot be decompressed");
 
 /// Returns the plain body of a message with these system flags. The output stops growing at [`MAX_BODY_BYTES`].
@@ -20,14 +19,18 @@ pub(crate) fn decompress(system_flags: i32, body: &Bytes) -> Result<Bytes, Malfo
         _ if system_flags & COMPRESSED_FLAG == 0 => return Ok(body.clone()),
         1 => read(lz4_flex::frame::FrameDecoder::new(input)),
         2 => {
-            let decoder = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(input, ZSTD_WINDOW_BYTES);
-            read(decoder.map_err(|_| CORRUPT)?)
+            let mut plain = Vec::new();
+            return match read_zstd_frame(&mut &body[..], &mut plain, MAX_BODY_BYTES) {
+                Ok(()) => Ok(plain.into()),
+                Err(ZstdError::TooLarge) => Err(TOO_LARGE),
+                Err(ZstdError::Window { .. } | ZstdError::Corrupt(_)) => Err(CORRUPT),
+            };
         }
         0 | 3 => read(flate2::bufread::ZlibDecoder::new(input)),
         _ => return Err(Malformed("the body has an unknown compression")),
     };
     match plain.map_err(|_| CORRUPT)? {
-        plain if plain.len() > MAX_BODY_BYTES => Err(Malformed("the body has more than 4 MiB once it is decompressed")),
+        plain if plain.len() > MAX_BODY_BYTES => Err(TOO_LARGE),
         plain => Ok(plain.into()),
     }
 }

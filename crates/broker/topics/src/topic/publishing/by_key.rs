@@ -5,11 +5,12 @@
 //! pieces have the `sequence_id` of their batch, and `highest_sequence_id` is that of the piece's last message.
 
 use bytes::Bytes;
+use kafka_records::PlainEntry;
 use managed_ledger::NewEntry;
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchReader;
-use pulsar_proto::compression::decompress;
+use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::MessageMetadata;
 use tokio::sync::oneshot;
 
@@ -142,12 +143,12 @@ impl Topic {
     }
 }
 
-/// Returns `None` unless the entry is a Pulsar batch that decompresses to at most `max_bytes`.
+/// Returns `None` unless the entry is a batch that decompresses to at most `max_bytes`.
 fn split(publish: &Publish, max_bytes: usize) -> Option<Vec<Piece>> {
     let block = PayloadBlock::parse(publish.payload.clone()).ok()?;
-    let mut metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
-    let size = metadata.uncompressed_size() as usize;
-    let batch = decompress(metadata.compression(), &block.payload().ok()?, size, max_bytes).ok()?;
+    let plain = PlainEntry::of(&block, &MetadataPeek::parse(block.metadata().ok()?).ok()?, max_bytes).ok()?;
+    let mut metadata = MessageMetadata::decode(&*plain.metadata).ok()?;
+    let batch = plain.payload;
     let mut reader = BatchReader::new(batch.clone(), publish.messages);
     // The key of each message, and the offset at which it ends.
     let mut messages = Vec::new();

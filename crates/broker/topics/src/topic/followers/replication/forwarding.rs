@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broker_types::iso;
+use kafka_records::{is_as_produced, to_pulsar};
 use ledger::ErrorChain;
 use managed_ledger::{Ack, CursorId, Entry, ManagedLedger, Now, Position, Read, ReadError, ReadLimit};
 use pulsar_proto::TopicName;
@@ -25,6 +26,10 @@ use crate::topic::{Rates, ShardContext};
 /// The most entries in one read. Without a link, reading only serves to pass entries that are not to be sent.
 const READ_ENTRIES: usize = 1000;
 const UNCONNECTED_READ: ReadLimit = ReadLimit { max_entries: 64, max_bytes: 256 << 10 };
+
+/// The stored bytes of Kafka batches that are converted before the shard does its other work, which takes a few
+/// milliseconds. The remote cluster may be Pulsar, or have an earlier cluster version.
+const CONVERTED_BYTES: usize = 64 << 10;
 
 /// The usual size of a SEND command and of the fields that a copy adds.
 const FRAME_BYTES: usize = 64;
@@ -64,6 +69,8 @@ pub(super) struct Forwarder {
     failing: Option<(u64, bool)>,
     /// Whether the cursor was behind the log at the end of the last call.
     has_backlog: bool,
+    /// How much of the last read was converted.
+    converted_bytes: usize,
     /// Messages stored, bytes stored, messages dropped.
     rates: Rates<3>,
     traced: TracedCopies,
@@ -131,6 +138,7 @@ impl Forwarder {
             throttle: None,
             failing: None,
             has_backlog: false,
+            converted_bytes: 0,
             rates: Rates::default(),
             traced: TracedCopies::default(),
         });
@@ -346,9 +354,15 @@ impl Forwarder {
                 return;
             }
             match topic.log.read(self.reader, topic.log.next_unacked(cursor, from), limit, ctx.effects) {
-                Read::Ready(entries) if self.offer_all(&entries, topic, ctx) => {}
-                Read::Ready(_) if self.obstacle.is_none() => {}
-                Read::Ready(_) => return,
+                Read::Ready(entries) => {
+                    if !self.offer_all(&entries, topic, ctx) && self.obstacle.is_some() {
+                        return;
+                    }
+                    if self.converted_bytes > 0 {
+                        topic.ask(Request::Timer(ctx.now.monotonic_ms + 1));
+                        return;
+                    }
+                }
                 Read::Pending => {
                     if let Source::Persistent { reading, .. } = &mut self.source {
                         *reading = Some(from);
@@ -418,6 +432,9 @@ impl Forwarder {
         };
         let mut limit =
             ReadLimit { max_entries: window.max_entries.min(READ_ENTRIES), max_bytes: window.max_bytes.min(room) };
+        if self.converted_bytes > 0 {
+            limit.max_bytes = limit.max_bytes.min(CONVERTED_BYTES);
+        }
         if let Some((_, throttle)) = &self.throttle {
             let messages = usize::try_from(throttle.capacity(ctx.time()).0).unwrap_or(usize::MAX);
             limit.max_entries = limit.max_entries.min(messages).max(1);
@@ -434,6 +451,7 @@ impl Forwarder {
     /// Offers entries until one is not taken, and sends them. Returns how many were taken.
     fn offer(&mut self, entries: &[Entry], topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) -> usize {
         let mut upcoming_bytes: usize = entries.iter().map(|entry| entry.data.len() + FRAME_BYTES).sum();
+        self.converted_bytes = 0;
         let not_taken = entries.iter().position(|entry| {
             let offer = self.offer_one(entry, upcoming_bytes, topic, ctx);
             upcoming_bytes -= entry.data.len() + FRAME_BYTES;
@@ -470,11 +488,16 @@ impl Forwarder {
             }
             (Visibility::Committed, None) => None,
         };
-        if self.obstacle.is_some() {
+        if self.obstacle.is_some() || self.converted_bytes >= CONVERTED_BYTES {
             self.machine.hold(entry);
             return Offer::Later;
         }
-        let offer = self.machine.offer(ctx.now.monotonic_ms, entry, upcoming_bytes, &mut self.effects);
+        let converted = (self.machine.is_connected() && is_as_produced(&entry.data)).then(|| {
+            self.converted_bytes += entry.data.len();
+            Entry::new(entry.position, to_pulsar(entry.payload()))
+        });
+        let offered = converted.as_ref().unwrap_or(entry);
+        let offer = self.machine.offer(ctx.now.monotonic_ms, offered, upcoming_bytes, &mut self.effects);
         if offer == Offer::Sent
             && let Some(subject) = topic.traces.select(entry, ctx)
         {

@@ -14,12 +14,12 @@ static RUNNING: Semaphore = Semaphore::const_new(MIN_PERMITS);
 static PERMITS: AtomicUsize = AtomicUsize::new(MIN_PERMITS);
 
 /// Lets at least `count` conversions run at once. The servers of one process share them, as they share its cores.
-pub(super) fn allow_conversions(count: usize) {
+pub fn allow_conversions(count: usize) {
     RUNNING.add_permits(count.saturating_sub(PERMITS.fetch_max(count, Relaxed)));
 }
 
 /// Runs `work` on the blocking pool, in the order of arrival. Returns `None` if the broker is stopping.
-pub(crate) async fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub async fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (mut reply, result) = oneshot::channel();
     // A task of its own waits for the permit, because the caller may be a read that no request polls for a while. The
     // task ends with the work, or when the caller stops waiting.

@@ -1,0 +1,89 @@
+//! Compressed batches that are stored as they were produced.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+
+use bytes::Bytes;
+use kafka_records::{
+    Codec, EntryFormat, EntryOptions, HEADER_BYTES, PlainEntry, is_as_produced, largest_timestamp, to_pulsar,
+};
+use prost::Message as _;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::MessageMetadata;
+use pulsar_proto::wire::Reader;
+use pulsar_proto::{HulseField, PayloadBlock, TxnId};
+
+use crate::golden::{golden, records};
+use crate::support::{LIMIT, fetch, options, read, store, write};
+
+fn keeping() -> EntryOptions<'static> {
+    EntryOptions { format: EntryFormat::AsProduced { max_message_bytes: LIMIT }, ..options() }
+}
+
+fn plain(block: &PayloadBlock) -> (MessageMetadata, Bytes) {
+    let plain = PlainEntry::of(block, &MetadataPeek::parse(block.metadata().unwrap()).unwrap(), LIMIT).unwrap();
+    (MessageMetadata::decode(&*plain.metadata).unwrap(), plain.payload)
+}
+
+#[test]
+fn kafka_gets_the_produced_bytes_and_every_reader_sees_what_the_pulsar_format_would_show() {
+    let clients = ["java-4.0.0", "librdkafka-2.16", "kafka-python-3.0.13"];
+    for codec in Codec::ALL.into_iter().skip(1) {
+        let keyed = write(codec, &records()[..2]).to_vec();
+        for sent in clients.map(|client| golden(&format!("{client}.{codec}"))).into_iter().chain([keyed]) {
+            let count = read(&sent).0.count;
+            for (has_append_time, transaction) in [(false, None), (true, None), (false, Some(TxnId::new(3, 9)))] {
+                let options = EntryOptions { has_append_time, transaction, ..keeping() };
+                let kept = store(&sent, &options).unwrap();
+                let converted = store(&sent, &EntryOptions { format: EntryFormat::Pulsar, ..options }).unwrap();
+                let delivered = PayloadBlock::parse(to_pulsar(kept.bytes().clone())).unwrap();
+                assert!(is_as_produced(kept.bytes()) && !is_as_produced(delivered.bytes()), "{codec}");
+                assert_eq!(fetch(&kept, count)[HEADER_BYTES..], sent[HEADER_BYTES..]);
+                let seen = |entry: &PayloadBlock| {
+                    let (header, offsets, records) = read(&fetch(entry, count));
+                    let times =
+                        (header.has_append_time, header.max_timestamp_ms, largest_timestamp(entry.bytes(), LIMIT));
+                    (header.is_transactional, header.producer, times, offsets, records, plain(entry))
+                };
+                assert_eq!(seen(&kept), seen(&converted));
+                assert_eq!(seen(&delivered), seen(&converted));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_batch_is_converted_first_if_it_is_plain_or_has_the_wrong_codec_or_might_not_fit() {
+    let is_kept = |codec, options| is_as_produced(store(&write(codec, &records()), &options).unwrap().bytes());
+    assert!(is_kept(Codec::Zstd, EntryOptions { codec: Some(Codec::Zstd), ..keeping() }));
+    assert!(!is_kept(Codec::Gzip, EntryOptions { codec: Some(Codec::Zstd), ..keeping() }));
+    assert!(!is_kept(Codec::None, keeping()));
+    for format in [EntryFormat::Kafka, EntryFormat::AsProduced { max_message_bytes: 1400 }] {
+        assert!(!is_kept(Codec::Zstd, EntryOptions { format, ..options() }));
+    }
+}
+
+#[test]
+fn an_entry_that_is_not_what_it_says_stays_as_it_is() {
+    let kept = store(&write(Codec::Lz4, &records()), &keeping()).unwrap();
+    // A repeated field replaces the earlier one: three wrong sizes, and a wrong count.
+    for field in [&b"\x48\x10"[..], b"\x48\xff\x7f", b"\x48\xff\xff\xff\xff\x0f", b"\x58\x02"] {
+        let lying = PayloadBlock::build_encoded(&[kept.metadata().unwrap(), field].concat(), &kept.payload().unwrap());
+        assert_eq!(to_pulsar(lying.bytes().clone()), lying.bytes());
+    }
+    for at in 0..kept.bytes().len() {
+        let mut corrupt = kept.bytes().to_vec();
+        corrupt[at] ^= 1;
+        assert_eq!(to_pulsar(corrupt.clone().into()), corrupt);
+    }
+}
+
+#[test]
+fn version_1_stays_readable() {
+    let sent = golden("java-4.0.0.zstd");
+    assert_eq!(store(&sent, &keeping()).unwrap().bytes().to_vec(), golden("as-produced-1"));
+    let stored = PayloadBlock::parse(golden("as-produced-1").into()).unwrap();
+    let first = Reader::new(stored.metadata().unwrap()).next_field().unwrap().unwrap();
+    assert_eq!((first.number, first.varint()), (HulseField::AsProduced as u32, Ok(1)));
+    assert_eq!(read(&fetch(&stored, 3)).2, records());
+    assert_eq!(plain(&stored), plain(&store(&sent, &options()).unwrap()));
+}
