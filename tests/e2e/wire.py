@@ -57,10 +57,11 @@ def fields(data):
 class Connection:
     """One connection after the handshake."""
 
-    def __init__(self, port, timeout=10.0):
+    def __init__(self, port, timeout=10.0, token=None):
         self.socket = socket.create_connection(("127.0.0.1", port), timeout)
         self.buffer = bytearray()
-        self.command(CONNECT, field(1, "wire-test") + field(4, 21))
+        credentials = field(5, "token") + field(3, token) if token else b""
+        self.command(CONNECT, field(1, "wire-test") + field(4, 21) + credentials)
         kind, _, _ = self.read()
         assert kind == CONNECTED, kind
 

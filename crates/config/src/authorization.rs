@@ -47,12 +47,13 @@ pub(crate) fn authorization(keys: &ServingKeys) -> Option<Authorization> {
     let (Provider::SingleRole | Provider::MultiRoles) = keys.authorization_provider;
     keys.authorization_enabled.then(|| Authorization {
         super_users: keys.super_user_roles.0.clone(),
+        read_only: keys.read_only_roles.0.clone(),
         wildcards: keys.authorization_allow_wildcards_matching,
     })
 }
 
 /// Security keys that an operator relies on, each with the switch without which it is not enforced.
-const DEPENDENT_KEYS: [(&str, &str); 7] = [
+const DEPENDENT_KEYS: [(&str, &str); 8] = [
     ("authenticateMetricsEndpoint", "authenticationEnabled"),
     ("authenticationProviders", "authenticationEnabled"),
     ("tokenSecretKey", "authenticationEnabled"),
@@ -60,6 +61,7 @@ const DEPENDENT_KEYS: [(&str, &str); 7] = [
     ("basicAuthConf", "authenticationEnabled"),
     ("openIDAllowedTokenIssuers", "authenticationEnabled"),
     ("superUserRoles", "authorizationEnabled"),
+    ("readOnlyRoles", "authorizationEnabled"),
 ];
 
 /// Rejects a security key whose switch is not set, and authorization without authentication, which would refuse every

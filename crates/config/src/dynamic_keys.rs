@@ -41,6 +41,7 @@ pub const DYNAMIC_KEYS: &[&str] = &[
     "maxPublishRatePerTopicInMessages",
     "maxTenants",
     "maxTopicsPerNamespace",
+    "readOnlyRoles",
     "subscribeRatePeriodPerConsumerInSecond",
     "subscribeThrottlingRatePerConsumer",
     "subscriptionTypesEnabled",

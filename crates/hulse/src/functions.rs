@@ -431,9 +431,13 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         metadata_remote::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
     // A worker has no credentials for the store, so it may not be allowed to read the brokers' nodes.
     crate::release::check_supports(&*store).await?;
-    if let Some(authentication) = &authentication {
-        authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
-    }
+    let _credentials = match &authentication {
+        Some(admin::Authentication { authenticator, .. }) => {
+            authenticator.accept_internal_tokens(key_source(store.clone()));
+            Some(authenticator.follow_if_allowed(Some(&store)).await?)
+        }
+        None => None,
+    };
     let monitor = crate::monitoring::start_for_process(&worker_id);
     crate::monitoring::check_store(monitor, &*store);
     let own = WorkerInfo { worker_id, worker_hostname: host.clone(), port };
@@ -441,6 +445,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         config.settings(own, &keys.cluster, [keys.service_url.clone(), keys.web_service_url.clone()], store.clone())?;
     let authorization = serving.authorization_enabled.then(|| authorization::Authorization {
         super_users: serving.super_user_roles.0.clone(),
+        read_only: serving.read_only_roles.0.clone(),
         wildcards: serving.authorization_allow_wildcards_matching,
     });
     let worker = Worker::new(Settings {

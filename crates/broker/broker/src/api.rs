@@ -20,6 +20,7 @@ pub use crate::permission_checks::{AuthorizationError, Resource};
 pub use crate::placement::{Isolation, Placement};
 pub use crate::publishing::{Producer, PublishHeader, PublishRefusal, ValidPublish, shared_producer};
 pub use crate::replication::{Replication, SendOffsetsError, parse_shadow_source};
+pub use crate::roles::{APPLICATION_OPERATIONS, Roles};
 pub use crate::schema_checks::TopicSchemas;
 pub use crate::serving::{Broker, Lookup};
 pub use crate::session::{Access, Consumer, Grant, InternalSession, Session};
@@ -48,6 +49,7 @@ pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
 pub use managed_ledger::{OffloadStatus, Position, Scanned, leader_epoch, node_created_ms, node_property};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
+pub use policies::acls;
 pub use policies::avro::AvroJson;
 pub use policies::log as log_configs;
 pub use policies::offload::{self, Offload};
@@ -62,7 +64,7 @@ pub use policies::{
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
-pub use tenancy::{BookieInfo, BookieRacks, move_to_rack};
+pub use tenancy::{BookieInfo, BookieRacks, HomeGiver, move_to_rack};
 pub use tenant_budget::{
     Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget, TenantPermits,
 };

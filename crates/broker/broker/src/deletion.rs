@@ -73,6 +73,7 @@ impl Broker {
     pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
         if self.namespaces(tenant).await?.is_empty() {
             self.delete_feature_state(Deleted::Tenant(tenant)).await?;
+            self.roles().remove_homes_in(tenant).await?;
             self.inner().tenancy.delete_empty_parents(tenant).await?;
         }
         self.inner().tenancy.delete_tenant(tenant).await

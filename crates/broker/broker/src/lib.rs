@@ -92,6 +92,7 @@ mod probing;
 mod publishing;
 mod registration;
 mod replication;
+mod roles;
 mod routing;
 mod schema_checks;
 mod serving;

@@ -24,6 +24,7 @@ use crate::peer_client::PeerClient;
 use crate::placement::Placement;
 use crate::registration::Registration;
 use crate::replication::Replication;
+use crate::roles::Roles;
 use crate::scalable::ScalableTopics;
 use crate::schema_checks::TopicSchemas;
 use crate::serving::Broker;
@@ -89,6 +90,11 @@ impl Broker {
     /// Returns the store of Kafka's rules for retention and compaction.
     pub fn log_rules(&self) -> &LogRulesStore {
         &self.inner().log_rules
+    }
+
+    /// Returns the homes of roles.
+    pub fn roles(&self) -> &Roles {
+        &self.inner().roles
     }
 
     /// Returns the schema registry.

@@ -65,6 +65,17 @@ impl Broker {
         permission: Permission,
         resource: Resource<'_>,
     ) -> Result<(), AuthorizationError> {
+        self.authorize_through(None, caller, permission, resource).await
+    }
+
+    /// Like [`Self::authorize`], with the ACLs of an exchange. See [`ResourceContext::exchange`].
+    pub(crate) async fn authorize_through(
+        &self,
+        exchange: Option<&str>,
+        caller: &Caller,
+        permission: Permission,
+        resource: Resource<'_>,
+    ) -> Result<(), AuthorizationError> {
         if !self.is_authorization_enabled() {
             return Ok(());
         }
@@ -104,6 +115,7 @@ impl Broker {
             is_system_topic: writes_delayed
                 || topic.is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
             subscription,
+            exchange,
         };
         Ok(authorization.decide(caller, permission, context)?)
     }
@@ -118,7 +130,8 @@ impl Broker {
 
     /// Returns the roles that may produce to a topic because of a grant on it, whatever they may do in its namespace.
     /// It includes the producers that an ACL names, because ACLs tell the topics of a namespace apart too.
-    /// Such a caller has the client address that its ACL allows, if the ACL names one.
+    /// Such a caller has the client address that its ACL allows, if the ACL names one. Whoever may publish to an exchange
+    /// is included too, because the topic may have been bound to it.
     pub async fn roles_granted_produce(&self, topic: &TopicName) -> Result<Vec<Caller>, BrokerError> {
         let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
         let Some(grants) = namespace.as_deref().and_then(|namespace| namespace.grants()) else { return Ok(Vec::new()) };
@@ -126,9 +139,12 @@ impl Broker {
         let granted = names.iter().filter_map(|name| grants.destination_auth.get(name.as_str())).flatten();
         let producers = granted.filter(|(_, actions)| actions.iter().any(|action| action == "produce"));
         let mut roles = Vec::from_iter(producers.map(|(role, _)| Caller::new(Some(role.as_str().into()), None, None)));
-        for acl in grants.acls.as_slice().iter().filter(|acl| acl.pattern.kind == Kind::Topic) {
+        for acl in grants.acls.as_slice().iter().filter(|acl| matches!(acl.pattern.kind, Kind::Topic | Kind::Exchange))
+        {
+            let exchange = (acl.pattern.kind == Kind::Exchange).then_some(acl.pattern.name.as_str());
             let caller = Caller::new(Some(acl.role.as_str().into()), None, acl.host.map(|ip| SocketAddr::new(ip, 0)));
-            match self.authorize(&caller, Permission::Topic(TopicOperation::Produce), Resource::Topic(topic)).await {
+            let produce = Permission::Topic(TopicOperation::Produce);
+            match self.authorize_through(exchange, &caller, produce, Resource::Topic(topic)).await {
                 Ok(()) => roles.push(caller),
                 Err(AuthorizationError::Denied(_)) => {}
                 Err(AuthorizationError::Undecided(error)) => return Err(error),

@@ -27,11 +27,14 @@ const RECHECK_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Session(Arc<Principal>);
 
+#[derive(Clone)]
 struct Principal {
     broker: Broker,
     caller: Caller,
     /// False for the broker's own session, and while authorization is disabled.
     is_checked: bool,
+    /// See [`Session::through`].
+    exchange: Option<Arc<str>>,
 }
 
 /// The broker's own session, for system topics and coordinators. It has every permission, and its producers' messages
@@ -74,12 +77,14 @@ pub struct Consumer {
 impl Broker {
     /// Returns the session of a caller whom a listener has authenticated.
     pub fn session(&self, caller: Caller) -> Session {
-        Session(Arc::new(Principal { broker: self.clone(), caller, is_checked: self.is_authorization_enabled() }))
+        let is_checked = self.is_authorization_enabled();
+        Session(Arc::new(Principal { broker: self.clone(), caller, is_checked, exchange: None }))
     }
 
     /// Returns the session in which the broker acts for itself.
     pub fn internal_session(&self) -> InternalSession {
-        let principal = Principal { broker: self.clone(), caller: Caller::default(), is_checked: false };
+        let principal =
+            Principal { broker: self.clone(), caller: Caller::default(), is_checked: false, exchange: None };
         InternalSession(Session(Arc::new(principal)))
     }
 }
@@ -93,6 +98,17 @@ impl Session {
         &self.0.caller
     }
 
+    /// Returns this session with the caller's ACLs on an AMQP exchange, or without those of any. They then count for every
+    /// topic, so use it only for the exchange's own, and to produce to the queues that are bound to it.
+    #[must_use]
+    pub fn through(&self, exchange: Option<&str>) -> Session {
+        let exchange = exchange.filter(|name| self.0.is_checked && !name.is_empty());
+        if exchange == self.0.exchange.as_deref() {
+            return self.clone();
+        }
+        Session(Arc::new(Principal { exchange: exchange.map(Arc::from), ..Principal::clone(&self.0) }))
+    }
+
     /// Checks one permission now. `what` names the operation in the error message.
     ///
     /// # Errors
@@ -103,11 +119,11 @@ impl Session {
 
     /// Like [`Self::check`], for a protocol that words some denials differently.
     pub async fn decide(&self, permission: Permission, resource: Resource<'_>) -> Result<(), AuthorizationError> {
-        let Principal { broker, caller, is_checked } = &*self.0;
+        let Principal { broker, caller, is_checked, exchange } = &*self.0;
         if !is_checked {
             return Ok(());
         }
-        let decision = broker.authorize(caller, permission, resource).await;
+        let decision = broker.authorize_through(exchange.as_deref(), caller, permission, resource).await;
         if let Err(AuthorizationError::Denied(denied)) = &decision {
             broker.log_denial(caller, permission, resource, denied);
         }
@@ -116,7 +132,7 @@ impl Session {
 
     /// Whether the caller has every permission, as other brokers do. Nothing is logged if it has not.
     pub async fn is_superuser(&self) -> bool {
-        let Principal { broker, caller, is_checked } = &*self.0;
+        let Principal { broker, caller, is_checked, .. } = &*self.0;
         !is_checked || broker.authorize(caller, Permission::SuperUser, Resource::Cluster).await.is_ok()
     }
 

@@ -1,6 +1,7 @@
 //! Kafka's ACLs, as stored in the policies of a namespace, and what they say about a request.
 //!
-//! They express what a grant cannot: prefixes, hosts, denials, groups, transactional ids and administrative operations.
+//! They express what a grant cannot: prefixes, hosts, denials, groups, transactional ids, AMQP's exchanges and
+//! administrative operations.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,6 +17,10 @@ const VERSION: u32 = 1;
 
 /// The literal name that matches every name, and the role that matches every role.
 pub const WILDCARD: &str = "*";
+
+/// Begins the stored name of an exchange, which is stored as a [`Kind::Cluster`]. Earlier releases keep such an ACL and
+/// apply it to nothing, whereas an unknown kind would make them refuse the whole namespace.
+const EXCHANGE_PREFIX: &str = "exchange-1/";
 
 /// The ACLs of one namespace. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +38,7 @@ pub struct Acl {
 
 /// The resources that an ACL applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "StoredPattern", into = "StoredPattern")]
 pub struct Pattern {
     pub kind: Kind,
     /// The name of a topic has neither namespace nor partition suffix.
@@ -48,6 +54,9 @@ pub enum Kind {
     /// What a client takes for the cluster, which is its namespace.
     Cluster = 4,
     TransactionalId = 5,
+    /// An exchange of AMQP, which Kafka's clients do not see. Write lets a role publish to it and so to the queues that are
+    /// bound to it, and Read lets it bind.
+    Exchange = -1,
 }
 
 /// The values are Kafka's numbers.
@@ -88,6 +97,31 @@ pub enum Verdict {
 struct Stored {
     version: u32,
     acls: Vec<Acl>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredPattern {
+    kind: Kind,
+    name: String,
+    is_prefix: bool,
+}
+
+impl From<StoredPattern> for Pattern {
+    fn from(StoredPattern { kind, name, is_prefix }: StoredPattern) -> Pattern {
+        match name.strip_prefix(EXCHANGE_PREFIX).filter(|_| kind == Kind::Cluster) {
+            Some(name) => Pattern { kind: Kind::Exchange, name: name.to_owned(), is_prefix },
+            None => Pattern { kind, name, is_prefix },
+        }
+    }
+}
+
+impl From<Pattern> for StoredPattern {
+    fn from(Pattern { kind, name, is_prefix }: Pattern) -> StoredPattern {
+        if kind == Kind::Exchange {
+            return StoredPattern { kind: Kind::Cluster, name: format!("{EXCHANGE_PREFIX}{name}"), is_prefix };
+        }
+        StoredPattern { kind, name, is_prefix }
+    }
 }
 
 impl Acls {

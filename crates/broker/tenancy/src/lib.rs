@@ -17,6 +17,7 @@
 
 mod acl_pages;
 mod failover;
+mod homes;
 mod init;
 mod migration;
 mod namespaces;
@@ -48,6 +49,7 @@ use self::resource_groups::GroupLimits;
 
 pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
 pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober};
+pub use self::homes::{HOMES, Home, HomeGiver, role_of_home};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::ChangedNamespaces;
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};

@@ -165,6 +165,7 @@ impl Worker {
             topic,
             is_system_topic,
             subscription,
+            exchange: None,
         };
         Ok(authorization.decide(caller, permission, context).is_ok())
     }

@@ -12,6 +12,7 @@ use crate::capacity::etcd::Outlook;
 
 /// With different values of these keys, what happens to a topic depends on the node that owns it. None is a secret.
 const SHARED_KEYS: &str = "authenticationEnabled authenticationProviders authorizationEnabled superUserRoles proxyRoles
+    readOnlyRoles
     anonymousUserRole tokenAuthClaim tokenAudience brokerClientTlsEnabled maxMessageSize
     managedLedgerDefaultEnsembleSize managedLedgerDefaultWriteQuorum managedLedgerDefaultAckQuorum
     managedLedgerOffloadDriver defaultRetentionTimeInMinutes defaultRetentionSizeInMB ttlDurationDefaultInSeconds

@@ -2,11 +2,13 @@
 //! or after a promise that holds for all of them.
 
 mod amqp;
+mod audit;
 mod caps;
 mod closed_topics;
 mod conditions;
 mod due_messages;
 mod full_disks;
+mod homes;
 mod inactivity;
 mod jobs;
 mod kafka;
@@ -27,5 +29,6 @@ mod rocketmq;
 mod stalled_consumers;
 mod upgrades;
 mod upkeep;
+mod users;
 mod write_cache;
 mod year;

@@ -12,11 +12,11 @@ use crate::reply::{self, Answer, Refusal};
 use crate::request::{Body, QueryParams};
 
 pub(crate) fn routes() -> Routes {
-    use Permission::SuperUser;
+    use Permission::{Monitor, SuperUser};
     Routes::new()
-        .route("/all", get(SuperUser, all))
-        .route("/racks-info", get(SuperUser, racks))
-        .route("/racks-info/{bookie}", get(SuperUser, rack).post(SuperUser, set_rack).delete(SuperUser, remove_rack))
+        .route("/all", get(Monitor, all))
+        .route("/racks-info", get(Monitor, racks))
+        .route("/racks-info/{bookie}", get(Monitor, rack).post(SuperUser, set_rack).delete(SuperUser, remove_rack))
 }
 
 async fn all(State(admin): State<Admin>) -> Answer {

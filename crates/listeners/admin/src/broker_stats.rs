@@ -20,10 +20,10 @@ use crate::{Admin, metrics};
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .route("/topics", get(Permission::SuperUser, topics))
-        .route("/metrics", get(Permission::SuperUser, metrics::monitoring))
-        .route("/load-report", get(Permission::SuperUser, load_report))
-        .route("/load-balancer", get(Permission::SuperUser, load_balancer))
+        .route("/topics", get(Permission::Monitor, topics))
+        .route("/metrics", get(Permission::Monitor, metrics::monitoring))
+        .route("/load-report", get(Permission::Monitor, load_report))
+        .route("/load-balancer", get(Permission::Monitor, load_balancer))
 }
 
 /// A standalone broker has no load report, as in Pulsar.

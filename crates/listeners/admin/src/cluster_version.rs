@@ -1,6 +1,6 @@
 //! `/admin/v2/hulse/cluster-version`: the state of an upgrade, and its last step. Pulsar has no such endpoint.
 
-use authorization::Permission::SuperUser;
+use authorization::Permission::{Monitor, SuperUser};
 use axum::extract::State;
 use axum::http::StatusCode;
 use broker::api::{BrokerError, FinalizeError};
@@ -10,7 +10,7 @@ use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/admin/v2/hulse/cluster-version", get(SuperUser, status).post(SuperUser, finalize))
+    Routes::new().route("/admin/v2/hulse/cluster-version", get(Monitor, status).post(SuperUser, finalize))
 }
 
 async fn status(State(admin): State<Admin>) -> Answer {

@@ -76,6 +76,8 @@ pub mod reply;
 mod request;
 mod resource_groups;
 mod resource_quotas;
+mod rights;
+mod roles;
 mod scalable;
 mod schemas;
 mod stored_message;
@@ -89,6 +91,7 @@ mod topic_policies;
 mod topics;
 mod transactions;
 mod unsupported;
+mod users;
 mod v1_paths;
 mod websockets;
 
@@ -184,6 +187,7 @@ pub struct Settings {
     pub is_secret: Option<fn(&str) -> bool>,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
+    pub users: Option<Arc<::authentication::UserStore>>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
     pub broker_client: ClientOptions,
 }
@@ -347,8 +351,11 @@ fn routes() -> Routes {
         .merge(scalable::routes())
         .merge(metrics::routes())
         .merge(cluster_version::routes())
+        .merge(users::routes())
         .merge(log_filter::routes())
         .merge(allowed::routes())
+        .merge(rights::routes())
+        .merge(roles::routes())
         .merge(bookie_changes::routes())
         .merge(brokers::status_routes())
 }

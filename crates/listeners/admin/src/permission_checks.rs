@@ -235,6 +235,7 @@ impl NamedInPath {
             Permission::Public
             | Permission::Open
             | Permission::SuperUser
+            | Permission::Monitor
             | Permission::Broker(_)
             | Permission::Tenant(TenantOperation::ListTenants) => Self::Cluster,
             Permission::TenantAdmin | Permission::Tenant(_) => Self::Tenant(path.tenant()?),
@@ -281,6 +282,7 @@ fn refusal(admin: &Admin, caller: &Caller, permission: Permission, object: Resou
         Permission::Public
         | Permission::Open
         | Permission::SuperUser
+        | Permission::Monitor
         | Permission::Broker(_)
         | Permission::TenantAdmin
         | Permission::Tenant(_)
@@ -302,7 +304,7 @@ fn refusal(admin: &Admin, caller: &Caller, permission: Permission, object: Resou
         format!("originalPrincipal [{original}] and clientAppId [{role}]")
     };
     let reason = match permission {
-        Permission::Public | Permission::Open | Permission::SuperUser => {
+        Permission::Public | Permission::Open | Permission::SuperUser | Permission::Monitor => {
             "This operation requires super-user access".to_owned()
         }
         Permission::TenantAdmin => "Don't have permission to administrate resources on this tenant".to_owned(),

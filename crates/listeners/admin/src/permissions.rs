@@ -223,6 +223,8 @@ async fn revoke_topic(State(admin): State<Admin>, Topic(topic): Topic, Path(Role
 async fn check_exists(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     if admin.settings().grants_on_missing_topics {
         Ok(())
+    } else if topic.local_name().starts_with("__amqp_exchange__") && !admin.broker.topic_exists(topic).await? {
+        Err(Refusal::not_found("an exchange is not a topic: use `hulse admin rights grant` with --exchange"))
     } else {
         crate::unsupported::check_exists(admin, topic).await
     }

@@ -17,10 +17,10 @@ const NO_GROUP: &str = "ResourceGroup does not exist";
 const GROUP_FIELD: &str = "resource_group_name";
 
 pub(crate) fn routes() -> Routes {
-    use Permission::SuperUser;
+    use Permission::{Monitor, SuperUser};
     Routes::new()
-        .route("/", get(SuperUser, list))
-        .route("/{group}", get(SuperUser, read).put(SuperUser, write).delete(SuperUser, remove))
+        .route("/", get(Monitor, list))
+        .route("/{group}", get(Monitor, read).put(SuperUser, write).delete(SuperUser, remove))
 }
 
 /// Routes below `/namespaces`.

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use authorization::{Caller, Permission, TenantOperation, TopicOperation};
+use broker::api::acls::Kind;
 use broker::api::{AUTH_POLICIES, AuthorizationError, BrokerError, Domain, NamespaceName, Resource, TopicName};
 
 use crate::listener::Shared;
@@ -42,6 +43,12 @@ impl Shared {
         namespace_in(&self.settings.tenant, vhost)
     }
 
+    /// Like [`Self::namespace_of`], but `/` is the caller's home if it has one.
+    pub(crate) fn namespace_for(&self, caller: &Caller, vhost: &str) -> Option<NamespaceName> {
+        let home = self.gateway.broker().roles().home_of(caller);
+        home.filter(|_| vhost == "/").or_else(|| self.namespace_of(vhost))
+    }
+
     /// Returns the name that an open virtual host has been given, or else the shortest one.
     pub(crate) fn name_of(&self, namespace: &NamespaceName) -> String {
         let given = self.open_vhost(namespace).and_then(|vhost| vhost.policies().settings.name.clone());
@@ -50,7 +57,8 @@ impl Shared {
 
     /// Whether a name of a virtual host must be stored, because [`Self::name_of`] would otherwise show another.
     pub(crate) fn must_store(&self, vhost: &str, namespace: &NamespaceName) -> bool {
-        is_escaped(vhost, namespace) || vhost.starts_with('/') && self.shortest_name_of(namespace) != "/"
+        is_escaped(vhost, namespace)
+            || vhost != "/" && vhost.starts_with('/') && self.shortest_name_of(namespace) != "/"
     }
 
     fn shortest_name_of<'a>(&self, namespace: &'a NamespaceName) -> &'a str {
@@ -63,7 +71,7 @@ impl Shared {
 
     /// Returns the namespace of a virtual host, if it exists and the caller may produce or consume anywhere in it.
     pub(crate) async fn admit(&self, caller: &Caller, vhost: &str) -> Result<Option<NamespaceName>, BrokerError> {
-        let Some(namespace) = self.namespace_of(vhost) else { return Ok(None) };
+        let Some(namespace) = self.namespace_for(caller, vhost) else { return Ok(None) };
         let policies = self.gateway.broker().namespace(&namespace).await?;
         let Some(policies) = policies.filter(|policies| !policies.deleted) else { return Ok(None) };
         // A topic without grants of its own stands for the whole namespace.
@@ -75,12 +83,27 @@ impl Shared {
                 return Ok(Some(namespace));
             }
         }
+        let acls = self.gateway.broker().acls(&namespace).await?;
+        for acl in acls.as_slice() {
+            let is_usable = acl.allows
+                && caller.is_named_by(acl)
+                && match acl.pattern.kind {
+                    Kind::Topic => match TopicName::of(Domain::Persistent, &namespace, &acl.pattern.name) {
+                        Ok(topic) => self.may_see(caller, &topic).await?,
+                        Err(_) => false,
+                    },
+                    kind => kind == Kind::Exchange,
+                };
+            if is_usable {
+                return Ok(Some(namespace));
+            }
+        }
         Ok(None)
     }
 
-    /// Whether the caller may produce to a topic or consume from it.
+    /// Whether the caller may produce to a topic, consume from it, or monitor it.
     pub(crate) async fn may_see(&self, caller: &Caller, topic: &TopicName) -> Result<bool, BrokerError> {
-        self.has(caller, Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic)).await
+        self.has(caller, Permission::Topic(TopicOperation::GetMetadata), Resource::Topic(topic)).await
     }
 
     pub(crate) async fn administers(&self, caller: &Caller, tenant: &str) -> Result<bool, BrokerError> {

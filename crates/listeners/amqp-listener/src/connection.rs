@@ -41,6 +41,7 @@ use self::pacing::Pacing;
 use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
+use crate::exchange_rights::ExchangeRights;
 use crate::inspection::{Client, Listed};
 use crate::listener::Shared;
 use crate::queue::Queue;
@@ -109,6 +110,9 @@ struct Connection {
     producers: HashMap<TopicName, OpenProducer>,
     /// These are apart, because a tenant at its storage limit may store only dead letters.
     dead_letter_producers: HashMap<TopicName, OpenProducer>,
+    /// The producers that have the ACLs of an exchange, by its name and by whether they store dead letters.
+    exchange_producers: HashMap<(Arc<str>, bool), HashMap<TopicName, OpenProducer>>,
+    exchange_rights: ExchangeRights,
     /// The exchanges to which the client may publish. It stays empty while authorization is disabled.
     exchange_grants: HashMap<String, Grant>,
     /// The channels that may have confirms to send.
@@ -185,6 +189,7 @@ async fn say_goodbye(transport: &mut Transport<Frames>, stop: Stop, (class_id, m
             None
         }
         Stop::Transport(Closed::Stopping) => close(Code::ConnectionForced.because("the broker is stopping")),
+        Stop::Transport(reason @ Closed::Revoked) => close(Code::ConnectionForced.because(reason.to_string())),
         Stop::Transport(reason @ (Closed::NotReading | Closed::NotSending)) => {
             return warn!(%reason, "connection closed");
         }
@@ -217,6 +222,7 @@ async fn confirm_closes(transport: &mut Transport<Frames>) -> Result<(), Stop> {
 impl Connection {
     fn new(shared: Arc<Shared>, mut terms: Terms, mut transport: Transport<Frames>) -> Box<Connection> {
         transport.mark_established();
+        transport.close_on_revocation(&terms.principal.validity);
         transport.set_tenant(terms.vhost.namespace.tenant());
         let (broker, principal) = (shared.gateway.broker(), &terms.principal);
         let peer = principal.peer(format!("AMQP {}", terms.product).trim_end());
@@ -242,6 +248,7 @@ impl Connection {
             holder: Holder { broker: broker.config().broker_id.clone(), connection: random::value() },
             tick: Box::pin(sleep(tick_interval(&terms))),
             memory: Memory::new(broker, terms.vhost.namespace.tenant()),
+            exchange_rights: ExchangeRights::new(&terms.vhost),
             shared,
             terms,
             channels: FxHashMap::default(),
@@ -251,6 +258,7 @@ impl Connection {
             method: (0, 0),
             producers: HashMap::default(),
             dead_letter_producers: HashMap::default(),
+            exchange_producers: HashMap::default(),
             exchange_grants: HashMap::default(),
             confirming: Vec::new(),
             fanouts: VecDeque::new(),
@@ -505,11 +513,16 @@ impl Connection {
             connection::AMQPMethod::UpdateSecret(update) => {
                 let (user, password) = (Some(self.terms.user.as_str()), Some(update.new_secret.as_bytes()));
                 let (authenticator, from) = (self.shared.settings.authenticator.as_ref(), self.transport.remote());
-                let renewed =
-                    gateway::authenticate(authenticator, Credentials { user, password, certificate: None }, from);
+                let renewed = gateway::authenticate(
+                    "AMQP",
+                    authenticator,
+                    Credentials { user, password, certificate: None },
+                    from,
+                );
                 let renewed = renewed.await.ok().filter(|renewed| renewed.roles() == self.terms.principal.roles());
                 let refused = || Code::NotAllowed.because("the new secret is not valid, or is that of another role");
                 self.terms.principal = renewed.ok_or_else(refused)?;
+                self.transport.close_on_revocation(&self.terms.principal.validity);
                 self.send(
                     0,
                     AMQPClass::Connection(connection::AMQPMethod::UpdateSecretOk(connection::UpdateSecretOk {})),

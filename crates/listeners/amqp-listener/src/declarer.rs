@@ -99,13 +99,14 @@ impl Declarer<'_> {
             let Some(key) = key else { return Ok(()) };
             return self.may_write(topic_of(&vhost.namespace, key)?).await;
         }
-        self.may_write(vhost.topic_of_exchange(exchange)?).await
+        self.may_write_exchange(exchange).await
     }
 
     pub(crate) async fn delete_exchange(&self, delete: &exchange::Delete) -> Result<(), Exception> {
         let (name, vhost) = (delete.exchange.as_str(), self.vhost);
         check_not_default(name)?;
         check_not_reserved("exchange", name)?;
+        // An ACL on the exchange does not let its publishers remove the bindings of others.
         self.may_write(vhost.topic_of_exchange(name)?).await?;
         vhost.catch_up().await?;
         if delete.if_unused && vhost.has_bindings_from(name) {
@@ -118,7 +119,8 @@ impl Declarer<'_> {
     pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<(), Exception> {
         let (name, vhost) = (declare.exchange.as_str(), self.vhost);
         check_not_default(name)?;
-        self.may_use(&vhost.topic_of_exchange(name)?).await?;
+        let session = &self.session.through(Some(name));
+        Declarer { session, vhost, holder: None }.may_use(&vhost.topic_of_exchange(name)?).await?;
         if declare.passive {
             return self.existing_exchange(name).await.map(drop);
         }
@@ -130,7 +132,7 @@ impl Declarer<'_> {
                 // An alternate exchange is a binding in all but name.
                 if let Some(alternate) = &wanted.alternate_exchange {
                     self.may_read_exchange(name).await?;
-                    self.may_write(vhost.topic_of_exchange(alternate)?).await?;
+                    self.may_write_exchange(alternate).await?;
                 }
                 vhost.declare_exchange(name, &wanted).await?
             }
@@ -158,7 +160,8 @@ impl Declarer<'_> {
 
     /// Returns the permission to publish to an exchange other than the default one.
     pub(crate) async fn open_exchange(&self, name: &str) -> Result<Grant, Exception> {
-        let grant = self.session.grant(Access::produce(self.vhost.topic_of_exchange(name)?)).await?;
+        let grant =
+            self.session.through(Some(name)).grant(Access::produce(self.vhost.topic_of_exchange(name)?)).await?;
         if self.existing_exchange(name).await?.internal {
             let what = self.vhost.describe(&Name::Exchange(name.to_owned()));
             return Err(Code::AccessRefused.because(format!("cannot publish to internal {what}")));
@@ -204,7 +207,7 @@ impl Declarer<'_> {
             Name::Queue(name) => self.readable_queue(name).await.map(drop),
             Name::Exchange(name) => {
                 check_not_default(name)?;
-                self.may_write(self.vhost.topic_of_exchange(name)?).await
+                self.may_write_exchange(name).await
             }
         }
     }
@@ -222,9 +225,14 @@ impl Declarer<'_> {
         Ok(self.session.authorize(&Access::Consume { topic, subscription: Some(SUBSCRIPTION.to_owned()) }).await?)
     }
 
+    async fn may_write_exchange(&self, name: &str) -> Result<(), Exception> {
+        let topic = self.vhost.topic_of_exchange(name)?;
+        Ok(self.session.through(Some(name)).authorize(&Access::produce(topic)).await?)
+    }
+
     async fn may_read_exchange(&self, name: &str) -> Result<(), Exception> {
         let topic = self.vhost.topic_of_exchange(name)?;
-        Ok(self.session.authorize(&Access::Consume { topic, subscription: None }).await?)
+        Ok(self.session.through(Some(name)).authorize(&Access::Consume { topic, subscription: None }).await?)
     }
 
     fn locked(&self, queue: &str) -> Exception {

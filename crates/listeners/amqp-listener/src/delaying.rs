@@ -26,6 +26,7 @@ use crate::admission::{host_of, roles_of};
 use crate::codec::{as_integer, as_text};
 use crate::content::Content;
 use crate::exception::{Code, Exception};
+use crate::exchange_rights::covering;
 use crate::forwarding::Copies;
 use crate::queue::Queue;
 use crate::records::{QueueArguments, QueueSpec};
@@ -145,6 +146,7 @@ pub(crate) async fn divert(
     if exchanges.is_empty() {
         return Ok(Vec::new());
     }
+    let session = session.through(covering(vhost, &routed));
     // This is checked again when the message is due, but then nobody can be told.
     for queue in &copies.queues {
         session.authorize(&Access::produce(queue.topic.clone())).await?;

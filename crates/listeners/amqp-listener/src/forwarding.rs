@@ -11,6 +11,7 @@ use runtime::{HashMap, HashSet};
 use tokio::time::timeout;
 
 use crate::dead_letters::{DeadLetter, Reason};
+use crate::exchange_rights::covering;
 use crate::queue::{self, Queue};
 use crate::records::Overflow;
 use crate::routing::Routed;
@@ -170,6 +171,7 @@ pub(crate) async fn route_dead_letter(
     letter: &DeadLetter,
 ) -> Result<Vec<Copies>, BrokerError> {
     let mut copies = copies_of(vhost, letter);
+    let session = &session.through(covering(vhost, &Routed::of(&letter.content, &letter.headers)));
     for queue in &copies.queues {
         session.authorize(&Access::produce(queue.topic.clone())).await?;
     }

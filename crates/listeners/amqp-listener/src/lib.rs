@@ -47,6 +47,7 @@ mod declarer;
 mod definitions;
 mod delaying;
 mod exception;
+mod exchange_rights;
 mod feed;
 mod forwarding;
 #[doc(hidden)]

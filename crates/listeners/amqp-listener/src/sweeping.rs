@@ -447,7 +447,8 @@ async fn remove(
         return Ok(false);
     }
     let (mut overflow, now) = (ready.saturating_sub(allowed.entries), now_ms());
-    let mut forwarder = Forwarder::new(vhost, session.clone()).for_copies();
+    let mut forwarder =
+        Forwarder::new(vhost, session.through(spec.arguments.dead_letter_exchange.as_deref())).for_copies();
     let (mut removed, mut bytes, mut refusal) = (0, 0, None);
     let (mut stored, mut routed, mut last) = (queue.sweeper.stored.lock().await, BTreeSet::new(), None);
     let mut has_overflowed = false;

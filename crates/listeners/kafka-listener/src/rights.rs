@@ -21,7 +21,7 @@ pub(crate) enum Admission {
 }
 
 impl Cx {
-    /// Everything is allowed to a superuser, and while authorization is disabled.
+    /// Everything is allowed to a superuser, and while authorization is disabled. A read-only role may describe everything.
     pub(crate) async fn verdict(
         &self,
         namespace: &NamespaceName,
@@ -32,8 +32,14 @@ impl Cx {
         if self.is_granted(Permission::SuperUser, Resource::Cluster).await? {
             return Ok(Verdict::Allowed);
         }
+        let is_monitor = self.is_granted(Permission::Monitor, Resource::Cluster).await?;
+        if is_monitor && matches!(operation, Operation::Describe | Operation::DescribeConfigs) {
+            return Ok(Verdict::Allowed);
+        }
+        // A monitor sees the ids of members, which would let it act for them in a group that has no ACLs.
+        let least = if is_monitor { Verdict::NotListed } else { Verdict::Unmanaged };
         let acls = self.broker().acls(namespace).await?;
-        let verdict = |principal| acls.verdict(principal, operation, kind, name);
+        let verdict = |principal| acls.verdict(principal, operation, kind, name).max(least);
         let verdicts = self.client.caller.principals().filter_map(|roles| roles.map(verdict).max());
         Ok(verdicts.min_by_key(|verdict| (*verdict != Verdict::Denied, *verdict)).unwrap_or(Verdict::Denied))
     }

@@ -5,13 +5,12 @@
 //! `anonymousUserRole` does not apply.
 
 pub(crate) mod messages;
-pub(crate) mod scram;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use authentication::{INTERNAL_ROLE_PREFIX, Identity, PresentedCredentials, SelfAsPrincipal};
+use authentication::{Authenticator, Identity, Origin, PresentedCredentials, SelfAsPrincipal, Validity, scram};
 use authorization::{Caller, role_list};
 use broker::api::NamespaceName;
 use bytes::Bytes;
@@ -50,10 +49,7 @@ pub(crate) enum Admission {
     Token,
 }
 
-pub(crate) struct Sasl {
-    /// The key from which the SCRAM salts of unknown users are derived, so that they look like those of known ones.
-    decoy_key: [u8; 32],
-}
+pub(crate) struct Sasl;
 
 /// The authentication state of one connection.
 #[derive(Default)]
@@ -61,6 +57,8 @@ pub(crate) struct Login {
     /// The client's certificate, until it has been tried. `None` on ports that require SASL.
     pub(crate) certificate: Option<Vec<u8>>,
     identity: Option<Identity>,
+    /// The validity of the last login, until the transport has it.
+    pub(crate) new_validity: Option<Validity>,
     step: Step,
     /// The version of the SaslAuthenticate request that is being served. `None` if tokens come without requests.
     version: Option<i16>,
@@ -108,7 +106,7 @@ impl Area for Sasl {
         &[Api::raw(ApiKey::SaslHandshake, 0..=1, handshake), Api::raw(ApiKey::SaslAuthenticate, 0..=2, authenticate)];
 
     fn new(_: &Settings) -> Sasl {
-        Sasl { decoy_key: scram::random() }
+        Sasl
     }
 }
 
@@ -149,8 +147,10 @@ pub(crate) fn admit(
                 (Some(_), _) => Ok(Admission::Request),
                 (None, Some(certificate)) => {
                     let shared = Arc::clone(&state.shared);
-                    login.step =
-                        checking(&state.shared, "tls", async move { check_certificate(&shared, &certificate).await });
+                    let origin = Origin::new("Kafka", state.client.address);
+                    login.step = checking(&state.shared, "tls", async move {
+                        check_certificate(&shared, &certificate, origin).await
+                    });
                     continue;
                 }
                 (None, None) => {
@@ -200,21 +200,20 @@ fn authenticate(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
 /// Starts checking the next token of an exchange.
 pub(crate) fn serve_token(state: &mut ConnectionState, token: Bytes) -> Reply {
     let shared = Arc::clone(&state.shared);
-    state.areas.sasl.step = match std::mem::take(&mut state.areas.sasl.step) {
-        Step::AwaitingFirst(mechanism) => {
-            checking(&state.shared, mechanism.name(), async move { check_first(&shared, mechanism, &token).await })
-        }
-        Step::AwaitingProof(challenged) => checking(&state.shared, "SCRAM", async move {
-            let (role, last_token) = challenged.verify(&token)?;
-            // Such a name would be taken for a function or for a list of roles.
-            if role.starts_with(INTERNAL_ROLE_PREFIX) {
-                return Err("the role is reserved for internal tokens".to_owned());
-            }
-            accept(&shared, Identity { role, other_roles: Vec::new(), expires: None }, None, last_token.into()).await
-        }),
-        Step::AwaitingAcknowledgement => Step::Checking(Box::pin(std::future::ready(Outcome::Refused))),
-        Step::Idle | Step::Checking(_) | Step::Failed => return Reply::Close("a SASL token is out of order"),
-    };
+    let origin = Origin::new("Kafka", state.client.address);
+    state.areas.sasl.step =
+        match std::mem::take(&mut state.areas.sasl.step) {
+            Step::AwaitingFirst(mechanism) => checking(&state.shared, mechanism.name(), async move {
+                check_first(&shared, mechanism, &token, origin).await
+            }),
+            Step::AwaitingProof(challenged) => checking(&state.shared, "SCRAM", async move {
+                let finished = authenticator(&shared)?.finish_scram(&challenged, &token, origin);
+                let (identity, last_token) = finished.map_err(|error| error.to_string())?;
+                accept(&shared, identity, None, last_token.into()).await
+            }),
+            Step::AwaitingAcknowledgement => Step::Checking(Box::pin(std::future::ready(Outcome::Refused))),
+            Step::Idle | Step::Checking(_) | Step::Failed => return Reply::Close("a SASL token is out of order"),
+        };
     Reply::Poll(poll_check)
 }
 
@@ -296,36 +295,42 @@ fn finish(state: &mut ConnectionState, outcome: Outcome) -> Option<Bytes> {
         None => {
             let caller =
                 Caller::new(Some(role_list(&identity.role, &identity.other_roles)), None, Some(client.address));
+            let namespace = namespace.or_else(|| state.shared.broker.roles().home_of(&caller));
             let listener = client.listener.clone();
             state.client = Arc::new(Client::new(&state.shared, caller, client.address, listener, namespace));
         }
     }
+    login.new_validity = Some(identity.validity.clone());
     (login.step, login.identity) = (Step::Idle, Some(identity));
     Some(last_token)
 }
 
-async fn check_first(shared: &Shared, mechanism: Mechanism, token: &[u8]) -> Result<Outcome, String> {
+async fn check_first(shared: &Shared, mechanism: Mechanism, token: &[u8], origin: Origin) -> Result<Outcome, String> {
     let Credentials { method, data, namespace } = match mechanism {
         Mechanism::Plain => messages::plain(token)?,
         Mechanism::OAuthBearer => messages::oauth_bearer(token)?,
         Mechanism::ScramSha256 | Mechanism::ScramSha512 => {
             let hash = if mechanism == Mechanism::ScramSha256 { scram::Hash::Sha256 } else { scram::Hash::Sha512 };
-            let challenged = scram::challenge(&*shared.store, &shared.areas.sasl.decoy_key, hash, token).await?;
+            let challenged = authenticator(shared)?.begin_scram(hash, token).map_err(|error| error.to_string())?;
             return Ok(Outcome::Challenge(challenged.token().into(), Step::AwaitingProof(Box::new(challenged))));
         }
     };
-    let identity = identify(shared, PresentedCredentials { method, data: data.as_bytes(), certificate: None }).await?;
+    let identity =
+        identify(shared, PresentedCredentials { method, data: data.as_bytes(), certificate: None, origin }).await?;
     accept(shared, identity, namespace, Bytes::new()).await
 }
 
-async fn check_certificate(shared: &Shared, certificate: &[u8]) -> Result<Outcome, String> {
-    let presented = PresentedCredentials { method: "tls", data: &[], certificate: Some(certificate) };
+async fn check_certificate(shared: &Shared, certificate: &[u8], origin: Origin) -> Result<Outcome, String> {
+    let presented = PresentedCredentials { method: "tls", data: &[], certificate: Some(certificate), origin };
     accept(shared, identify(shared, presented).await?, None, Bytes::new()).await
 }
 
 async fn identify(shared: &Shared, presented: PresentedCredentials<'_>) -> Result<Identity, String> {
-    let authenticator = shared.settings.authenticator.as_ref().ok_or("authentication is disabled")?;
-    authenticator.authenticate_credentials(presented).await.map_err(|error| error.to_string())
+    authenticator(shared)?.authenticate_credentials(presented).await.map_err(|error| error.to_string())
+}
+
+fn authenticator(shared: &Shared) -> Result<&Authenticator, &'static str> {
+    shared.settings.authenticator.as_ref().ok_or("authentication is disabled")
 }
 
 /// Completes a successful check. `selected` is the `tenant` or `tenant/namespace` that the client has named.

@@ -43,6 +43,7 @@ use crate::appending::Incoming;
 use crate::flights::{Effect, Event};
 use crate::handshake::{self, Arrival, CLOSE_TIMEOUT, Packets};
 use crate::listener::Shared;
+use crate::names::Scope;
 use crate::rules::Rules;
 use crate::session::{Notice, Session, start_since};
 use crate::topic_index::NewTopic;
@@ -115,6 +116,8 @@ struct Client {
     version: Version,
     principal: Principal,
     rights: Rights,
+    /// The scope of its names that have none.
+    scope: Scope,
     /// A bridge of MQTT 3 subscribes with No Local and Retain As Published, which it cannot ask for.
     is_bridge: bool,
     authentication_method: Option<String>,
@@ -221,6 +224,7 @@ impl Connection {
         let max_packet_bytes = asked.number(Id::MaximumPacketSize).map_or(usize::MAX, |bytes| bytes as usize);
         let client = Client {
             rights: shared.rights_of(&key),
+            scope: shared.scope_of(&principal.caller),
             is_bridge: connect.is_bridge && connect.version != Version::V5,
             id: key.client_id,
             version: connect.version,
@@ -450,7 +454,7 @@ impl Connection {
         if has_news { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn poll_socket(&mut self, session: &Session, cx: &mut Context<'_>) -> bool {
+    fn poll_socket(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
         let (was_congested, was_ending) = (self.transport.is_congested(), self.ending.is_some());
         if self.transport.poll_write(cx).is_err() {
             self.end(Cause::Lost);
@@ -462,9 +466,17 @@ impl Connection {
             }
             self.delivering.unpin();
         }
-        if let Poll::Ready(Closed::Stopping) = self.transport.poll_closed(cx) {
-            self.end(Cause::Unavailable);
-            return true;
+        match self.transport.poll_closed(cx) {
+            Poll::Ready(Closed::Stopping) => {
+                self.end(Cause::Unavailable);
+                return true;
+            }
+            Poll::Ready(Closed::Revoked) if self.ending.is_none() => {
+                session.forget_will();
+                self.refuse(Reason::NOT_AUTHORIZED, "the credentials have been revoked");
+                return true;
+            }
+            Poll::Ready(_) | Poll::Pending => {}
         }
         if !self.transport.is_congested() {
             self.unread_answers = 0;
@@ -653,6 +665,7 @@ impl Connection {
             Done::Unsubscribed { id, filters, deleted: Ok(()) } => self.on_unsubscribed(session, id, &filters),
             Done::Unsubscribed { deleted: Err(error), .. } => self.give_up(&error),
             Done::Authenticated(Ok(principal)) if principal.roles() == self.client.principal.roles() => {
+                self.transport.close_on_revocation(&principal.validity);
                 self.client.principal = principal;
                 let mut properties = Properties::default();
                 properties

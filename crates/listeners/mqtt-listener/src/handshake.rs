@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use authentication::Validity;
 use broker::api::BrokerError;
 use bytes::{Bytes, BytesMut};
 use gateway::{Credentials, Principal};
@@ -121,7 +122,8 @@ pub(crate) async fn accept(shared: Arc<Shared>, mut transport: Transport<Packets
         Err(violation) => return info!(%peer, why = violation.why, "MQTT connection closed"),
     };
     match Box::pin(log_in(&shared, first, certificate, peer)).await {
-        Ok((client, key, keep_alive_s)) => {
+        Ok((client, key, keep_alive_s, validity)) => {
+            transport.close_on_revocation(&validity);
             Box::pin(go_home(&shared, transport, version, client, key, keep_alive_s)).await
         }
         Err(violation) => refuse(transport, version, violation).await,
@@ -166,7 +168,7 @@ pub(crate) async fn authenticate(
         let why = "mqttAuthenticationMethods does not have the method of the credentials";
         return Err(Violation { reason: Reason::NOT_AUTHORIZED, why });
     }
-    let principal = gateway::authenticate(settings.authenticator.as_ref(), credentials, peer).await;
+    let principal = gateway::authenticate("MQTT", settings.authenticator.as_ref(), credentials, peer).await;
     principal.map_err(|_| Violation { reason: Reason::BAD_CREDENTIALS, why: "authentication failed" })
 }
 
@@ -187,13 +189,13 @@ async fn first_packet(transport: &mut Transport<Packets>) -> Result<Option<Bytes
     }
 }
 
-/// Authenticates a client and checks its will. Returns it with its session and its keep-alive.
+/// Authenticates a client and checks its will. Returns it with its session, its keep-alive and its validity.
 async fn log_in(
     shared: &Shared,
     packet: Bytes,
     certificate: Option<Vec<u8>>,
     peer: SocketAddr,
-) -> Result<(Relay, SessionKey, u16), Violation> {
+) -> Result<(Relay, SessionKey, u16, Validity), Violation> {
     let mut connect = connect_of(packet)?;
     let (user, password) = (connect.user.take(), connect.password.take());
     let credentials =
@@ -214,7 +216,7 @@ async fn log_in(
             break;
         }
     }
-    if let Some(will) = &connect.will {
+    if let Some(will) = &mut connect.will {
         if !has_stated_format(&will.properties, &will.payload) {
             return Err(Violation {
                 reason: Reason::INVALID_PAYLOAD_FORMAT,
@@ -224,9 +226,13 @@ async fn log_in(
         if is_reserved(&will.topic) {
             return Err(Violation { reason: Reason::NOT_AUTHORIZED, why: "no client may publish below $SYS" });
         }
-        let (rights, scope) = (shared.rights_of(&key_of(&connect.client_id)), &shared.settings.scope);
+        let rights = shared.rights_of(&key_of(&connect.client_id));
+        let scope = &shared.scope_of(&principal.caller);
+        // The will is published without its client, whose home may have changed by then.
+        will.topic = scope.name_in(&shared.settings.scope, &will.topic).into_owned();
         let may_reply = will.properties.text(Id::ResponseTopic).is_none_or(|reply| rights.may_use(reply, scope));
         if !rights.may_write(&will.topic, scope) || !may_reply {
+            crate::refusal::audit_acl_refusal(&principal.caller, "write", &will.topic);
             return Err(Violation { reason: Reason::NOT_AUTHORIZED, why: "mqttAclFile does not allow the will" });
         }
         let session = shared.broker.session(principal.caller.clone());
@@ -236,7 +242,7 @@ async fn log_in(
         };
         shared.authorize_publish(&shared.rules(), &session, &will.topic).await.map_err(refused)?;
         if let Some(reply) = will.properties.text(Id::ResponseTopic) {
-            authorize_reply(shared, &session, reply).await.map_err(refused)?;
+            authorize_reply(shared, &session, &scope.name_in(&shared.settings.scope, reply)).await.map_err(refused)?;
         }
     }
     let (key, keep_alive_s, mut packet) = (key_of(&connect.client_id), connect.keep_alive_s, BytesMut::new());
@@ -244,7 +250,7 @@ async fn log_in(
     Packet::Connect(Box::new(connect)).encode(version, &mut packet);
     let (role, expires_at_ms) = (principal.roles().map(str::to_owned), principal.expires_at_ms);
     let client = Relay { role, expires_at_ms, address: peer.to_string(), connect: packet.freeze(), is_id_assigned };
-    Ok((client, key, keep_alive_s))
+    Ok((client, key, keep_alive_s, principal.validity))
 }
 
 async fn go_home(

@@ -67,7 +67,8 @@ impl Reach {
             decided => Ok(decided.is_ok()),
         };
         let (broker, caller, mut tenants) = (&shared.broker, question.caller(), BTreeSet::new());
-        if is_granted(broker.authorize(&caller, Permission::SuperUser, Resource::Cluster).await)? {
+        let for_all = if question.verb == "sessions" { Permission::Monitor } else { Permission::SuperUser };
+        if is_granted(broker.authorize(&caller, for_all, Resource::Cluster).await)? {
             return Ok(Reach::All);
         }
         for tenant in broker.tenants().await? {

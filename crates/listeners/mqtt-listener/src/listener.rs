@@ -263,6 +263,12 @@ impl Shared {
         [&self.sessions, self.broker.session_memory()].iter().any(|budget| budget.used() > budget.limit() / 2)
     }
 
+    /// Returns the scope of a client's names that have none.
+    pub(crate) fn scope_of(&self, caller: &Caller) -> Scope {
+        let Scope { domain, namespace } = &self.settings.scope;
+        Scope { domain: *domain, namespace: self.broker.roles().home_of(caller).unwrap_or_else(|| namespace.clone()) }
+    }
+
     pub(crate) fn rights_of(&self, client: &SessionKey) -> Rights {
         Rights::of(self.settings.acl.as_deref(), client)
     }

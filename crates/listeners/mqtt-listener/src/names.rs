@@ -3,6 +3,7 @@
 //! A name is a *path* in a [`Scope`]: `a/b` is `a%2Fb` in the default namespace, and `persistent://t/ns/a/b` is `a%2Fb`
 //! in `t/ns`. A filter never reaches beyond its scope.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -144,6 +145,11 @@ impl Scope {
     pub(crate) fn split<'a>(&self, text: &'a str) -> Option<(Scope, &'a str)> {
         let (scope, path) = Scope::strip(text).unwrap_or_else(|| Some((self.clone(), text)))?;
         is_within_limits(path).then_some((scope, path))
+    }
+
+    /// Returns the name that means in the scope `other` what `name` means in this one.
+    pub(crate) fn name_in<'a>(&self, other: &Scope, name: &'a str) -> Cow<'a, str> {
+        if self == other || Scope::strip(name).is_some() { name.into() } else { format!("{self}{name}").into() }
     }
 
     /// The inverse of `Display`.

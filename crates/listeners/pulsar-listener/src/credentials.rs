@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
+use authentication::{
+    AuthenticationError, Authenticator, Identity, Origin, PresentedCredentials, SelfAsPrincipal, Validity,
+};
 use authorization::{Caller, first_role, role_list};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
@@ -18,6 +20,7 @@ use tracing::info;
 
 use super::close_reason::CloseReason;
 use super::connection::Connection;
+use super::home::Home;
 use super::replies;
 use super::resources::RequestOutcome;
 use super::session::{ExpiryAction, Peer, SessionViolation, Verdict};
@@ -48,9 +51,8 @@ pub(super) struct Authenticated {
     /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
     /// peer's.
     refreshable: Identity,
-    /// When the proxy's own credentials expire, if the original principal's are the ones refreshed. The proxy's cannot
-    /// be refreshed, so the connection closes at this time.
-    proxy_expiry: Option<SystemTime>,
+    /// The proxy's own identity, if the original principal's is the one refreshed.
+    proxy: Option<Identity>,
 }
 
 /// Why authentication failed. The client receives only a generic error, and the detailed reason is logged.
@@ -77,8 +79,9 @@ pub(super) struct Credentials {
     /// The authentication method of the credentials that may need a refresh. Refreshed credentials use the same method.
     method: String,
     expires: Option<SystemTime>,
-    /// See [`Authenticated::proxy_expiry`].
+    /// The credentials of [`Authenticated::proxy`] cannot be refreshed, so the connection closes at this time.
     proxy_expiry: Option<SystemTime>,
+    pub(super) proxy_validity: Validity,
     /// When a refresh is due, or when the time allowed for a requested refresh runs out.
     deadline: Option<SystemTime>,
     next_check: Option<Pin<Box<Sleep>>>,
@@ -142,6 +145,7 @@ impl Connection {
         let Some(Authentication { authenticator, .. }) = self.shared.config.authentication.clone() else {
             return Ok(());
         };
+        let origin = Origin::new("Pulsar", self.transport.remote());
         match command {
             Command::Connect(connect) => {
                 let certificate = self.transport.certificate().map(<[u8]>::to_vec);
@@ -152,7 +156,7 @@ impl Connection {
                 self.credentials.method = original.unwrap_or_else(|| method.clone());
                 self.start(async move {
                     RequestOutcome::Authenticated(Box::new(
-                        authenticate_connect(&authenticator, method, *connect, certificate.as_deref()).await,
+                        authenticate_connect(&authenticator, method, *connect, certificate.as_deref(), origin).await,
                     ))
                 });
             }
@@ -165,12 +169,12 @@ impl Connection {
                     (caller.roles().map(Arc::from), caller.original_roles().map(Arc::from));
                 self.start(async move {
                     // Certificates need no refresh, because TLS checks their validity period.
-                    let renewed = credentials.identity(&authenticator, None).await;
+                    let renewed = credentials.identity(&authenticator, None, origin).await;
                     let authenticated = renewed.map(|refreshable| Authenticated {
                         role: role.unwrap_or_default(),
                         original_principal,
                         refreshable,
-                        proxy_expiry: None,
+                        proxy: None,
                     });
                     RequestOutcome::Authenticated(Box::new(authenticated.map_err(AuthenticationFailure::Credentials)))
                 });
@@ -192,13 +196,18 @@ impl Connection {
         }
         let supports_refresh = self.session.peer().is_some_and(|peer| peer.renews_credentials);
         let lead = if supports_refresh { self.renewal_time() } else { Duration::ZERO };
-        self.credentials.proxy_expiry = self.credentials.proxy_expiry.or(authenticated.proxy_expiry);
+        if let Some(proxy) = &authenticated.proxy {
+            self.credentials.proxy_expiry = proxy.expires;
+            self.credentials.proxy_validity = proxy.validity.clone();
+        }
+        self.transport.close_on_revocation(&authenticated.refreshable.validity);
         self.credentials.schedule_refresh(authenticated.refreshable.expires, lead, clock::wall());
         if verdict == Verdict::SendConnected {
             self.peer.role =
                 Some(first_role(authenticated.original_principal.as_ref().unwrap_or(&authenticated.role)).into());
             let caller =
                 Caller::new(Some(authenticated.role), authenticated.original_principal, Some(self.transport.remote()));
+            self.home = Home(self.shared.broker.roles().home_of(&caller));
             self.broker_session = self.shared.broker.session(caller);
             self.complete_handshake();
         }
@@ -251,8 +260,11 @@ impl RawCredentials {
         &self,
         authenticator: &Authenticator,
         certificate: Option<&[u8]>,
+        origin: Origin,
     ) -> Result<Identity, AuthenticationError> {
-        authenticator.authenticate(PresentedCredentials { method: &self.method, data: &self.data, certificate }).await
+        authenticator
+            .authenticate(PresentedCredentials { method: &self.method, data: &self.data, certificate, origin })
+            .await
     }
 }
 
@@ -297,22 +309,24 @@ async fn authenticate_connect(
     method: String,
     connect: proto::CommandConnect,
     certificate: Option<&[u8]>,
+    origin: Origin,
 ) -> Result<Authenticated, AuthenticationFailure> {
     let credentials = RawCredentials { method, data: connect.auth_data.unwrap_or_default().to_vec() };
     let identity =
-        credentials.identity(authenticator, certificate).await.map_err(AuthenticationFailure::Credentials)?;
+        credentials.identity(authenticator, certificate, origin).await.map_err(AuthenticationFailure::Credentials)?;
     let (role, roles) = (identity.role.clone(), role_list(&identity.role, &identity.other_roles));
     let mut original_others = Vec::new();
-    let (original_principal, refreshable, proxy_expiry) = match connect.original_principal {
+    let (original_principal, refreshable, proxy) = match connect.original_principal {
         Some(_) if authenticator.authenticates_original_principal() => {
             let original = RawCredentials {
                 method: connect.original_auth_method.unwrap_or_else(|| "none".to_owned()),
                 data: connect.original_auth_data.unwrap_or_default().into_bytes(),
             };
             // The TLS certificate belongs to the proxy, not to the original principal.
-            let original = original.identity(authenticator, None).await.map_err(AuthenticationFailure::Credentials)?;
+            let original =
+                original.identity(authenticator, None, origin).await.map_err(AuthenticationFailure::Credentials)?;
             original_others.clone_from(&original.other_roles);
-            (Some(original.role.clone()), original, identity.expires)
+            (Some(original.role.clone()), original, Some(identity))
         }
         original => (original.filter(|name| !name.is_empty()).map(Arc::from), identity, None),
     };
@@ -323,7 +337,7 @@ async fn authenticate_connect(
         return Err(AuthenticationFailure::Version);
     }
     let original_principal = original_principal.map(|first| role_list(&first, &original_others));
-    Ok(Authenticated { role: roles, original_principal, refreshable, proxy_expiry })
+    Ok(Authenticated { role: roles, original_principal, refreshable, proxy })
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::connection::{Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
 use super::feeds::Feed;
+use super::home::Home;
 use super::replies;
 use super::typed_consumers::TypedConsumers;
 
@@ -196,12 +197,14 @@ pub(super) enum RequestOutcome {
 pub(super) enum WatcherEvent {
     Listed {
         watcher_id: u64,
+        home: Home,
         request_id: u64,
         known_hash: Option<String>,
         result: Result<(TopicWatcher, Grant), BrokerError>,
     },
     Changed {
         watcher_id: u64,
+        home: Home,
         watcher: TopicWatcher,
         grant: Grant,
         change: TopicListChange,

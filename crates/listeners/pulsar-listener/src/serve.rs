@@ -87,9 +87,10 @@ impl Connection {
         self.answer(connected.into());
     }
 
-    fn serve_request(&mut self, command: Command, payload: Option<PayloadBlock>) -> Result<(), CloseReason> {
+    fn serve_request(&mut self, mut command: Command, payload: Option<PayloadBlock>) -> Result<(), CloseReason> {
         let kind = command.command_type();
         let permission = required_permission(kind).ok_or(CloseReason::NotForBroker(kind))?;
+        self.home.resolve(&mut command);
         match command {
             Command::Send(send) => {
                 let block = payload.ok_or(CloseReason::MissingField(Type::Send))?;

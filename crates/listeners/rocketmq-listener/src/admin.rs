@@ -17,6 +17,7 @@ pub(crate) async fn create_topic(client: &Client, request: &Command) -> Result<C
     let topic = client.topic_named(request.text("topic")?)?;
     let path = format!("topics/{}/{}", topic.namespace_str(), topic.local_name());
     let audit = client.shared.settings.audit.begin(client.session.caller(), "UPDATE_AND_CREATE_TOPIC", path);
+    let audit = audit.with_change(format!("queues={}", request.number::<u32>("writeQueueNums").unwrap_or(0)));
     audit.end(create_or_grow(client, &topic, request).await)?;
     client.topics.clear();
     Ok(Command::success())
@@ -24,7 +25,7 @@ pub(crate) async fn create_topic(client: &Client, request: &Command) -> Result<C
 
 /// Lists the topics of the default namespace that have a name in RocketMQ.
 pub(crate) async fn list_topics(client: &Client) -> Result<Command, Refusal> {
-    let (broker, namespace) = (&client.shared.broker, &client.shared.settings.namespace);
+    let (broker, namespace) = (&client.shared.broker, &client.namespace);
     let list = Permission::Namespace(NamespaceOperation::GetTopics);
     client.session.check(list, Resource::Namespace(namespace), "list the topics").await?;
     let mut topics = broker.unsorted_topics(namespace, TopicsMode::Persistent).await?;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use broker::api::{Outbox, Peer, Session};
+use broker::api::{NamespaceName, Outbox, Peer, Session};
 use bytes::Bytes;
 use gateway::Principal;
 use network::{Network, PublishAccount};
@@ -51,6 +51,8 @@ pub(crate) struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) origin: Origin,
     pub(crate) session: Session,
+    /// The namespace of names that select none.
+    pub(crate) namespace: NamespaceName,
     pub(crate) peer: Peer,
     /// The language and the version of the client's library.
     pub(crate) library: (u8, i32),
@@ -88,7 +90,9 @@ impl Client {
         let session = shared.broker.session(principal.caller.clone());
         let peer = principal.peer(&format!("RocketMQ-{}-{}", first.language_name(), first.version));
         let publisher = Publisher::new(&shared.gateway, session.clone(), peer.clone(), Arc::clone(&origin.outbox));
+        let home = shared.broker.roles().home_of(&principal.caller);
         Client {
+            namespace: home.unwrap_or_else(|| shared.settings.namespace.clone()),
             shared,
             origin,
             session,

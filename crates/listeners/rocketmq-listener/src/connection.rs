@@ -318,7 +318,7 @@ impl Connection {
         let queue_of = |start: &[u8]| {
             let (request, _) = Command::decode_header(start).ok()??;
             let name = sending::topic_of(&request).filter(|_| sending::is_send(request.code))?;
-            Some((names::to_pulsar(name, &client.shared.settings.namespace).ok()?, sending::queue_of(&request)))
+            Some((names::to_pulsar(name, &client.namespace).ok()?, sending::queue_of(&request)))
         };
         let publisher = client.publisher.borrow();
         ready!(self.transport.poll_frame_tenant(cx, |start| Some(publisher.links.if_permitted(queue_of(start)?.0))));
@@ -358,6 +358,9 @@ impl Connection {
     async fn authenticate(&mut self, request: &Command) -> Result<(), CloseReason> {
         let (shared, address) = (&self.port.shared, self.transport.remote());
         let login = Login::of(request, &shared.settings, self.transport.certificate(), address).await.ok();
+        if let Some(login) = &login {
+            self.transport.close_on_revocation(&login.principal.validity);
+        }
         let why = match (login, &mut self.client) {
             (Some(login), None) => {
                 self.admit(login, request, None);

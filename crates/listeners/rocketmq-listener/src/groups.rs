@@ -164,9 +164,11 @@ async fn permitted_topics(client: &Client, group: &GroupData) -> Result<Option<B
         if subscribed.starts_with(names::RETRY_PREFIX) {
             continue;
         }
-        let Ok(topic) = names::to_pulsar(subscribed, &client.shared.settings.namespace) else { continue };
+        let Ok(topic) = names::to_pulsar(subscribed, &client.namespace) else { continue };
+        // Members with different homes mean different topics by one name.
+        let full_name = topic.to_string();
         match client.session.authorize(&Access::Consume { topic, subscription: Some(name.to_owned()) }).await {
-            Ok(()) => drop(permitted.insert(subscribed.clone())),
+            Ok(()) => drop(permitted.insert(full_name)),
             Err(error) if error.kind == BrokerErrorKind::Unauthorized => is_denied = true,
             Err(error) => return Err(error.into()),
         }

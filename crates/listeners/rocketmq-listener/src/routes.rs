@@ -129,7 +129,7 @@ impl Client {
     }
 
     pub(crate) fn topic_named(&self, name: &str) -> Result<TopicName, Refusal> {
-        let topic = names::to_pulsar(name, &self.shared.settings.namespace)?;
+        let topic = names::to_pulsar(name, &self.namespace)?;
         if topic.namespace() == self.shared.settings.metadata_namespace {
             return Err(Refusal::new(code::NO_PERMISSION, format!("{name} is a system topic")));
         }

@@ -39,7 +39,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/admin/v2/non-persistent/{tenant}/{namespace}/{topic}/history", get(stats, of_topic))
         .with_domain(Domain::NonPersistent)
-        .route("/admin/v2/history", get(Permission::SuperUser, |asked: Asked| history(asked, String::new())))
+        .route("/admin/v2/history", get(Permission::Monitor, |asked: Asked| history(asked, String::new())))
         .route("/admin/v2/persistent/{tenant}/{namespace}/{topic}/history", get(stats, of_topic))
         .route("/admin/v2/persistent/{tenant}/{namespace}/{topic}/messageBacklogs", get(stats, backlogs))
 }

@@ -37,7 +37,7 @@ const LONGEST_RATE_PERIOD: Duration = Duration::from_secs(300);
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .route("/admin/v2/alerts", get(Permission::SuperUser, of_cluster))
+        .route("/admin/v2/alerts", get(Permission::Monitor, of_cluster))
         .route("/admin/v2/alerts/{tenant}", get(Permission::TenantAdmin, of_tenant))
 }
 

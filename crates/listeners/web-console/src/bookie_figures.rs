@@ -25,8 +25,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .route("/admin/v2/bookie-states", get(Permission::SuperUser, states))
-        .route("/admin/v2/bookie-figures", get(Permission::SuperUser, figures))
+        .route("/admin/v2/bookie-states", get(Permission::Monitor, states))
+        .route("/admin/v2/bookie-figures", get(Permission::Monitor, figures))
 }
 
 /// How full etcd is, as this broker sees it.

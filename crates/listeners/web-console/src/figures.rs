@@ -17,8 +17,8 @@ const MAX_GROUP_ROWS: usize = 100;
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/admin/v2/console", get(Permission::Open, settings))
-        .route("/admin/v2/latencies", get(Permission::SuperUser, latencies))
-        .route("/admin/v2/kafka-groups", get(Permission::SuperUser, kafka_groups))
+        .route("/admin/v2/latencies", get(Permission::Monitor, latencies))
+        .route("/admin/v2/kafka-groups", get(Permission::Monitor, kafka_groups))
 }
 
 #[derive(Deserialize)]

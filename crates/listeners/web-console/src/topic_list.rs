@@ -47,7 +47,7 @@ const BATCHES_IN_FLIGHT: usize = 8;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .route("/", get(Permission::SuperUser, loaded))
+        .route("/", get(Permission::Monitor, loaded))
         .route("/all", get(Permission::Open, all))
         .route("/namespaces", get(Permission::Open, namespaces))
         .route("/{tenant}/{namespace}", get(Permission::Namespace(NamespaceOperation::GetTopics), of_namespace))

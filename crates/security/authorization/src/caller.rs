@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use policies::acls::Principal;
+use policies::acls::{Acl, Principal};
 
 /// Begins a list of several roles. No client can authenticate with such a role, and earlier releases find no grant for it.
 const LIST_PREFIX: &str = "hulse-internal:roles-1:";
@@ -60,6 +60,12 @@ impl Caller {
     pub fn principals(&self) -> impl Iterator<Item = impl Iterator<Item = Principal<'_>> + Clone> {
         let lists = [(self.roles(), self.address.map(|address| address.ip())), (self.original_roles(), None)];
         lists.into_iter().filter_map(|(list, host)| Some(roles_in(list?).map(move |role| Principal { role, host })))
+    }
+
+    /// Whether an ACL is about one of the client's roles. Those of a proxy do not count.
+    #[must_use]
+    pub fn is_named_by(&self, acl: &Acl) -> bool {
+        self.principals().last().is_some_and(|mut roles| roles.any(|role| acl.names(role)))
     }
 
     /// Returns the peer address of the caller's connection, if it is known.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use policies::acls::{Kind, Operation, Principal, Verdict};
+use policies::acls::{Kind, Operation, Principal, Verdict, WILDCARD};
 use policies::{ByRole, Grants, TenantInfo};
 use pulsar_proto::TopicName;
 
@@ -15,6 +15,8 @@ use crate::{Caller, FunctionScope, NamespaceOperation, Permission, TenantOperati
 pub struct Authorization {
     /// `superUserRoles`
     pub super_users: BTreeSet<String>,
+    /// `readOnlyRoles`
+    pub read_only: BTreeSet<String>,
     /// `authorizationAllowWildcardsMatching`: a grant to `abc*` or `*abc` applies to all roles that start or end with
     /// `abc`.
     pub wildcards: bool,
@@ -33,6 +35,8 @@ pub struct ResourceContext<'a> {
     /// is more restricted.
     pub is_system_topic: bool,
     pub subscription: Option<&'a str>,
+    /// The AMQP exchange that the topic stands for, or whose bindings lead to it. Its ACLs count like those of the topic.
+    pub exchange: Option<&'a str>,
 }
 
 /// The reason why a permission is denied.
@@ -68,7 +72,7 @@ const CONSUME: &str = "consume";
 fn requirement_for(permission: Permission, is_system_topic: bool) -> Requirement {
     match permission {
         Permission::Public | Permission::Open => Requirement::Nothing,
-        Permission::SuperUser | Permission::Broker(_) => Requirement::SuperUser,
+        Permission::SuperUser | Permission::Monitor | Permission::Broker(_) => Requirement::SuperUser,
         Permission::Tenant(TenantOperation::ListTenants | TenantOperation::CreateTenant) => Requirement::SuperUser,
         Permission::TenantAdmin
         | Permission::Tenant(_)
@@ -132,6 +136,15 @@ impl Authorization {
         caller.principals().try_for_each(|roles| self.decide_for_any(roles, permission, resource))
     }
 
+    /// Whether a grant or an ACL allows something to this role in particular. What all roles may do is found with the role `*`.
+    #[must_use]
+    pub fn has_grants(&self, grants: &Grants, role: &str) -> bool {
+        let mut granted = grants.destination_auth.values().chain([&grants.namespace_auth]).flat_map(ByRole::keys);
+        granted.any(|one| one == role || self.wildcards && one != WILDCARD && matches_wildcard(one, role))
+            || grants.subscription_auth_roles.values().flatten().any(|one| one == role)
+            || grants.acls.as_slice().iter().any(|acl| acl.allows && acl.role == role)
+    }
+
     /// One role must have the permission. An ACL that denies it to any of them overrides that, except for superusers.
     fn decide_for_any<'a>(
         &self,
@@ -160,6 +173,9 @@ impl Authorization {
         let role = principal.role;
         let requirement = requirement_for(permission, resource.is_system_topic);
         if matches!(requirement, Requirement::Nothing) || self.super_users.contains(role) || role == WORKER_ROLE {
+            return Ok(());
+        }
+        if permission.is_read_only() && self.read_only.contains(role) {
             return Ok(());
         }
         let denied = || Denied::NoPermission { role: role.to_owned() };
@@ -221,7 +237,11 @@ impl Authorization {
 fn acl_verdict(principal: Principal<'_>, permission: Permission, resource: ResourceContext<'_>) -> Option<Verdict> {
     let acls = Some(&resource.grants?.acls).filter(|acls| !acls.as_slice().is_empty())?;
     let topic = resource.topic.filter(|topic| topic.is_persistent())?.partitioned_topic();
-    let verdict = |operation| acls.verdict(principal, operation, Kind::Topic, topic.local_name());
+    let verdict = |operation| {
+        let of_exchange = resource.exchange.map(|name| acls.verdict(principal, operation, Kind::Exchange, name));
+        acls.verdict(principal, operation, Kind::Topic, topic.local_name())
+            .max(of_exchange.unwrap_or(Verdict::Unmanaged))
+    };
     match requirement_for(permission, false) {
         Requirement::InTopic([PRODUCE]) => Some(verdict(Operation::Write)),
         Requirement::InTopic([CONSUME]) => Some(verdict(Operation::Read)),

@@ -14,11 +14,13 @@
 //!
 //! - The list of permissions: `permission`.
 //! - Which roles have which permission: `decision`.
+//! - Which ACLs are stored as grants: `stored_acls`.
 
 mod caller;
 mod decision;
 mod permission;
 mod scope;
+pub mod stored_acls;
 
 pub use self::caller::{Caller, first_role, role_list};
 pub use self::decision::{Authorization, Denied, ResourceContext};

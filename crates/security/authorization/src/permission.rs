@@ -11,6 +11,8 @@ pub enum Permission {
     /// Every authenticated caller has this permission.
     Open,
     SuperUser,
+    /// Reading the state of the whole cluster, without messages and secrets. Pulsar requires a superuser for it.
+    Monitor,
     Broker(BrokerOperation),
     /// Any other operation that requires an admin of the tenant.
     TenantAdmin,
@@ -159,6 +161,26 @@ named! {
     }
 }
 
+impl Permission {
+    /// Whether it changes nothing, and shows neither messages nor secrets. A lookup may create a topic.
+    pub(crate) fn is_read_only(self) -> bool {
+        use BrokerOperation::{GetLeaderBroker, HealthCheck, ListBrokers, ListOwnedNamespaces};
+        use NamespaceOperation::{GetBundle, GetPermission, GetTopics};
+        use TenantOperation::{GetTenant, ListNamespaces, ListTenants};
+        use TopicOperation::{GetBacklogSize, GetMetadata, GetStats, GetSubscriptions};
+        matches!(
+            self,
+            Permission::Monitor
+                | Permission::Broker(GetLeaderBroker | HealthCheck | ListBrokers | ListOwnedNamespaces)
+                | Permission::Tenant(GetTenant | ListNamespaces | ListTenants)
+                | Permission::Namespace(GetBundle | GetPermission | GetTopics)
+                | Permission::Topic(GetBacklogSize | GetMetadata | GetStats | GetSubscriptions)
+                | Permission::NamespacePolicy(_, Access::Read)
+                | Permission::TopicPolicy(_, Access::Read)
+        )
+    }
+}
+
 impl Access {
     /// Returns Pulsar's name of the access: `READ` or `WRITE`.
     #[must_use]
@@ -176,6 +198,7 @@ impl fmt::Display for Permission {
             Permission::Public => f.write_str("public"),
             Permission::Open => f.write_str("open"),
             Permission::SuperUser => f.write_str("super-user"),
+            Permission::Monitor => f.write_str("monitor"),
             Permission::Broker(operation) => write!(f, "broker: {}", operation.name()),
             Permission::TenantAdmin => f.write_str("tenant admin"),
             Permission::Tenant(operation) => write!(f, "tenant: {}", operation.name()),

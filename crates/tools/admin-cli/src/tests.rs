@@ -161,8 +161,14 @@ fn every_verb_is_compared() {
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
     // Pulsar does not have these groups. They run in `tests/e2e/console/test_console_protocols.py`.
     missing.retain(|verb| !matches!(verb.split_once(' '), Some(("messages" | "kafka" | "mqtt" | "amqp", _))));
+    // These run in `tests/e2e/protocols/test_homes_and_rights.py`.
+    missing.retain(|verb| !matches!(verb.split_once(' '), Some(("roles" | "rights", _))));
+    // These run in `tests/e2e/operations/test_users.py`.
+    missing.retain(|verb| !matches!(verb.split_once(' '), Some(("users" | "revocations", _) | ("brokers", "ping"))));
     // This group runs in `tests/e2e/operations/test_cluster_version.py`.
     missing.retain(|verb| !verb.starts_with("cluster-version "));
+    // This one runs in `tests/e2e/protocols/test_protocol_audit.py`.
+    missing.retain(|verb| !verb.starts_with("audit "));
     // Nor has it these verbs, which the next tests check.
     missing
         .retain(|verb| !verb.strip_prefix("tenants ").is_some_and(|verb| verb.ends_with("-limits") || verb == "usage"));

@@ -35,7 +35,7 @@ struct TestService {
 }
 
 fn with_authorization(test: impl AsyncFnOnce(TestService)) {
-    let authorization = Authorization { super_users: BTreeSet::from(["root".to_owned()]), wildcards: false };
+    let authorization = Authorization { super_users: BTreeSet::from(["root".to_owned()]), ..Authorization::default() };
     let config = BrokerConfig { authorization: Some(authorization), ..BrokerConfig::default() };
     with_fixture(config, Settings::default(), async |fixture| {
         let router = routes().into_router();
@@ -96,7 +96,7 @@ fn allowed_roles(permission: Permission) -> &'static str {
     let permission = permission.to_string();
     match permission.split_once(": ").unwrap_or((permission.as_str(), "")) {
         ("public" | "open", _) => "nobody producer consumer other-admin admin root",
-        ("super-user" | "broker", _) | ("tenant", "LIST_TENANTS" | "CREATE_TENANT") => "root",
+        ("super-user" | "monitor" | "broker", _) | ("tenant", "LIST_TENANTS" | "CREATE_TENANT") => "root",
         ("namespace", "GET_TOPICS" | "GET_BUNDLE") | ("topic", "LOOKUP" | "GET_STATS" | "GET_METADATA") => {
             "producer consumer admin root"
         }

@@ -60,7 +60,7 @@ fn a_transaction_is_inspected_and_aborted() {
 fn transaction_metadata_shows_only_the_topics_the_caller_may_see() {
     let config = BrokerConfig {
         transactions: Some(TransactionsConfig { max_active: None }),
-        authorization: Some(Authorization { super_users: ["root".to_owned()].into(), wildcards: false }),
+        authorization: Some(Authorization { super_users: ["root".to_owned()].into(), ..Authorization::default() }),
         ..BrokerConfig::default()
     };
     with_fixture(config, Settings::default(), async |fixture| {

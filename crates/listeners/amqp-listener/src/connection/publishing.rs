@@ -67,6 +67,8 @@ pub(super) struct OpenProducer {
 pub(super) struct Fanout {
     message: Message,
     queues: std::vec::IntoIter<Arc<Queue>>,
+    /// The exchange whose ACLs count for the queues.
+    exchange: Option<Arc<str>>,
     purpose: Purpose,
 }
 
@@ -276,7 +278,7 @@ impl Connection {
             && let Some(topic) = reply_topic(&self.vhost().namespace, &content.routing_key)
         {
             let number = self.channel(channel).confirms.add(1);
-            self.store(&topic, None, &message, Purpose::Publish { channel, number });
+            self.store(&topic, None, None, &message, Purpose::Publish { channel, number });
             return Ok(());
         }
         if self.vhost().is_clustered() && !content.exchange.is_empty() {
@@ -288,12 +290,16 @@ impl Connection {
                 Box::pin(self.vhost().catch_up_briefly()).await;
             }
         }
+        if !content.exchange.is_empty() && self.exchange_rights.is_stale() {
+            Box::pin(self.exchange_rights.refresh(&self.terms.vhost, self.links.session())).await;
+        }
         let routed = Routed::of(&content, &headers);
         let mut copies = Copies { message, queues: self.vhost().route(&routed) };
         if copies.queues.is_empty() && self.vhost().is_clustered() {
             Box::pin(self.vhost().catch_up_briefly()).await;
             copies.queues = self.vhost().route(&routed);
         }
+        let exchange = self.exchange_rights.covering(self.vhost(), &routed).map(Arc::<str>::from);
         let (is_returned, mut delayed) = (is_mandatory && copies.queues.is_empty(), Vec::new());
         if headers.contains_key(delaying::HEADER) {
             delaying::check_header(self.vhost(), &content, &headers)?;
@@ -313,7 +319,7 @@ impl Connection {
         }
         let mut full = Vec::new();
         for queue in queues.iter().filter(|queue| queue.current().arguments.overflow != Overflow::DropHead) {
-            if !Box::pin(self.reserve_room(queue, message.body.len() as u64)).await? {
+            if !Box::pin(self.reserve_room(queue, exchange.as_deref(), message.body.len() as u64)).await? {
                 full.push(queue.spec.id);
             }
         }
@@ -325,13 +331,13 @@ impl Connection {
             self.channel(channel).confirms.answer(number, false);
             self.note_confirms(channel);
         }
-        self.fan_out(copies, Purpose::Publish { channel, number });
-        delayed.into_iter().for_each(|copies| self.fan_out(copies, Purpose::Publish { channel, number }));
+        self.fan_out(copies, exchange, Purpose::Publish { channel, number });
+        delayed.into_iter().for_each(|copies| self.fan_out(copies, None, Purpose::Publish { channel, number }));
         Ok(())
     }
 
-    fn fan_out(&mut self, Copies { message, queues }: Copies, purpose: Purpose) {
-        self.fanouts.push_back(Fanout { message, queues: queues.into_iter(), purpose });
+    fn fan_out(&mut self, Copies { message, queues }: Copies, exchange: Option<Arc<str>>, purpose: Purpose) {
+        self.fanouts.push_back(Fanout { message, queues: queues.into_iter(), exchange, purpose });
         self.store_copies();
     }
 
@@ -344,11 +350,11 @@ impl Connection {
             {
                 if self.pacing.must_ask(bytes) {
                     let Some(_room) = self.take_room(bytes) else { break };
-                    self.store(&queue.topic, Some(queue), &fanout.message, fanout.purpose);
+                    self.store(&queue.topic, Some(queue), fanout.exchange.as_ref(), &fanout.message, fanout.purpose);
                     // The connection's own charge must be in place before the room is dropped.
                     self.transport.update_budget();
                 } else {
-                    self.store(&queue.topic, Some(queue), &fanout.message, fanout.purpose);
+                    self.store(&queue.topic, Some(queue), fanout.exchange.as_ref(), &fanout.message, fanout.purpose);
                 }
                 fanout.queues.next();
             }
@@ -367,11 +373,11 @@ impl Connection {
     }
 
     /// Returns whether a queue that rejects its overflow takes one more message.
-    async fn reserve_room(&mut self, queue: &Queue, bytes: u64) -> Result<bool, Stop> {
+    async fn reserve_room(&mut self, queue: &Queue, exchange: Option<&str>, bytes: u64) -> Result<bool, Stop> {
         if queue.take_known_room(bytes) {
             return Ok(true);
         }
-        self.links.session().authorize(&Access::produce(queue.topic.clone())).await?;
+        self.links.session().through(exchange).authorize(&Access::produce(queue.topic.clone())).await?;
         self.flush().await?;
         Ok(queue.take_room(self.vhost().broker(), bytes).await?)
     }
@@ -394,7 +400,8 @@ impl Connection {
         if copies.queues.is_empty() && !is_delayed {
             return false;
         }
-        let is_plain = !is_delayed && !queue::may_need_chunks(self.vhost().broker(), &message);
+        let is_plain =
+            !is_delayed && !self.exchange_rights.is_stale() && !queue::may_need_chunks(self.vhost().broker(), &message);
         let number = self.new_number();
         let position = source.filter(|origin| origin.lacks_body).map(|origin| origin.id.position);
         let body = position.map(|position| StoredBody { topic: queue.topic.clone(), position });
@@ -404,7 +411,7 @@ impl Connection {
         match Steering::of(self.vhost(), queue, &letter) {
             None if is_plain && body.is_none() && self.unchecked.is_empty() => {
                 drop(queue::prepare(&copies.queues, self.vhost().broker(), &copies.message));
-                self.store_dead_letter(number, copies);
+                self.store_dead_letter(number, &letter, copies);
                 self.on_dead_letter_answered(number, None);
             }
             steering => self.unchecked.push_back(Unchecked { number, steering, body, letter, copies }),
@@ -412,14 +419,18 @@ impl Connection {
         true
     }
 
-    fn store_dead_letter(&mut self, number: u64, copies: Copies) {
+    fn store_dead_letter(&mut self, number: u64, letter: &DeadLetter, copies: Copies) {
+        let exchange = self.exchange_rights.covering(self.vhost(), &Routed::of(&letter.content, &letter.headers));
         self.dying.entry(number).and_modify(|dying| dying.unanswered += copies.queues.len());
-        self.fan_out(copies, Purpose::DeadLetter { number });
+        self.fan_out(copies, exchange.map(Arc::from), Purpose::DeadLetter { number });
     }
 
     /// Passes on or refuses the dead letters that wait for their check. This is cancel-safe.
     pub(super) async fn check_dead_letters(&mut self) {
         let vhost = self.vhost().clone();
+        if self.exchange_rights.is_stale() {
+            Box::pin(self.exchange_rights.refresh(&vhost, self.links.session())).await;
+        }
         while let Some(first) = self.unchecked.front() {
             // Bodies are read only as fast as they are stored. The next confirmation leads here again.
             if !self.fanouts.is_empty() {
@@ -443,23 +454,31 @@ impl Connection {
                 Ok(all)
             };
             let outcome: Result<Vec<Copies>, BrokerError> = checked.await;
-            let Some(Unchecked { number, .. }) = self.unchecked.pop_front() else { break };
-            let stored = outcome.map(|all| all.into_iter().for_each(|copies| self.store_dead_letter(number, copies)));
+            let Some(Unchecked { number, letter, .. }) = self.unchecked.pop_front() else { break };
+            let stored =
+                outcome.map(|all| all.into_iter().for_each(|copies| self.store_dead_letter(number, &letter, copies)));
             self.on_dead_letter_answered(number, stored.err());
         }
         // A message that has gone back to its consumer is due again.
         self.links.outbox().wake();
     }
 
-    fn store(&mut self, topic: &TopicName, queue: Option<&Arc<Queue>>, message: &Message, purpose: Purpose) {
+    fn store(
+        &mut self,
+        topic: &TopicName,
+        queue: Option<&Arc<Queue>>,
+        exchange: Option<&Arc<str>>,
+        message: &Message,
+        purpose: Purpose,
+    ) {
         // The dead letter of a message that its queue has refused replaces nothing.
         let is_copy = matches!(purpose, Purpose::DeadLetter { number } if self.replaces_delivery(number));
-        let producer = match self.producers_for(is_copy).get_mut(topic) {
+        let producer = match self.producers_for(exchange, is_copy).get_mut(topic) {
             Some(open) => {
                 open.is_used = true;
                 open.id
             }
-            None => self.open_producer(topic, queue, is_copy),
+            None => self.open_producer(topic, queue, exchange, is_copy),
         };
         let token = Token { purpose, queue: queue.cloned(), has_expiration: message.expires_at_ms().is_some() };
         let stored_bytes = match queue {
@@ -479,13 +498,24 @@ impl Connection {
         self.dying.get(&dead_letter).is_some_and(|dying| dying.source.is_some())
     }
 
-    fn producers_for(&mut self, is_copy: bool) -> &mut HashMap<TopicName, OpenProducer> {
-        if is_copy { &mut self.dead_letter_producers } else { &mut self.producers }
+    fn producers_for(&mut self, exchange: Option<&Arc<str>>, is_copy: bool) -> &mut HashMap<TopicName, OpenProducer> {
+        match exchange {
+            Some(exchange) => self.exchange_producers.entry((exchange.clone(), is_copy)).or_default(),
+            None if is_copy => &mut self.dead_letter_producers,
+            None => &mut self.producers,
+        }
     }
 
     #[cold]
-    fn open_producer(&mut self, topic: &TopicName, queue: Option<&Arc<Queue>>, is_copy: bool) -> ProducerId {
-        let open = self.producers_for(is_copy).len();
+    fn open_producer(
+        &mut self,
+        topic: &TopicName,
+        queue: Option<&Arc<Queue>>,
+        exchange: Option<&Arc<str>>,
+        is_copy: bool,
+    ) -> ProducerId {
+        let open = self.producers_for(None, is_copy).len()
+            + self.exchange_producers.values().map(|of| of.len()).sum::<usize>();
         if open > 0 && open.is_multiple_of(MAX_OPEN) {
             self.close_idle_producers();
         }
@@ -493,18 +523,24 @@ impl Connection {
             Some(queue) => queue.open_producer(&mut self.links),
             None => self.links.producer(topic.clone(), ProducerOptions::default()),
         };
+        if let Some(exchange) = exchange {
+            self.links.use_session(id, self.links.session().through(Some(exchange)));
+        }
         if is_copy {
             self.links.use_for_copies(id);
         }
-        self.producers_for(is_copy).insert(topic.clone(), OpenProducer { id, is_used: true });
+        self.producers_for(exchange, is_copy).insert(topic.clone(), OpenProducer { id, is_used: true });
         id
     }
 
     pub(super) fn close_idle_producers(&mut self) {
-        for producers in [&mut self.producers, &mut self.dead_letter_producers] {
+        let plain = [&mut self.producers, &mut self.dead_letter_producers];
+        for producers in self.exchange_producers.values_mut().chain(plain) {
             producers.retain(|_, open| std::mem::take(&mut open.is_used) || !self.links.close_producer(open.id));
         }
-        self.has_published = !self.producers.is_empty() || !self.dead_letter_producers.is_empty();
+        self.exchange_producers.retain(|_, producers| !producers.is_empty());
+        self.has_published =
+            !self.producers.is_empty() || !self.exchange_producers.is_empty() || !self.dead_letter_producers.is_empty();
     }
 
     pub(super) fn on_published(&mut self, token: Token, bytes: usize, failure: Option<BrokerError>) {

@@ -21,6 +21,7 @@ use super::{DelayedRoute, ROUTE, TOPIC};
 use crate::admission::stored_caller;
 use crate::content::Content;
 use crate::exception::{Code, Exception};
+use crate::exchange_rights::covering;
 use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
 use crate::forwarding::{Forwarder, size_of_message};
 use crate::listener::max_unpacked_bytes;
@@ -174,6 +175,8 @@ async fn take_messages(
         let due_ms = stored.deliver_at_ms.unwrap_or(0).min(now_ms() + if is_retry { RETRY_DELAY_MS } else { 0 });
         let (publisher, bytes) =
             (vhost.broker().session(stored_caller(route.role.as_deref(), route.host)), size_of_message(&stored));
+        // The ACLs are those of the exchange to which the message was published.
+        let publisher = publisher.through(covering(vhost, &routed).map(|_| content.exchange.as_str()));
         let waiting = Rc::new(Waiting { content: content.clone(), route: route.clone(), message, publisher });
         let copy = |(destination, queue)| Due {
             id,

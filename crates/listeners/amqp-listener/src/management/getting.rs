@@ -88,7 +88,8 @@ impl Call {
             return Err(error.into());
         }
         let mut feed = Feed::new(max_unpacked_bytes(broker));
-        let mut forwarder = Forwarder::new(vhost, self.session.clone()).for_copies();
+        let publisher = self.session.through(queue.current().arguments.dead_letter_exchange.as_deref());
+        let mut forwarder = Forwarder::new(vhost, publisher).for_copies();
         let mut rows = Rows::new(self);
         let mut requeued = Vec::new();
         let mut overdue = 0;

@@ -78,7 +78,7 @@ impl Call {
     /// Returns the namespace of a virtual host whose tenant the caller administers.
     pub(super) async fn administered(&self, vhost: &str) -> Result<NamespaceName, Exception> {
         let why = || format!("vhost '{vhost}' cannot be a namespace: {NAMING_RULE}");
-        let namespace = self.shared.namespace_of(vhost).ok_or_else(|| bad_request(why()))?;
+        let namespace = self.shared.namespace_for(&self.caller, vhost).ok_or_else(|| bad_request(why()))?;
         let (broker, tenant) = (self.shared.gateway.broker(), namespace.tenant());
         let permission = Permission::Tenant(TenantOperation::CreateNamespace);
         self.session.check(permission, Resource::Tenant(tenant), "import or export definitions").await?;

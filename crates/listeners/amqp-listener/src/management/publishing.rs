@@ -19,6 +19,7 @@ use crate::content::Content;
 use crate::definitions::{checked_table, object};
 use crate::delaying;
 use crate::exception::{Code, Exception};
+use crate::exchange_rights::covering;
 use crate::forwarding::{Copies, Forwarder};
 use crate::listener::max_body_bytes;
 use crate::properties::{Field, Properties};
@@ -82,14 +83,15 @@ impl Call {
         delaying::check_header(&vhost, &content, &headers)?;
         vhost.catch_up_briefly().await;
         let mut copies = Copies { message, queues: vhost.route(&Routed::of(&content, &headers)) };
+        let publisher = self.session.through(covering(&vhost, &Routed::of(&content, &headers)));
         let is_routed = !copies.queues.is_empty();
         let delayed = delaying::divert(&vhost, &self.session, &content, &headers, &mut copies).await?;
         self.shared.published.fetch_add(1, Relaxed);
         self.shared.unroutable.fetch_add(u64::from(!is_routed && delayed.is_empty()), Relaxed);
-        let (mut forwarder, mut refusal) = (Forwarder::new(&vhost, self.session.clone()), None);
+        let (mut forwarder, mut refusal) = (Forwarder::new(&vhost, publisher.clone()), None);
         forwarder.send(delayed, ()).await;
         for queue in &copies.queues {
-            match forwarder.offer(&self.session, queue, &copies.message, ()).await {
+            match forwarder.offer(&publisher, queue, &copies.message, ()).await {
                 Ok(true) => {}
                 Ok(false) => {
                     refusal = Some(bad_request(format!("queue '{}' is full, and rejects publishes", queue.name)))

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Access, BrokerError, BrokerErrorKind, NewProducer, Position, Producer, ProducerCreated, PublishHeader, TopicName,
-    shared_producer,
+    Access, BrokerError, BrokerErrorKind, NewProducer, Position, Producer, ProducerCreated, PublishHeader, Session,
+    TopicName, shared_producer,
 };
 use pulsar_proto::PayloadBlock;
 use rate_limit::Limit;
@@ -40,6 +40,8 @@ pub(super) struct ProducerLink<T> {
     needs_existing_topic: bool,
     /// See [`Links::internal_producer`].
     is_internal: bool,
+    /// See [`Links::use_session`].
+    session: Option<Session>,
     /// See [`Links::use_for_copies`].
     stores_copies: bool,
     /// The bytes and the first error of the answered chunks of a message whose last chunk is unanswered.
@@ -86,6 +88,7 @@ impl<T> Links<T> {
             name: options.name.unwrap_or_else(|| format!("gateway-{:024x}", random::value::<u128>() >> 32)),
             needs_existing_topic: options.needs_existing_topic,
             is_internal: false,
+            session: None,
             stores_copies: false,
             answered_chunks: None,
             incarnation: Incarnation::first(id),
@@ -103,6 +106,11 @@ impl<T> Links<T> {
         let id = self.producer(topic, ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() });
         self.producers.entry(id).and_modify(|link| link.is_internal = true);
         id
+    }
+
+    /// Gives a new producer the permissions of another session of the same client.
+    pub fn use_session(&mut self, producer: ProducerId, session: Session) {
+        self.producers.entry(producer).and_modify(|link| link.session = Some(session));
     }
 
     /// Says that a new producer stores dead letters or retries, which a tenant at its storage limit still may.
@@ -339,6 +347,8 @@ impl<T> ProducerLink<T> {
         context.stores_copies |= self.stores_copies;
         if self.is_internal {
             context.session = context.gateway.broker.internal_session().session();
+        } else if let Some(session) = &self.session {
+            context.session = session.clone();
         }
         let must_exist = self.needs_existing_topic;
         // The name is busy until the owner has noticed that an earlier connection is lost. An internal producer does not

@@ -9,6 +9,7 @@ pub(crate) mod views;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use authorization::stored_acls::MAX_NAME_BYTES;
 use authorization::{NamespaceOperation, Permission};
 use broker::api::{BrokerErrorKind, Domain, NamespaceName, Resource, TopicName};
 use kafka_protocol::messages::create_acls_request::AclCreation;
@@ -42,9 +43,6 @@ const ALLOW: i8 = 3;
 
 const KINDS: [Kind; 4] = [Kind::Topic, Kind::Group, Kind::Cluster, Kind::TransactionalId];
 
-/// The longest role, and the longest name of a resource.
-const MAX_NAME_BYTES: usize = 1024;
-
 /// The operations that an ACL may have. Changing the cluster is left to admin roles.
 fn operations(kind: Kind) -> &'static [Operation] {
     use Operation::{
@@ -55,6 +53,7 @@ fn operations(kind: Kind) -> &'static [Operation] {
             &[All, Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs]
         }
         Kind::Cluster => &[Create, Describe, DescribeConfigs, IdempotentWrite],
+        Kind::Exchange => &[],
     }
 }
 
@@ -67,6 +66,7 @@ fn parse(cx: &Cx, kind: Kind, pattern_type: i8, name: &str) -> Result<(Namespace
     let pattern = |name: &str| Pattern { kind, name: name.to_owned(), is_prefix };
     Ok(match (kind, name.strip_prefix("persistent://").unwrap_or(name).rsplit_once('/')) {
         (Kind::Group | Kind::TransactionalId, _) => (cx.client.metadata_namespace.clone(), pattern(name)),
+        (Kind::Exchange, _) => return Err(invalid_request("manage the rights on exchanges with `hulse admin rights`")),
         (Kind::Cluster, _) if name == CLUSTER => (own, pattern(name)),
         (Kind::Cluster, _) => return Err(invalid_request(format!("the name of the cluster is `{CLUSTER}`"))),
         (Kind::Topic, _) if name == WILDCARD || is_prefix && !name.contains('/') => (own, pattern(name)),
@@ -133,7 +133,12 @@ pub(super) async fn create(cx: Cx, request: CreateAclsRequest) -> CreateAclsResp
     let (mut checked, mut by_namespace) = (Vec::new(), runtime::HashMap::<_, Vec<Acl>>::default());
     for creation in &request.creations {
         let audit = cx.audit("CreateAcls", format!("acls/{}/{}", creation.principal, creation.resource_name));
-        let namespace = prepare(&cx, creation).await.map(|(namespace, acl)| {
+        let prepared = prepare(&cx, creation).await;
+        let audit = match &prepared {
+            Ok((namespace, acl)) => audit.with_change(serde_json::json!({ namespace.as_str(): acl }).to_string()),
+            Err(_) => audit,
+        };
+        let namespace = prepared.map(|(namespace, acl)| {
             by_namespace.entry(namespace.clone()).or_default().push(acl);
             namespace
         });
@@ -196,7 +201,8 @@ pub(super) async fn delete(cx: Cx, request: DeleteAclsRequest) -> DeleteAclsResp
         let [principal, name] =
             [&filter.principal_filter, &filter.resource_name_filter].map(|text| text.as_deref().unwrap_or("*"));
         let audit = cx.audit("DeleteAcls", format!("acls/{principal}/{name}"));
-        let deleted = audit.end(delete_matching(&cx, &filter, &mut result.matching_acls).await);
+        let deleted = delete_matching(&cx, &filter, &mut result.matching_acls).await;
+        let deleted = audit.with_change(format!("deleted={}", result.matching_acls.len())).end(deleted);
         (result.error_code, result.error_message) = outcome(deleted);
         response.filter_results.push(result);
     }
@@ -258,6 +264,7 @@ async fn matching(cx: &Cx, filter: &DeleteAclsFilter) -> Result<Vec<(NamespaceNa
             None => {
                 let is_visible = match pattern.kind {
                     Kind::Topic => true,
+                    Kind::Exchange => false,
                     Kind::Cluster => namespace == cx.client.namespace,
                     Kind::Group | Kind::TransactionalId => namespace == cx.client.metadata_namespace,
                 };

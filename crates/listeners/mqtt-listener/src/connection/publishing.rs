@@ -317,7 +317,7 @@ impl Connection {
         }
         self.guess_tenant(&publish.topic);
         // Finding a route may create its topic.
-        if self.check_content(&publish).is_ok() && !self.rules.is_moving(&publish.topic, &self.shared.settings.scope) {
+        if self.check_content(&publish).is_ok() && !self.rules.is_moving(&publish.topic, &self.client.scope) {
             self.find_route(&publish.topic);
         }
         let (bytes, queue) = (publish.encoded_len(self.client.version), self.publishing.queue.get_or_insert_default());
@@ -334,7 +334,11 @@ impl Connection {
         // A subscriber's acknowledgement behind the packet may be what frees the topic.
         let may_wait = self.feeds.is_unused() && self.routed.is_none();
         let (shared, rules, links) = (&self.shared, &self.rules, &self.links);
-        let topic_of = |start: &[u8]| Some(shared.locate(rules, name_in_publish(start)?).ok()?.2);
+        let scope = &self.client.scope;
+        let topic_of = |start: &[u8]| {
+            let name = scope.name_in(&shared.settings.scope, name_in_publish(start)?);
+            shared.locate(rules, &name).ok().map(|(_, _, topic)| topic)
+        };
         ready!(self.transport.poll_frame_tenant(cx, |start| Some(links.if_permitted(topic_of(start)?))));
         self.transport.poll_frame_topic(cx, |start| links.until_admitted(topic_of(start).filter(|_| may_wait)?, 0))
     }
@@ -344,7 +348,7 @@ impl Connection {
     fn guess_tenant(&mut self, name: &str) {
         if !self.transport.has_tenant()
             && !self.shared.broker.is_authorization_enabled()
-            && let Some((scope, _)) = self.shared.settings.scope.split(name)
+            && let Some((scope, _)) = self.client.scope.split(name)
         {
             self.transport.set_tenant(scope.namespace.tenant());
         }
@@ -407,7 +411,7 @@ impl Connection {
         }
         publishing.pending_bytes += bytes;
         let name = std::mem::take(&mut publish.topic);
-        let (route, mapped) = route_of(&self.rules, &self.shared.settings.scope, &name);
+        let (route, mapped) = route_of(&self.rules, &self.client.scope, &name);
         let route = publishing.routes.get_mut(route).expect("a prepared message has a route");
         (route.idle_ticks, route.uses) = (0, route.uses.saturating_add(1));
         let mut message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
@@ -493,7 +497,7 @@ impl Connection {
     /// Drives the routing, retaining and appending of messages, and returns whether one of them has ended.
     pub(super) fn poll_publishing(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
         let publishing = &mut self.publishing;
-        let mut has_news = publishing.poll_routes(&self.rules, &self.shared.settings.scope, cx);
+        let mut has_news = publishing.poll_routes(&self.rules, &self.client.scope, cx);
         if publishing.retaining.is_none() && !publishing.to_retain.is_empty() {
             let (numbers, shared) = (std::mem::take(&mut publishing.to_retain), Arc::clone(&self.shared));
             let copy = |number: &u64| {
@@ -538,7 +542,7 @@ impl Connection {
         if publish.qos != QoS::ExactlyOnce {
             return Ok(());
         }
-        let route = || &self.publishing.routes[route_of(&self.rules, &self.shared.settings.scope, &publish.topic).0];
+        let route = || &self.publishing.routes[route_of(&self.rules, &self.client.scope, &publish.topic).0];
         let tenant = || route().destination.scope.namespace.tenant();
         let needs_tenant = session.is_persistent() || session.exceeds_flights(publish.id);
         let has_place = !needs_tenant || session.tenant().is_some() || session.join(tenant());
@@ -569,9 +573,10 @@ impl Connection {
         if is_reserved(&publish.topic) {
             return Err(Failure { reason: Reason::NOT_AUTHORIZED, why: RESERVED.to_owned() });
         }
-        let (rights, scope) = (&self.client.rights, &self.shared.settings.scope);
+        let (rights, scope) = (&self.client.rights, &self.client.scope);
         let reply = publish.properties.text(Id::ResponseTopic);
         if !rights.may_write(&publish.topic, scope) || reply.is_some_and(|name| !rights.may_use(name, scope)) {
+            crate::refusal::audit_acl_refusal(&self.client.principal.caller, "write", &publish.topic);
             let why = "the ACL does not allow the topic or the response topic".to_owned();
             return Err(Failure { reason: Reason::NOT_AUTHORIZED, why });
         }
@@ -583,7 +588,7 @@ impl Connection {
         self.check_content(publish)?;
         if session.has_overdue_wills()
             || !self.publishing.is_drained(session)
-            || self.rules.is_moving(&publish.topic, &self.shared.settings.scope)
+            || self.rules.is_moving(&publish.topic, &self.client.scope)
         {
             return Poll::Pending;
         }
@@ -596,8 +601,9 @@ impl Connection {
             }
             (Some(name), _) => {
                 let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), name.to_owned());
+                let full_name = self.client.scope.name_in(&shared.settings.scope, &name).into_owned();
                 self.run(async move {
-                    let verdict = authorize_reply(&shared, &session, &name).await;
+                    let verdict = authorize_reply(&shared, &session, &full_name).await;
                     Done::ReplyChecked(name, verdict)
                 });
                 return Poll::Pending;
@@ -608,7 +614,7 @@ impl Connection {
 
     /// Returns whether a name has a route. Otherwise it is being found, and the caller must queue its message.
     fn find_route(&mut self, name: &str) -> bool {
-        let (rules, scope, publishing) = (&self.rules, &self.shared.settings.scope, &mut self.publishing);
+        let (rules, scope, publishing) = (&self.rules, &self.client.scope, &mut self.publishing);
         let (name, _) = route_of(rules, scope, name);
         if publishing.has_route(name) {
             return true;
@@ -624,8 +630,9 @@ impl Connection {
         }
         let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), name.to_owned());
         let rules = rules.clone();
+        let full_name = self.client.scope.name_in(&shared.settings.scope, &name).into_owned();
         queue.lookups.push(Box::pin(async move {
-            let found = Destination::find(&shared, &rules, &session, &name).await;
+            let found = Destination::find(&shared, &rules, &session, &full_name).await;
             (name, found)
         }));
         false

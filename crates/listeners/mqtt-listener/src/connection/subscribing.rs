@@ -14,7 +14,7 @@ use super::{Connection, Done, Request};
 use crate::acl::Readable;
 use crate::calls::KeepStep;
 use crate::listener::Shared;
-use crate::names::{Filter, Subscription};
+use crate::names::{Filter, Scope, Subscription};
 use crate::records::{Actor, SessionKey};
 use crate::refusal::{filter_reason_of, is_transient};
 use crate::router::{self, Audience, Backlog, Grants, Lease};
@@ -94,16 +94,22 @@ impl Connection {
         let (actor, is_routed, is_stored) = (session.actor(), session.is_routed(), session.is_persistent());
         let own_topics = (may_reroute && is_stored).then(|| session.wildcard_topics());
         let has_incidental = is_stored && !is_routed && session.routable().any(|one| one.filter.begins_with_wildcard());
+        let scopes = Vec::from_iter(packet.filters.iter().map(|(text, _)| self.scope_of_filter(session, text)));
         self.run(async move {
             let mut watched = Vec::new();
-            if may_reroute && Box::pin(needs_router(&shared, &actor.key, &packet, own_topics, &mut watched)).await {
+            if may_reroute
+                && Box::pin(needs_router(&shared, &actor.key, &packet, &scopes, own_topics, &mut watched)).await
+            {
                 return Done::NeedsRouter(Box::new(packet));
             }
             let Subscribe { id, filters, .. } = packet;
             let mut prepared = Vec::with_capacity(filters.len());
-            for (text, mut options) in filters {
-                prepared.push(match Filter::parse(text, &shared.settings.scope) {
-                    Ok(filter) if !is_allowed(&filter) => Err(Reason::NOT_AUTHORIZED),
+            for ((text, mut options), scope) in filters.into_iter().zip(&scopes) {
+                prepared.push(match Filter::parse(text, scope) {
+                    Ok(filter) if !is_allowed(&filter) => {
+                        crate::refusal::audit_acl_refusal(&caller, "read", filter.text());
+                        Err(Reason::NOT_AUTHORIZED)
+                    }
                     Ok(filter) => {
                         options.no_local |= is_bridge && filter.group.is_none();
                         options.retain_as_published |= is_bridge;
@@ -129,6 +135,12 @@ impl Connection {
             }
             Done::Prepared { id, start, filters: prepared }
         });
+    }
+
+    /// A filter from before the role got its home stays where its messages wait, until the client unsubscribes.
+    fn scope_of_filter(&self, session: &Session, text: &str) -> Scope {
+        let earlier = session.subscription(text).filter(|_| self.client.scope != self.shared.settings.scope);
+        earlier.map_or(&self.client.scope, |earlier| &earlier.filter.scope).clone()
     }
 
     pub(super) fn on_prepared(
@@ -320,11 +332,12 @@ async fn needs_router(
     shared: &Shared,
     key: &SessionKey,
     packet: &Subscribe,
+    scopes: &[Scope],
     mut own_topics: Option<usize>,
     watched: &mut Vec<Arc<Watched>>,
 ) -> bool {
-    for (text, _) in &packet.filters {
-        let Some(filter) = Filter::parse(text.clone(), &shared.settings.scope).ok().filter(Filter::is_routable) else {
+    for ((text, _), scope) in packet.filters.iter().zip(scopes) {
+        let Some(filter) = Filter::parse(text.clone(), scope).ok().filter(Filter::is_routable) else {
             continue;
         };
         if shared.rules().maps(&filter) || own_topics.is_some() && shared.limits_backlog(key, &filter) {

@@ -98,11 +98,12 @@ impl Connection {
 
     pub(super) fn topics_of_namespace(
         &mut self,
-        request: proto::CommandGetTopicsOfNamespace,
+        mut request: proto::CommandGetTopicsOfNamespace,
         permission: Permission,
     ) -> Result<(), CloseReason> {
         use proto::command_get_topics_of_namespace::Mode;
         let request_id = request.request_id;
+        let home = self.home.resolve_list(&mut request.namespace, request.topics_pattern.as_mut());
         let mode = match request.mode() {
             Mode::Persistent => TopicsMode::Persistent,
             Mode::NonPersistent => TopicsMode::NonPersistent,
@@ -133,7 +134,7 @@ impl Connection {
                 };
                 shared.background_pool.run(&tenant, list).await
             };
-            let result = listed.await;
+            let result = listed.await.map(|topics| home.show(topics));
             drop(permit);
             let known_hash = request.topics_hash.as_deref();
             replies::topics(request_id, known_hash, is_filtered, result)
@@ -157,12 +158,15 @@ impl Connection {
         self.may_evaluate(pattern)
     }
 
-    pub(super) fn watch_topic_list(&mut self, request: proto::CommandWatchTopicList) -> Result<(), CloseReason> {
+    pub(super) fn watch_topic_list(&mut self, mut request: proto::CommandWatchTopicList) -> Result<(), CloseReason> {
         let proto::CommandWatchTopicList { request_id, watcher_id, .. } = request;
+        // The limit on its length is for the pattern that the client has written.
+        let may_watch = self.may_watch(&request.topics_pattern);
+        let home = self.home.resolve_list(&mut request.namespace, Some(&mut request.topics_pattern));
         let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
             return Err(CloseReason::BadNamespace(request.namespace));
         };
-        let refusal = match self.may_watch(&request.topics_pattern) {
+        let refusal = match may_watch {
             Err(reason) => Some((ServerError::NotAllowedError, reason)),
             // The client reconciles its list. The new watcher replaces the old one.
             Ok(()) if self.watchers.contains_key(&(Watched::TopicList, watcher_id)) => None,
@@ -191,7 +195,7 @@ impl Connection {
                 Ok((shared.background_pool.run(&tenant, watch).await?, grant))
             };
             let result = watching.await;
-            WatcherEvent::Listed { watcher_id, request_id, known_hash: request.topics_hash, result }
+            WatcherEvent::Listed { watcher_id, home, request_id, known_hash: request.topics_hash, result }
         });
         Ok(())
     }
@@ -214,25 +218,32 @@ impl Connection {
 
     /// Handles the event from a watcher's step and starts the next step.
     pub(in super::super) fn on_watcher_event(&mut self, event: WatcherEvent, cancelled: oneshot::Receiver<()>) {
-        let (watcher_id, watcher, grant) = match event {
-            WatcherEvent::Listed { watcher_id, request_id, known_hash, result: Ok((watcher, grant)) } => {
-                let topics = watcher.topics().map(str::to_owned).collect();
+        let (watcher_id, home, watcher, grant) = match event {
+            WatcherEvent::Listed { watcher_id, home, request_id, known_hash, result: Ok((watcher, grant)) } => {
+                let topics = home.show(watcher.topics().map(str::to_owned).collect());
                 self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
-                (watcher_id, watcher, grant)
+                (watcher_id, home, watcher, grant)
             }
             WatcherEvent::Listed { watcher_id, request_id, result: Err(error), .. } => {
                 self.watchers.remove(&(Watched::TopicList, watcher_id));
                 return self.answer(replies::refused(request_id, error));
             }
-            WatcherEvent::Changed { watcher_id, watcher, grant, change } => {
+            WatcherEvent::Changed { watcher_id, home, watcher, grant, mut change } => {
                 self.shared.topic_list_history.record_list(
                     &self.list_requester(),
                     watcher.namespace(),
                     false,
                     unix_ms(),
                 );
-                self.answer(replies::topics_changed(watcher_id, change, &watcher.topics().collect::<Vec<_>>()));
-                (watcher_id, watcher, grant)
+                change.new = home.show(change.new);
+                change.deleted = home.show(change.deleted);
+                let renamed = home.0.is_some().then(|| home.show(watcher.topics().map(str::to_owned).collect()));
+                let topics: Vec<&str> = match &renamed {
+                    Some(renamed) => renamed.iter().map(String::as_str).collect(),
+                    None => watcher.topics().collect(),
+                };
+                self.answer(replies::topics_changed(watcher_id, change, &topics));
+                (watcher_id, home, watcher, grant)
             }
             // The protocol cannot tell a client that its watcher has ended, so the updates just stop.
             WatcherEvent::Revoked { watcher_id } => {
@@ -254,7 +265,7 @@ impl Connection {
                 changed = watcher.changed() => changed,
             };
             match changed {
-                Ok(change) => WatcherEvent::Changed { watcher_id, watcher, grant, change },
+                Ok(change) => WatcherEvent::Changed { watcher_id, home, watcher, grant, change },
                 Err(end) => WatcherEvent::Ended(end),
             }
         });

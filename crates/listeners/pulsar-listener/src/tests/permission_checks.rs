@@ -28,8 +28,10 @@ fn commands() -> impl Iterator<Item = (Type, Permission)> {
 /// Runs `test` with authorization enabled. Tenant `t` is administered by `admin` and tenant `o` by `other-admin`. In
 /// `t/n`, the role `producer` may produce and the role `consumer` may consume. `consumer` may also use transactions.
 fn with_authorization(test: impl AsyncFnOnce(Fixture)) {
-    let authorization =
-        Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards: false };
+    let authorization = Authorization {
+        super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]),
+        ..Authorization::default()
+    };
     let transactions = Some(broker::TransactionsConfig { max_active: None });
     let config = BrokerConfig { authorization: Some(authorization), transactions, ..BrokerConfig::default() };
     let proxies =

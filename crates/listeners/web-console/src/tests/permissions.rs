@@ -9,7 +9,7 @@ use crate::{Console, Settings};
 
 #[test]
 fn every_route_is_allowed_only_with_its_permission_and_a_role_can_ask_which() {
-    let authorization = Authorization { super_users: ["root".to_owned()].into(), wildcards: false };
+    let authorization = Authorization { super_users: ["root".to_owned()].into(), ..Authorization::default() };
     let config = BrokerConfig { authorization: Some(authorization), ..BrokerConfig::default() };
     with_brokers::<1>(config, Default::default(), Settings::default(), async |[fixture]| {
         let grant = r#"POST /admin/v2/namespaces/public/default/permissions/consumer ["consume"]"#;

@@ -33,7 +33,11 @@ impl Stored {
 }
 
 fn settings(wildcards: bool) -> Authorization {
-    Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards }
+    Authorization {
+        super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]),
+        wildcards,
+        ..Authorization::default()
+    }
 }
 
 fn caller(who: &str) -> Caller {
@@ -58,6 +62,7 @@ fn decide(
         is_system_topic: topic.local_name().starts_with("__"),
         topic: Some(&topic),
         subscription: Some(subscription).filter(|name| !name.is_empty()),
+        exchange: None,
     };
     settings(wildcards).decide(&caller(who), permission, facts)
 }
