@@ -153,12 +153,13 @@ impl RemoteBookie {
             *probed = Some(Instant::now());
             let (source, health, config) = (self.source.clone(), self.health.clone(), self.config.clone());
             // The task ends by itself, at the latest after the timeout.
-            let probe = tokio::time::timeout(config.connect_timeout, async move {
-                if Box::pin(connection::connect(&source, &config)).await.is_ok() {
+            runtime::spawn_on(&self.runtime, TaskKind::Job("probing a bookie"), async move {
+                // The timer is created here, because the caller's runtime may end before this one.
+                let connecting = Box::pin(connection::connect(&source, &config));
+                if matches!(tokio::time::timeout(config.connect_timeout, connecting).await, Ok(Ok(_))) {
                     health.set_unreachable(false);
                 }
             });
-            runtime::spawn_on(&self.runtime, TaskKind::Job("probing a bookie"), async { drop(probe.await) });
         }
         false
     }
