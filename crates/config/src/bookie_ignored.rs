@@ -15,7 +15,7 @@ pub enum IgnoredKey {
 
 pub(crate) const NOT_FOR_BOOKIES: &str = "the key applies to brokers or clients, not to bookies";
 const JAVA: &str = "the key tunes the JVM, its buffers or Netty, which Hulse does not use";
-const JOURNAL: &str = "the bookie's log commits all pending writes at once and has no delays, journal files or buffers to tune; every add is durable before it is acknowledged";
+const JOURNAL: &str = "the bookie's log commits all pending writes at once and has no journal files or buffers to tune; every add is durable before it is acknowledged";
 const ALWAYS_DURABLE: &str =
     "no key turns the fsync off; remove it, and give topics that may be confirmed from memory the policy `writeCache`";
 const ENTRY_LOG: &str = "entries are stored once, in the segments of the bookie's log, so there are no entry log files, index files or caches for them to tune";

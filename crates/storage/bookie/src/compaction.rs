@@ -15,6 +15,9 @@
 //! 4. The log thread switches reads to the new segment, ledger by ledger (`switch.rs`).
 //! 5. It then records the new segment and frees the old ones in one commit (`state_machine/segments.rs`).
 //!
+//! Sorting may move only some ledgers out of a source, which then stays. After a restart their entries in it count as
+//! older copies, which no merge copies again.
+//!
 //! An interrupted merge leaves either an unfinished file, which the next start removes, or both copies, of which the
 //! older is freed.
 //!
@@ -456,7 +459,8 @@ impl Compactor {
         let class = if is_sorting && pressure == 0.0 { IoClass::Sorting } else { IoClass::Compaction };
         let may_slice = is_sorting || want == Selection::Log;
         self.shared.compaction.set_merging(true);
-        self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen, class, may_slice)));
+        let chosen = chosen.into_iter().map(|id| (id, self.sorting.take_part(id).filter(|_| is_sorting))).collect();
+        self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), chosen, class, may_slice)));
         true
     }
 
@@ -496,6 +500,7 @@ impl Compactor {
         let mut candidates = self.candidates();
         match (want, &self.run) {
             (Selection::Below(_), Some(run)) => candidates.retain(|candidate| candidate.id < run.end),
+            (Selection::These(_), _) => candidates.iter_mut().for_each(|one| self.sorting.reduce_to_part(one)),
             // A segment on the log's own disk would only take space from the sorted tier's.
             (Selection::Gainful(_), _) if self.shared.has_separate_tiers() => {
                 candidates.retain(|candidate| candidate.tier == Tier::Sorted);

@@ -3,6 +3,7 @@
 //! directory of segments.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::compaction::CompactionConfig;
 use crate::corruption::Trail;
@@ -30,6 +31,8 @@ pub struct BookieConfig {
     pub allow_inline_commits: bool,
     /// Whether new segments are filled with zeros ahead of the commits while the load is low, if that pays.
     pub prefill: bool,
+    /// How long a fast stream of tiny requests may wait to share a block. More than a millisecond is never used.
+    pub max_group_wait: Duration,
     /// Bytes of recent commits kept in memory for tailing reads, as long as such reads occur.
     pub recent_bytes: usize,
     /// Bytes of index tables of sealed segments kept in memory for reads of old entries.
@@ -73,6 +76,7 @@ impl Default for BookieConfig {
             queue_requests: 100_000,
             allow_inline_commits: true,
             prefill: true,
+            max_group_wait: Duration::from_millis(1),
             recent_bytes: 8 << 20,
             index_cache_bytes: 8 << 20,
             summary_bytes: 8 << 20,

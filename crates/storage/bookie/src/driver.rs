@@ -1,6 +1,7 @@
 //! The driver of the log's state machine (`BookieStateMachine`) and of the compactor: their two threads, and a bounded
 //! queue in front of the state machine. To *post* a request is to put it into that queue.
 
+mod gathering;
 mod load;
 mod log;
 mod pace;

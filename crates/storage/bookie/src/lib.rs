@@ -38,7 +38,8 @@
 //! - The on-disk format: `format.rs`; this needs a new format version.
 //! - Master keys, fences and the content of a commit: `state_machine/plan.rs`.
 //! - Which thread writes a group commit: `driver/log.rs`; `commit_stats.rs` measures its latency.
-//! - How long a group commit is: `commit_limit.rs`. Its buffers: `pieces.rs`. When it waits: `driver/pace.rs`.
+//! - How long a group commit is: `commit_limit.rs`. Its buffers: `pieces.rs`. When it waits: `driver/pace.rs`,
+//!   `driver/gathering.rs`.
 //! - Which adds are answered from memory first: `driver/write_cache.rs`.
 //! - Whether segments are filled with zeros: `prefill.rs`.
 //! - Who gets the disk's time: `scheduler.rs`; the reasons are in `docs/decisions/disk-scheduler.md`.
@@ -53,7 +54,7 @@
 //!   `segment_list.rs`, `overlap.rs`.
 //! - How much of the sealed segments' indexes stays in memory: `summaries.rs`, `run_pages.rs`.
 //! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
-//!   written).
+//!   written). When readers share one read through the page cache: `shared_spans.rs`.
 //! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
 //! - Which live segments are sorted: `compaction/sorting.rs`.
 //! - How much disk space stays free: `space.rs`. When dead bytes cannot wait: `compaction/pressure.rs`.
@@ -98,6 +99,7 @@ mod scrub;
 mod sealed_runs;
 mod segment_file;
 mod segment_list;
+mod shared_spans;
 mod sorted;
 mod space;
 mod span_cache;

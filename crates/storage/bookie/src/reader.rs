@@ -5,6 +5,8 @@
 //! file. The lookup returns a [`SegmentHandle`], so a deletion or a merge during the read does not affect it. Segments
 //! that compaction wrote form the *sorted tier*.
 
+mod sharing;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::scan::{Scanned, scan};
 use crate::scheduler::{Account, Gate, ScheduledFile};
 use crate::sealed_runs::SealedRuns;
 use crate::segment_file::{OpenFiles, SegmentHandle};
+use crate::shared_spans::SharedSpans;
 use crate::space::Headroom;
 use crate::span_cache::SpanCache;
 use crate::state::{Candidate, SharedTable, Tier};
@@ -68,6 +71,7 @@ pub(crate) struct Shared {
     pub(crate) run_pages: Mutex<Cache<(), SealedRuns>>,
     pub(crate) read_ahead: ReadAhead,
     span_cache: SpanCache,
+    spans: Mutex<SharedSpans>,
 }
 
 /// See [`Storage::watch_damaged_entries`](crate::Storage::watch_damaged_entries).
@@ -406,7 +410,10 @@ impl BookieReader {
                     entries.push(bytes.clone());
                     continue;
                 }
-                EntrySource::OnDisk(segment, location) => (*current.insert(segment), *location),
+                EntrySource::OnDisk(segment, location) => {
+                    self.state_demand(ledger, segment, *location, &rest[1..]);
+                    (*current.insert(segment), *location)
+                }
                 EntrySource::Beside(location) => (current.expect("it follows an entry with a handle"), *location),
             };
             match self.read_from_disk(ledger, next, segment, location, &coalesced_locations(rest)) {
@@ -443,7 +450,9 @@ impl BookieReader {
         let read = || {
             Counters::add(&self.shared.counters.reads_from_disk, 1);
             let from = u64::from(start.offset);
-            if end - from < direct_bytes {
+            let is_short = end - from < direct_bytes;
+            let is_shared = (is_short || is_sparse) && self.share_span(segment, from);
+            if is_short || is_shared {
                 self.read_buffered(segment, from, end)
             } else {
                 self.read_directly(segment, from, end)
@@ -542,7 +551,7 @@ impl BookieReader {
     }
 
     /// Returns the run's table, or the page of it that holds the entry if the run does.
-    fn table(
+    pub(crate) fn table(
         &self,
         ledger: LedgerId,
         entry: EntryId,
@@ -613,6 +622,7 @@ impl Shared {
             schedulers: [of_log.clone(), if config.compaction.sort_immediately { Arc::default() } else { of_log }],
             read_ahead: ReadAhead::new(config.read_ahead_bytes / 2),
             span_cache: SpanCache::new(config.read_ahead_bytes / 2),
+            spans: Mutex::default(),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
             run_pages: Mutex::new(Cache::new(config.half_of_summary_bytes())),
             config,

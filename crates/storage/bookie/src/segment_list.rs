@@ -45,6 +45,12 @@ impl SegmentList {
         self.0.last().map(|chunk| SegmentId(chunk.last()))
     }
 
+    pub(crate) fn contains(&self, SegmentId(id): SegmentId) -> bool {
+        let has =
+            |chunk: &Chunk| (chunk.first..=chunk.last()).contains(&id) && (chunk.bits >> (id - chunk.first)) & 1 == 1;
+        self.0.iter().rev().any(has)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = SegmentId> {
         self.0.iter().flat_map(|chunk| chunk.ids())
     }
@@ -95,6 +101,9 @@ mod tests {
             let expected: Vec<SegmentId> = (0..seed).map(next).collect();
             let list: SegmentList = expected.iter().copied().collect();
             assert_eq!(list.iter().collect::<Vec<_>>(), expected, "seed {seed}");
+            for id in (0..400).chain(u64::MAX - 400..=u64::MAX).map(SegmentId) {
+                assert_eq!(list.contains(id), expected.contains(&id), "seed {seed}");
+            }
             assert_eq!((list.len(), list.last()), (expected.len(), expected.last().copied()), "seed {seed}");
             assert!(
                 (0..expected.len() + 2).all(|index| list.get(index) == expected.get(index).copied()),

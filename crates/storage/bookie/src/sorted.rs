@@ -17,7 +17,7 @@
 //! | 48 | 8 | length of the file |
 //! | 56 | 4 | number of ranges |
 //! | 60 | 4 | number of commits |
-//! | 64 | 16 each | ranges of the generations of its source segments: first, last |
+//! | 64 | 16 each | ranges of the generations of the segments that it replaces: first, last |
 
 use disk::BLOCK;
 
@@ -41,7 +41,7 @@ pub(crate) struct SortedHeader {
     pub(crate) file_bytes: u64,
     /// The number of commits, which is also the sequence number of the last one. Below 2^32.
     pub(crate) commits: u64,
-    /// The segments that this one was merged from, sorted.
+    /// The segments that this one replaces, sorted. A source of which only some ledgers have moved is not among them.
     pub(crate) sources: Vec<SegmentId>,
 }
 

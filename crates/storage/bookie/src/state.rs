@@ -462,7 +462,8 @@ impl LogState {
         before: Option<EntryRun>,
     ) {
         let Some(ledger) = self.ledgers.get_mut(&id).filter(|ledger| !ledger.deleted) else { return };
-        let (moved, mut kept): (Vec<_>, Vec<_>) = ledger.segments.iter().partition(|one| sources.contains_key(one));
+        let moves = |one: &SegmentId| sources.get(one).is_some_and(|source| source.moves(id));
+        let (moved, mut kept): (Vec<_>, Vec<_>) = ledger.segments.iter().partition(moves);
         // The ledger was deleted and revived during the merge. A restart would apply its tombstone to the merged entries.
         if moved.is_empty() {
             return;
@@ -489,13 +490,14 @@ impl LogState {
     /// has replaced `sources`.
     pub(crate) fn segment_before(
         &self,
-        ledger: &Ledger,
+        id: LedgerId,
         age: (SegmentId, SegmentId),
         sources: &MergeSources,
     ) -> Option<&Segment> {
+        let ledger = self.ledgers.get(&id)?;
         let at = |index| self.segments.get(&ledger.segments.get(index)?);
         let older = bisect(ledger.segments.len(), 0, |index| at(index).is_some_and(|one| one.by_age() >= age));
-        (0..older).rev().filter_map(at).find(|one| !sources.contains_key(&one.stamp.generation))
+        (0..older).rev().filter_map(at).find(|one| sources.get(&one.file.id()).is_none_or(|source| !source.moves(id)))
     }
 
     /// Returns the ledger's segments whose [ages](Segment::by_age) are in this range, oldest first.

@@ -36,7 +36,7 @@ mod changes;
 mod plan;
 mod segments;
 
-pub(crate) use self::changes::{Change, Changes, MergeSources, StateLock};
+pub(crate) use self::changes::{Change, Changes, MergeSource, MergeSources, StateLock};
 pub(crate) use self::plan::Step;
 use self::plan::{CommitPlan, Record, answer};
 
@@ -114,6 +114,9 @@ impl Priority {
 }
 
 impl Request {
+    /// What a queued request counts besides its content.
+    pub(crate) const OVERHEAD_BYTES: usize = 256;
+
     pub(crate) fn ledger(&self) -> LedgerId {
         match self {
             Request::Add { op, .. } => op.ledger,
@@ -157,9 +160,9 @@ impl Request {
     /// The bytes that the request counts for in a queue.
     pub(crate) fn queue_bytes(&self) -> usize {
         match self {
-            Request::Add { op, .. } => 256 + op.bytes.len(),
-            Request::WriteLac { blob, .. } => 256 + blob.len(),
-            Request::Fence { .. } | Request::Delete { .. } | Request::Force { .. } => 256,
+            Request::Add { op, .. } => Self::OVERHEAD_BYTES + op.bytes.len(),
+            Request::WriteLac { blob, .. } => Self::OVERHEAD_BYTES + blob.len(),
+            Request::Fence { .. } | Request::Delete { .. } | Request::Force { .. } => Self::OVERHEAD_BYTES,
         }
     }
 

@@ -22,7 +22,7 @@ use crate::index::SealedRun;
 use crate::run_pages::{RunPage, RunRef};
 use crate::scrub::read_aligned;
 use crate::segment_file::{FileOwner, SegmentHandle};
-use crate::state::{Candidate, CompactionRole, Index, LogState};
+use crate::state::{Candidate, CompactionRole, Index, LogState, Tier};
 use crate::state_machine::Change;
 use crate::{BookieConfig, BookieReader};
 
@@ -178,14 +178,37 @@ impl BookieReader {
         }
     }
 
-    /// Like [`Self::run_sizes`], without the ledgers that are deleted.
+    /// Like [`Self::run_sizes`], without the ledgers that are deleted or have moved.
     pub(crate) fn live_run_sizes(&self, segment: &SegmentHandle) -> io::Result<Vec<(LedgerId, u64)>> {
         let mut live = Vec::new();
         for runs in self.run_sizes(segment)?.chunks(LEDGERS_PER_LOCK) {
             let state = self.shared.state.read();
-            live.extend(runs.iter().filter(|(id, _)| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted)));
+            live.extend(
+                runs.iter()
+                    .filter(|(id, _)| state.ledgers.get(id).is_some_and(|it| it.segments.contains(segment.id()))),
+            );
         }
         Ok(live)
+    }
+
+    /// Returns the run in the sorted tier from which the first entry of this run is read instead. A ledger that has moved
+    /// out of a log segment lists both after a restart. What cannot be read counts as no copy.
+    pub(crate) fn sorted_copy(
+        &self,
+        ledger: LedgerId,
+        segment: &SegmentHandle,
+        run: &SealedRun,
+    ) -> Option<(SegmentHandle, SealedRun)> {
+        let newer = |candidate| match candidate {
+            Candidate::InSealedRun(other, copy) if other.id() != segment.id() => Some((other, copy)),
+            Candidate::InSealedRun(..) | Candidate::At(..) | Candidate::InMemory(_) => None,
+        };
+        let newer = self.candidates(ledger, run.first).ok()?.into_iter().map_while(newer);
+        newer.filter(|(other, _)| other.tier == Tier::Sorted).find_map(|(other, copy)| {
+            let copy = self.load_run(ledger, &other, copy).ok()?.filter(|copy| copy.covers(run.first))?;
+            self.table(ledger, run.first, &other, &copy).ok()?.get(run.first)?;
+            Some((other, copy))
+        })
     }
 
     /// Corrects the live bytes of a segment in which runs have died while they were evicted.

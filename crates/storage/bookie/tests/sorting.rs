@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +12,8 @@ use bookie::{BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, Co
 use bookkeeper_proto::{AddOp, EntryId, LedgerId};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 use crate::common::{self, add_all, delete, plain_op};
 use crate::corruption::golden;
@@ -145,7 +148,6 @@ fn what_is_adjacent_consumed_or_soon_deleted_is_written_once() {
         (10, 6, 40 * KB, 0, false, false),
         (10, 250, KB, 0, true, false),
         (10, 250, KB, 10, false, false),
-        (20, 125, KB, 19, false, false),
         (10, 250, KB, 7, false, true),
     ] {
         let mut log = Log::new(config(1));
@@ -163,14 +165,135 @@ fn what_is_adjacent_consumed_or_soon_deleted_is_written_once() {
 }
 
 #[test]
-fn a_ledger_that_stays_is_sorted_when_the_consumed_ones_around_it_are_gone() {
+fn a_backlog_moves_without_the_consumed_ledgers_around_it() {
     let mut log = Log::new(config(1));
-    log.add(20, 0..125, KB, 19);
-    log.pass(600);
+    log.add(20, 0..140, KB, 19);
+    log.pass(60);
+    assert!((140_000..300_000).contains(&log.sorted_bytes()), "{}", log.sorted_bytes());
+    assert!(log.read(19, 140, KB).0 < 100.0);
+    let sorted_bytes = log.sorted_bytes();
     (0..19).for_each(|ledger| delete(&mut log.bookie, ledger).unwrap());
     log.pass(60);
-    assert!((100_000..200_000).contains(&log.sorted_bytes()), "{}", log.sorted_bytes());
-    assert!(log.read(19, 125, KB).0 < 300.0);
+    assert_eq!((log.bookie.reader().stats().segments, log.sorted_bytes()), (1, sorted_bytes));
+    log.after_crash(0).read(19, 140, KB);
+}
+
+/// The entries of each ledger in [`small_beside_large`], which fill two segments and most of a third.
+const MIXED: i64 = 140;
+
+/// Returns a log in which ledgers 0 and 1 have entries of 300 bytes between those of 20 KB of ledger 2.
+fn small_beside_large(config: BookieConfig) -> Log {
+    let mut log = Log::new(config);
+    let ops = (0..MIXED).flat_map(|entry| [(0, 300), (1, 300), (2, 20 * KB)].map(|(id, len)| plain_op(id, entry, len)));
+    for ops in Vec::from_iter(ops).chunks(30) {
+        assert!(add_all(&mut log.bookie, ops.to_vec()).iter().all(Result::is_ok));
+    }
+    log
+}
+
+#[test]
+fn small_entries_move_once_and_without_the_large_ones_beside_them() {
+    for summary_bytes in [0, 1 << 20] {
+        let mut log = small_beside_large(BookieConfig { summary_bytes, ..config(1) });
+        assert!(log.read(0, MIXED, 300).0 > 2000.0);
+        let live_bytes = log.bookie.reader().stats().live_bytes;
+        log.pass(100);
+        assert!((90_000..250_000).contains(&log.sorted_bytes()), "{}", log.sorted_bytes());
+        assert_eq!(log.bookie.reader().stats().live_bytes, live_bytes);
+        let sorted_bytes = log.bookie.reader().stats().sorted_bytes;
+        // A restart finds both copies.
+        let mut log = log.after_crash(0);
+        log.pass(600);
+        assert_eq!(log.sorted_bytes(), 0);
+        let (reads, _) = log.read(0, MIXED, 300);
+        assert!(reads <= 100.0 || summary_bytes == 0, "{reads}");
+        log.read(2, MIXED, 20 * KB);
+        delete(&mut log.bookie, 2).unwrap();
+        log.pass(4000);
+        let stats = log.bookie.reader().stats();
+        assert!(stats.segments == 1 && stats.sorted_bytes <= sorted_bytes, "{stats:?}");
+        (0..2).for_each(|ledger| _ = log.after_crash(0).read(ledger, MIXED, 300));
+    }
+}
+
+#[test]
+fn a_crash_at_any_write_while_some_ledgers_move_and_their_sources_die_loses_nothing() {
+    let written = small_beside_large(config(1));
+    for op in 0.. {
+        let mut log = written.after_crash(0);
+        log.disk.crash_at(log.disk.op_count() + op);
+        log.pass(60);
+        let has_others = log.disk.has_crashed();
+        let is_deleted = !has_others && [1, 2].iter().all(|ledger| delete(&mut log.bookie, *ledger).is_ok());
+        log.pass(60);
+        let mut recovered = log.after_crash(op);
+        for seconds in [0, 4000] {
+            recovered.pass(seconds);
+            recovered.read(0, MIXED, 300);
+            if has_others {
+                recovered.read(1, MIXED, 300);
+                recovered.read(2, MIXED, 20 * KB);
+            }
+            assert!(!is_deleted || common::read(&recovered.bookie, 1, 0).is_err(), "operation {op}");
+        }
+        assert!(recovered.read(0, MIXED, 300).0 <= 100.0, "operation {op}");
+        if !log.disk.has_crashed() {
+            assert!(op > 20 && log.bookie.reader().stats().segments == 1, "{op} operations prove little");
+            break;
+        }
+    }
+}
+
+#[test]
+fn the_last_version_of_an_entry_wins_among_moves_merges_deletions_and_crashes() {
+    let mut moves = 0;
+    for seed in 0..40 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let summary_bytes = (seed as usize % 2) << 20;
+        let mut log = Log::new(BookieConfig { segment_bytes: 128 << 10, summary_bytes, ..config(1) });
+        // Ledgers 0 and 1 are small, and an entry's length is its version. Each round has a large ledger of its own.
+        let mut lengths = BTreeMap::new();
+        for round in 2..14 {
+            let mut ops = Vec::new();
+            for entry in 0..40 {
+                ops.push(plain_op(round, entry, 2500));
+                if entry == 0 || round % 3 != 2 {
+                    let small = (rng.random_range(0..2), rng.random_range(0..200));
+                    lengths.insert(small, round as usize);
+                    ops.push(plain_op(small.0, small.1, round as usize));
+                }
+            }
+            assert!(add_all(&mut log.bookie, ops).iter().all(Result::is_ok));
+            if rng.random_bool(0.4) {
+                let before = log.sorted_bytes();
+                log.pass(60);
+                moves += u32::from((1..60_000).contains(&(log.sorted_bytes() - before)));
+            }
+            if rng.random_bool(0.5) {
+                (2..=round).filter(|_| rng.random_bool(0.5)).for_each(|id| _ = delete(&mut log.bookie, id));
+                log.bookie.reader().compact(CompactionKind::Major);
+            }
+            if rng.random_bool(0.3) {
+                log.disk.crash_at(log.disk.op_count() + rng.random_range(0..20));
+                log.pass(60);
+                log = log.after_crash(seed);
+            }
+            for (&(ledger, entry), len) in &lengths {
+                let found = common::read(&log.bookie, ledger, entry).unwrap();
+                assert!(found == plain_op(ledger, entry, *len).bytes.to_bytes(), "seed {seed}, round {round}");
+            }
+        }
+    }
+    assert!(moves > 40, "{moves}");
+}
+
+#[test]
+fn readers_that_together_want_enough_read_each_span_once() {
+    let mut log = Log::new(config(8));
+    log.add(100, 0..60, KB, 0);
+    // This disk has no page cache, so each reader's own reads count too.
+    let bytes = Vec::from_iter((0..8).map(|ledger| log.read(ledger, 60, KB).1 as u64 / 10 * 10));
+    assert_eq!(bytes, [0, 0, 0, 100, 0, 0, 0, 0]);
 }
 
 #[test]

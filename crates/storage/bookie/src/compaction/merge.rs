@@ -30,7 +30,7 @@ use crate::run_pages::{RunRef, SealedIndex};
 use crate::segment_file::{FileOwner, SegmentHandle};
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
 use crate::state::{CompactionRole, Index, Segment, Tier, Totals};
-use crate::state_machine::{Change, MergeSources};
+use crate::state_machine::{Change, MergeSource, MergeSources};
 use crate::summaries::LoadError;
 
 /// Records with a gap of up to this many bytes between them are read together.
@@ -53,12 +53,15 @@ pub(super) enum MergeError {
     RenameUncertain { file: String, source: io::Error },
 }
 
+/// A segment to merge, with its [`MergeSource::only`].
+pub(super) type Chosen = (SegmentId, Option<Arc<[LedgerId]>>);
+
 /// The result of a merge.
 pub(super) struct Merged {
     /// The new sorted segment, or `None` if no entry was live any more.
     pub(super) segment: Option<Segment>,
     pub(super) sources: MergeSources,
-    /// All ledgers that had entries in the sources, sorted.
+    /// All ledgers that move out of the sources, sorted.
     pub(super) ledgers: Vec<LedgerId>,
     /// The number of entries in the new segment.
     pub(super) entries: u64,
@@ -75,7 +78,7 @@ pub(super) struct Merge {
     unfinished: PathBuf,
     /// The source segments, oldest first.
     sources: Vec<Source>,
-    /// All ledgers with entries in the sources, sorted.
+    /// All ledgers that move out of the sources, sorted.
     ledgers: Vec<LedgerId>,
     /// Whether the output may have several slices.
     may_slice: bool,
@@ -107,7 +110,7 @@ enum Stage {
 
 /// A segment that is being merged.
 struct Source {
-    handle: SegmentHandle,
+    moved: MergeSource,
     /// The key that orders segments from oldest to newest content; see `Segment::by_age`.
     age: (SegmentId, SegmentId),
     /// No record in the segment was first written before this log segment.
@@ -182,9 +185,9 @@ type RunIn<S> = ((SegmentId, SegmentId), SegmentHandle, Option<Run<S>>);
 
 impl Merge {
     /// Takes handles of the chosen segments. Those that have died since they were chosen need no merge.
-    pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId], class: IoClass, may_slice: bool) -> Merge {
-        let source = |segment: &Segment| Source {
-            handle: segment.file.handle(),
+    pub(super) fn begin(shared: Arc<Shared>, chosen: Vec<Chosen>, class: IoClass, may_slice: bool) -> Merge {
+        let source = |(segment, only): (&Segment, _)| Source {
+            moved: MergeSource { handle: segment.file.handle(), only },
             age: segment.by_age(),
             oldest: segment.oldest,
             file: None,
@@ -193,10 +196,10 @@ impl Merge {
             totals: segment.totals,
         };
         let state = shared.state.read();
-        let chosen = chosen.iter().filter_map(|id| state.segments.get(id));
-        let mut sources: Vec<Source> = chosen.filter(|segment| !segment.live.is_dead()).map(source).collect();
+        let chosen = chosen.into_iter().filter_map(|(id, only)| Some((state.segments.get(&id)?, only)));
+        let mut sources: Vec<Source> = chosen.filter(|(segment, _)| !segment.live.is_dead()).map(source).collect();
         drop(state);
-        let log = sources.first().map_or(0, |source| source.handle.stamp.log);
+        let log = sources.first().map_or(0, |source| source.moved.handle.stamp.log);
         sources.sort_by_key(|source| source.age);
         let id = shared.allocate_id();
         let unfinished = shared.tier(Tier::Sorted).1.join(unfinished_name(id));
@@ -277,16 +280,17 @@ impl Merge {
     }
 
     fn handles(&self) -> MergeSources {
-        Arc::new(self.sources.iter().map(|source| (source.handle.id(), source.handle.clone())).collect())
+        Arc::new(self.sources.iter().map(|source| (source.moved.handle.id(), source.moved.clone())).collect())
     }
 
     fn open(&mut self) -> Result<(), MergeError> {
         for source in &mut self.sources {
-            let opened = self.reader.own_file(&source.handle);
+            let opened = self.reader.own_file(&source.moved.handle);
             source.file = Some(opened.map_err(|error| source.failed(0, error))?);
-            let runs = self.reader.run_sizes(&source.handle).map_err(|error| source.failed(0, error))?;
+            let runs = self.reader.run_sizes(&source.moved.handle).map_err(|error| source.failed(0, error))?;
             source.check_intact(&self.shared)?;
-            self.ledgers.extend(runs.into_iter().map(|(ledger, _)| ledger));
+            self.ledgers
+                .extend(runs.into_iter().map(|(ledger, _)| ledger).filter(|ledger| source.moved.moves(*ledger)));
             // The stable sort merges the two sorted parts in one pass.
             self.ledgers.sort();
             self.ledgers.dedup();
@@ -302,7 +306,8 @@ impl Merge {
     fn slice(&mut self) -> Result<(), MergeError> {
         let (mut ledger_bytes, mut file_bytes, mut memory_bytes) = (BTreeMap::<LedgerId, u64>::new(), 0, 0);
         for source in &mut self.sources {
-            let runs = self.reader.live_run_sizes(&source.handle).map_err(|error| source.failed(0, error))?;
+            let mut runs = self.reader.live_run_sizes(&source.moved.handle).map_err(|error| source.failed(0, error))?;
+            runs.retain(|(ledger, _)| source.moved.moves(*ledger));
             let live_bytes: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
             runs.into_iter().for_each(|(ledger, bytes)| *ledger_bytes.entry(ledger).or_default() += bytes);
             let live_entries = source.totals.entries * live_bytes / source.totals.bytes.max(1);
@@ -387,12 +392,12 @@ impl Merge {
     fn look_up(&self, ledger: LedgerId) -> Result<Vec<PlannedEntry>, MergeError> {
         let (mut parts, mut others) = (Vec::new(), Vec::new());
         for (age, segment, run) in self.runs_of(ledger)? {
-            let source = self.sources.iter().position(|source| source.handle.id() == segment.id());
+            let source = self.sources.iter().position(|source| source.moved.handle.id() == segment.id());
             if let Some(source) = source {
                 // An index that was rebuilt from corrupt commits lacks entries.
                 self.sources[source].check_intact(&self.shared)?;
             }
-            match (run, source) {
+            match (run, source.filter(|source| self.sources[*source].moved.moves(ledger))) {
                 (Some(run), Some(source)) => parts.push((source, run)),
                 (Some(run), None) => others.push((age, segment, run)),
                 (None, _) => {}
@@ -404,6 +409,14 @@ impl Merge {
             let table = self.table_of_source(ledger, &self.sources[*source], run)?;
             let planned = |(entry, location)| PlannedEntry { ledger, entry, location, source: *source as u32 };
             found.extend(table.iter().map(planned));
+            let handle = &self.sources[*source].moved.handle;
+            if let (Tier::Log, Run::Sealed(run)) = (handle.tier, run)
+                && let Some((segment, copy)) = self.reader.sorted_copy(ledger, handle, run)
+                && !self.sources.iter().any(|source| source.moved.handle.id() == segment.id())
+            {
+                let age = self.shared.state.read().segment(&segment).by_age();
+                others.push((age, segment, Run::Sealed(copy)));
+            }
         }
         // Of several versions of an entry, keep the one from the latest source.
         if !found.is_sorted_by(|a, b| a.entry < b.entry) {
@@ -465,12 +478,13 @@ impl Merge {
             };
             (segment.by_age(), segment.file.handle(), run)
         };
-        state.segments_of(found, oldest.age..=youngest.age).into_iter().map(run_in).collect()
+        // What has moved out of the youngest source before has its age too.
+        state.segments_of(found, oldest.age..=(youngest.age.0, self.stamp.generation)).into_iter().map(run_in).collect()
     }
 
     /// The error for an index that cannot be read. Only a source is blamed for that.
     fn read_failed(&self, ledger: LedgerId, segment: &SegmentHandle, error: io::Error) -> MergeError {
-        match self.sources.iter().find(|source| source.handle.id() == segment.id()) {
+        match self.sources.iter().find(|source| source.moved.handle.id() == segment.id()) {
             Some(source) => source.failed(0, error),
             None => self.output_failed(io::Error::other(self.reader.failed(ledger, segment, &error))),
         }
@@ -481,7 +495,7 @@ impl Merge {
             Run::Open(table) => return Ok(table.clone()),
             Run::Sealed(run) => run,
         };
-        let table = self.reader.load_table(ledger, &source.handle, run);
+        let table = self.reader.load_table(ledger, &source.moved.handle, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
         // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
         source.check_intact(&self.shared)?;
@@ -515,8 +529,8 @@ impl Merge {
             let pick = &mut entries[*i as usize];
             let PlannedEntry { ledger, entry, location, .. } = pick.planned;
             let record = block.as_ref().get((u64::from(location.offset) - from) as usize..).unwrap_or_default();
-            let head = RecordHead::decode(record, &source.handle.stamp)
-                .filter(|_| is_record_of(record, &source.handle.stamp, location, ledger, entry));
+            let head = RecordHead::decode(record, &source.moved.handle.stamp)
+                .filter(|_| is_record_of(record, &source.moved.handle.stamp, location, ledger, entry));
             let Some(head) = head else {
                 return Err(source.failed(u64::from(location.offset), io::ErrorKind::InvalidData.into()));
             };
@@ -588,7 +602,8 @@ impl Merge {
         let file_bytes = output.end + index_bytes + 2 * BLOCK as u64;
         let oldest = self.sources.iter().map(|source| source.oldest).min();
         let youngest = self.sources.iter().map(|source| source.age.0).max();
-        let mut sources: Vec<SegmentId> = self.sources.iter().map(|source| source.handle.id()).collect();
+        let replaced = self.sources.iter().filter(|source| source.moved.only.is_none());
+        let mut sources: Vec<SegmentId> = replaced.map(|source| source.moved.handle.id()).collect();
         sources.sort_unstable();
         let header = SortedHeader {
             log: self.stamp.log,
@@ -677,7 +692,7 @@ impl Source {
     /// Fails if corrupt commits have been found in the segment since it was chosen.
     fn check_intact(&self, shared: &Shared) -> Result<(), MergeError> {
         let state = shared.state.read();
-        match state.segment(&self.handle).corrupt.first() {
+        match state.segment(&self.moved.handle).corrupt.first() {
             Some(range) => Err(self.failed(range.offset, io::ErrorKind::InvalidData.into())),
             None => Ok(()),
         }
@@ -687,7 +702,7 @@ impl Source {
         if is_lack_of_descriptors(&source.to_string()) {
             return MergeError::Descriptors(source);
         }
-        MergeError::Source { segment: self.handle.id(), file: self.handle.name(), offset, source }
+        MergeError::Source { segment: self.moved.handle.id(), file: self.moved.handle.name(), offset, source }
     }
 }
 
@@ -717,7 +732,7 @@ mod tests {
         let file = FileOwner::new(&bookie.shared, SegmentStamp::new(1, id), Tier::Log);
         // Its last ledger has just been deleted, and the log has found it dead.
         bookie.write_state().segments.insert(id, Segment::new(file, 0, 0, 0));
-        let mut merge = Merge::begin(bookie.shared.clone(), &[id], IoClass::Compaction, true);
+        let mut merge = Merge::begin(bookie.shared.clone(), vec![(id, None)], IoClass::Compaction, true);
         bookie.write_state().segments.remove(&id);
         let mut throttle = CompactionThrottle::new(CompactionRate::Unlimited);
         let merged = (0..100).find_map(|_| merge.step(&mut throttle).unwrap()).unwrap();

@@ -1,29 +1,38 @@
 //! Finds the log segments to sort although their entries are live.
 //!
 //! The entries of a ledger are *scattered* if the gaps between them cost a reader more than the entries themselves. A
-//! segment is sorted when it has rested for a while and enough of it is scattered. Entries that their writer has
+//! segment is sorted when it has rested for a while and enough of it is scattered. With less, only the scattered
+//! ledgers move. Entries that their writer has
 //! [reported as consumed](bookkeeper_proto::EntryBuf::is_caught_up) do not count, because nobody will read them.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
+use super::choice::Candidate;
 use super::is_candidate;
 use crate::BookieReader;
 use crate::format::SegmentId;
 use crate::index::Table;
 use crate::segment_file::SegmentHandle;
+use crate::shared_spans::READ_COST_BYTES;
 use crate::state::{Index, Tier};
 use crate::summaries::LoadError;
 
-/// A longer gap costs no more than this, because another read skips it. One read for this many bytes is 30 for each MB.
-const MAX_GAP_BYTES: u64 = 32 << 10;
+/// A longer gap costs no more than this, because another read skips it.
+const MAX_GAP_BYTES: u64 = READ_COST_BYTES;
 /// A segment is judged by the runs of this many evenly spaced live bytes.
 const SAMPLES: u64 = 32;
-/// A segment is sorted if this fraction of its live bytes is scattered. All of them must be rewritten for that.
+/// A whole segment is rewritten if this fraction of its live bytes is scattered. A smaller part leaves too few dead bytes
+/// behind for a major compaction to rewrite the rest.
 const MIN_SCATTERED_SHARE: f64 = 0.125;
+/// Fewer scattered entries cost their readers less than a merge costs.
+const MIN_PART_ENTRIES: u64 = 32;
+/// A merge keeps a descriptor for each source, and small parts of any number of segments would fit into one.
+const MAX_SOURCES: usize = 64;
 /// The number of segments that one step judges.
 const JUDGED_PER_STEP: usize = 8;
 /// The active segment is sealed early only if its live bytes are at least the segment size divided by this.
@@ -40,11 +49,22 @@ struct Watched {
     verdict: Option<Verdict>,
 }
 
-#[derive(Clone, Copy)]
 struct Verdict {
-    is_scattered: bool,
-    /// The segment is judged again when half of these bytes have died.
+    scattered: Scattered,
     live_bytes: u64,
+    was_active: bool,
+}
+
+/// What to sort of a segment.
+enum Scattered {
+    Nothing,
+    /// These ledgers, in order, with the length and the number of their records.
+    Part {
+        ledgers: Arc<[LedgerId]>,
+        bytes: u64,
+        entries: u64,
+    },
+    Whole,
 }
 
 /// What sorting needs next.
@@ -65,6 +85,22 @@ pub(crate) fn is_worth_sealing(live_bytes: u64, segment_bytes: u64) -> bool {
     live_bytes >= segment_bytes / EARLY_SEAL_DIVISOR
 }
 
+impl Verdict {
+    fn is_outdated(&self, live_bytes: u64, is_active: bool) -> bool {
+        match self.scattered {
+            Scattered::Nothing => live_bytes <= self.live_bytes / 2,
+            Scattered::Part { .. } => self.was_active != is_active,
+            Scattered::Whole => false,
+        }
+    }
+}
+
+impl Watched {
+    fn scattered(&self) -> &Scattered {
+        self.verdict.as_ref().map_or(&Scattered::Nothing, |verdict| &verdict.scattered)
+    }
+}
+
 impl Sorting {
     /// Judges some segments that have not grown for `rest`, and returns up to about `batch_bytes` of them. The newest
     /// come first, so that a large store of an earlier release does not delay them.
@@ -83,27 +119,47 @@ impl Sorting {
                 work.due = Some(work.due.map_or(due, |other| other.min(due)));
                 continue;
             }
-            if watched.verdict.is_none_or(|verdict| !verdict.is_scattered && live_bytes <= verdict.live_bytes / 2) {
+            if watched.verdict.as_ref().is_none_or(|verdict| verdict.is_outdated(live_bytes, is_active)) {
                 if judged == JUDGED_PER_STEP {
                     work.is_incomplete = true;
                     break;
                 }
                 judged += 1;
                 // Whoever needs the entries reports an index that cannot be read.
-                let is_scattered = is_scattered(reader, id).unwrap_or(false);
-                watched.verdict = Some(Verdict { is_scattered, live_bytes });
+                let scattered = judge(reader, id).unwrap_or(Scattered::Nothing);
+                watched.verdict = Some(Verdict { scattered, live_bytes, was_active: is_active });
             }
-            match (watched.verdict.is_some_and(|verdict| verdict.is_scattered), is_active) {
-                (false, _) => {}
-                (true, true) => work.to_seal = Some(id),
-                (true, false) if bytes > 0 && bytes + live_bytes > batch_bytes => break,
-                (true, false) => {
-                    bytes += live_bytes;
-                    work.sources.push(id);
-                }
+            let moved_bytes = match watched.scattered() {
+                Scattered::Nothing => continue,
+                Scattered::Part { bytes, .. } => *bytes,
+                Scattered::Whole => live_bytes,
+            };
+            if is_active {
+                work.to_seal = Some(id);
+            } else if bytes > 0 && bytes + moved_bytes > batch_bytes || work.sources.len() == MAX_SOURCES {
+                break;
+            } else {
+                bytes += moved_bytes;
+                work.sources.push(id);
             }
         }
         work
+    }
+
+    /// Lets a candidate count with only what sorting would move.
+    pub(super) fn reduce_to_part(&self, candidate: &mut Candidate) {
+        if let Some(Scattered::Part { bytes, entries, .. }) = self.0.get(&candidate.id).map(Watched::scattered) {
+            candidate.live_bytes = candidate.live_bytes.min(*bytes);
+            candidate.entries = *entries;
+        }
+    }
+
+    /// Returns the ledgers to move if they are not all. The segment is judged again after its merge, which may fail.
+    pub(super) fn take_part(&mut self, id: SegmentId) -> Option<Arc<[LedgerId]>> {
+        match self.0.get_mut(&id)?.verdict.take()?.scattered {
+            Scattered::Part { ledgers, .. } => Some(ledgers),
+            Scattered::Nothing | Scattered::Whole => None,
+        }
     }
 
     /// Notes the growth of the segments. Returns those that could be sorted, newest first, each with its live bytes and
@@ -131,18 +187,48 @@ impl Sorting {
     }
 }
 
-/// Whether enough of the segment's live bytes are scattered. It reads at most [`SAMPLES`] tables.
-fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
-    let Some(segment) = reader.handle(id) else { return Ok(false) };
-    let runs = reader.live_run_sizes(&segment)?;
+fn judge(reader: &BookieReader, id: SegmentId) -> io::Result<Scattered> {
+    let Some(segment) = reader.handle(id) else { return Ok(Scattered::Nothing) };
+    let mut runs = reader.live_run_sizes(&segment)?;
+    runs.sort_unstable();
     let total: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
+    if is_much_scattered(reader, &segment, &runs, total)? {
+        return Ok(Scattered::Whole);
+    }
+    let mut ledgers = Vec::new();
+    let mut bytes = 0;
+    let mut entries = 0;
+    // The samples have shown that no larger run is mostly scattered.
+    runs.retain(|(_, bytes)| *bytes as f64 <= 2.0 * MIN_SCATTERED_SHARE * total as f64);
+    for (ledger, run_bytes) in runs {
+        if let Some((table, consumed_below)) = table_if_in_doubt(reader, &segment, ledger, run_bytes)?
+            && scattered_bytes(&table, consumed_below) > run_bytes / 2
+        {
+            ledgers.push(ledger);
+            bytes += run_bytes;
+            entries += table.len() as u64;
+        }
+    }
+    if entries < MIN_PART_ENTRIES {
+        return Ok(Scattered::Nothing);
+    }
+    Ok(Scattered::Part { ledgers: ledgers.into(), bytes, entries })
+}
+
+/// Whether enough of the `total` bytes of these runs are scattered to rewrite all. It reads at most [`SAMPLES`] tables.
+fn is_much_scattered(
+    reader: &BookieReader,
+    segment: &SegmentHandle,
+    runs: &[(LedgerId, u64)],
+    total: u64,
+) -> io::Result<bool> {
     let samples_below = |bytes: u64| (bytes * SAMPLES + total / 2) / total.max(1);
     let (mut before, mut scattered) = (0, 0.0);
-    for (ledger, bytes) in runs {
+    for &(ledger, bytes) in runs {
         let samples = samples_below(before + bytes) - samples_below(before);
         before += bytes;
         if samples > 0
-            && let Some((table, consumed_below)) = table_if_in_doubt(reader, &segment, ledger, bytes)?
+            && let Some((table, consumed_below)) = table_if_in_doubt(reader, segment, ledger, bytes)?
         {
             scattered += samples as f64 * scattered_bytes(&table, consumed_below) as f64 / bytes as f64;
             if scattered >= SAMPLES as f64 * MIN_SCATTERED_SHARE {
@@ -154,7 +240,7 @@ fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
 }
 
 /// Returns the table of a run of `bytes` and its ledger's first entry that may not be consumed, unless the summary shows
-/// that the run is not scattered.
+/// that the run is not scattered, or it has moved before a restart.
 fn table_if_in_doubt(
     reader: &BookieReader,
     handle: &SegmentHandle,
@@ -173,7 +259,11 @@ fn table_if_in_doubt(
     };
     drop(state);
     match run.map(|run| reader.load_run(ledger, handle, run)) {
-        Some(Ok(Some(run))) if run.last >= consumed_below && bytes < u64::from(run.count) * MAX_GAP_BYTES => {
+        Some(Ok(Some(run)))
+            if run.last > consumed_below.max(run.first)
+                && bytes < u64::from(run.count) * MAX_GAP_BYTES
+                && reader.sorted_copy(ledger, handle, &run).is_none() =>
+        {
             Ok(Some((reader.load_table(ledger, handle, &run)?, consumed_below)))
         }
         Some(Err(LoadError::Failed(error))) => Err(error),

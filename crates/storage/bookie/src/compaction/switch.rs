@@ -78,7 +78,7 @@ impl Switch {
     fn entries_before(&self, reader: &BookieReader, id: LedgerId) -> Option<EntryRun> {
         let state = reader.shared.state.read();
         let ledger = state.ledgers.get(&id)?;
-        let segment = state.segment_before(ledger, self.output?, &self.merged.sources)?;
+        let segment = state.segment_before(id, self.output?, &self.merged.sources)?;
         let mut evicted = None;
         let known = segment.bounds(id, |file, page| {
             evicted = Some((file.handle(), RunRef::OnPage(*page)));

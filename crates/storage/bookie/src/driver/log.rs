@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::MutexGuard;
 use runtime::clock;
 
+use super::gathering::Gathering;
 use super::load::{FastCommitStreak, IdleDetector, LoadForecast, WriteRate};
 use super::pace::CommitPace;
 use super::queue::{Batch, EarlyAnswer, Queue, QueueState};
@@ -74,6 +75,7 @@ pub(super) struct Log {
     idle_detector: IdleDetector,
     fast_commits: FastCommitStreak,
     pace: CommitPace,
+    gathering: Gathering,
 }
 
 /// The log thread.
@@ -184,6 +186,7 @@ impl Log {
         state_machine.join = ON_TWO_THREADS;
         Log {
             reader: state_machine.reader(),
+            gathering: Gathering::new(started, state_machine.shared.config.max_group_wait),
             state_machine,
             next_tick: NextTick::Later,
             retried_at: started,
@@ -232,10 +235,12 @@ impl Log {
             && self.state_machine.fits_in_one_commit(&waiting.requests)
     }
 
-    /// Returns until when the queued requests wait for others, because the disk allows few operations.
+    /// Returns until when the queued requests wait for others, because the disk allows few operations, or they would be
+    /// mostly padding.
     fn paced_until(&self, waiting: &QueueState) -> Option<Instant> {
         let is_small = !waiting.requests.is_empty() && waiting.bytes <= MAX_INLINE_BYTES;
-        self.pace.next_at().filter(|at| is_small && clock::now() < *at)
+        let gathered_at = self.gathering.next_at(content_bytes(waiting.bytes, waiting.requests.len()));
+        self.pace.next_at().max(gathered_at).filter(|at| is_small && clock::now() < *at)
     }
 
     /// Takes at most one commit's worth of requests.
@@ -266,6 +271,7 @@ impl Log {
         let took = self.committed_at - began;
         self.fast_commits.note(took);
         self.pace.on_commit(began, took, requests);
+        self.gathering.on_commit(began, requests as u32, content_bytes(batch.bytes, requests));
         self.next_tick = if self.state_machine.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
     }
 }
@@ -286,6 +292,10 @@ impl Drop for PanicGuard<'_> {
         self.queue.abandon();
         self.reader.shared.gate.set_log_refusal(Some("the log thread panicked".into()));
     }
+}
+
+fn content_bytes(queue_bytes: usize, requests: usize) -> usize {
+    queue_bytes.saturating_sub(requests * Request::OVERHEAD_BYTES)
 }
 
 /// Records the time since each request arrived.

@@ -29,7 +29,15 @@ const COST_PER_TURN: usize = 8192;
 pub(crate) struct StateLock(RwLock<LogState>);
 
 /// The sources of a merge. They cannot be freed before the last change that names them has been applied.
-pub(crate) type MergeSources = Arc<BTreeMap<SegmentId, SegmentHandle>>;
+pub(crate) type MergeSources = Arc<BTreeMap<SegmentId, MergeSource>>;
+
+/// A segment from which a merge moves entries.
+#[derive(Clone)]
+pub(crate) struct MergeSource {
+    pub(crate) handle: SegmentHandle,
+    /// If only some ledgers move, these are their ids in order, and the segment stays.
+    pub(crate) only: Option<Arc<[LedgerId]>>,
+}
 
 /// A result of the compactor's work. The first four are the steps of a switch; see `compaction/switch.rs`.
 pub(crate) enum Change {
@@ -57,6 +65,12 @@ pub(crate) struct Changes {
     queue: Mutex<VecDeque<Change>>,
     /// Spares a commit the lock.
     is_pending: AtomicBool,
+}
+
+impl MergeSource {
+    pub(crate) fn moves(&self, ledger: LedgerId) -> bool {
+        self.only.as_ref().is_none_or(|only| only.binary_search(&ledger).is_ok())
+    }
 }
 
 impl StateLock {
@@ -190,8 +204,8 @@ impl BookieStateMachine {
             }
             Change::Supersede { sources, output, entries } => {
                 let mut old_bytes = 0;
-                for source in sources.values() {
-                    let source = state.segment_mut(source);
+                for source in sources.values().filter(|source| source.only.is_none()) {
+                    let source = state.segment_mut(&source.handle);
                     assert!(source.live.is_dead(), "all live entries of the source have moved");
                     source.role = CompactionRole::Superseded;
                     old_bytes += source.file_bytes;
