@@ -17,6 +17,10 @@ pub(crate) struct Case {
     pub(crate) live_rate: Option<u64>,
     /// The messages per batch at full load, or `None` to use the `--batch-messages` option.
     pub(crate) batch_messages: Option<u64>,
+    /// The messages per batch of the topics after the first, if they differ.
+    pub(crate) batch_messages_beside: Option<u64>,
+    /// Whether the messages of a fixed rate are due one by one, instead of every millisecond.
+    pub(crate) is_even: bool,
     /// The number of topics that a [`Workload::Drain`] reads, or `None` for all.
     pub(crate) read_topics: Option<u64>,
     /// The rate limit of a [`Disturbance::CatchUp`], or 0 for none.
@@ -170,6 +174,12 @@ impl Case {
             (Workload::Drain { .. }, ("only", Some(count @ 1..))) if self.live_rate.is_none() => {
                 self.read_topics = Some(count)
             }
+            (Workload::Drain { .. }, ("beside", Some(messages @ 1..=1000))) if self.read_topics.is_some() => {
+                self.batch_messages_beside = Some(messages)
+            }
+            (Workload::Flow(PublishMode::Rate { messages_per_second: 1000..=20_000 }), ("even", None)) => {
+                self.is_even = true
+            }
             (Workload::Flow(_), ("all-replicas", None)) => self.waits_for_all_replicas = true,
             (_, ("reading", Some(rate))) if matches!(self.disturbance, Some(Disturbance::CatchUp { .. })) => {
                 self.catch_up_megabytes_per_second = rate
@@ -207,6 +217,8 @@ impl FromStr for Case {
             seconds: None,
             live_rate: None,
             batch_messages: None,
+            batch_messages_beside: None,
+            is_even: false,
             read_topics: None,
             catch_up_megabytes_per_second: 100,
             is_aged: false,
@@ -295,6 +307,8 @@ mod tests {
             "drain-1+rate-0",
             "full+rate-1",
             "full+aged",
+            "full+even",
+            "drain-1+beside-5",
             "rate-1+batch-1",
             "rate-1+reading-60",
             "drain-1+only-1+rate-1",

@@ -40,6 +40,12 @@ pub(crate) struct Plan {
     pub(crate) size: u64,
     /// The number of messages per batch at full load.
     pub(crate) batch_messages: u64,
+    /// The same for the topics after the first, if it differs.
+    pub(crate) batch_messages_beside: Option<u64>,
+    /// At a fixed rate, the messages of this many microseconds are due together.
+    pub(crate) tick_us: u64,
+    /// Whether single messages stay batches of their own in a Kafka request.
+    pub(crate) keeps_messages_apart: bool,
     /// The maximum number of messages that await a receipt.
     pub(crate) max_in_flight: u64,
     pub(crate) receiver_queue: u32,
@@ -52,7 +58,7 @@ pub(crate) struct Plan {
     pub(crate) backlog_age: Duration,
     /// Whether Pulsar's protocol is spoken by a client that reconnects, even where [`entries`] could be used.
     pub(crate) needs_full_client: bool,
-    /// Whether the namespace's ack quorum is raised to all replicas.
+    /// Whether the ack quorum is raised to all replicas.
     pub(crate) waits_for_all_replicas: bool,
     /// The timestamp of the first Kafka record, instead of the clock. It grows by a millisecond for each record.
     pub(crate) first_timestamp_ms: Option<u64>,
@@ -123,8 +129,8 @@ pub(crate) struct Schedule<'a> {
 const AHEAD_MESSAGES: u64 = 50_000;
 /// The limit on bytes in flight, which large messages reach before the limits on the message count.
 const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
-/// The length of a tick. It is one millisecond, the batching delay of the official clients.
-const TICK_US: u64 = 1000;
+/// The usual length of a tick. It is one millisecond, the batching delay of the official clients.
+pub(super) const TICK_US: u64 = 1000;
 
 impl Plan {
     pub(crate) fn messages_of(&self, megabytes: u64) -> u64 {
@@ -133,9 +139,20 @@ impl Plan {
 
     /// Returns how many of the `messages` that [`fill`](Self::fill) writes go to the first `topics` topics.
     pub(crate) fn messages_in_first(&self, topics: u64, messages: u64) -> u64 {
-        let batches = (0_u64..).zip((self.topology.topics..messages).step_by(self.batch_messages as usize));
-        let theirs = batches.filter(|(number, _)| number % self.topology.topics < topics);
-        topics.min(messages) + theirs.map(|(_, sent)| self.batch_messages.min(messages - sent)).sum::<u64>()
+        let mut theirs = topics.min(messages);
+        let mut left = messages.saturating_sub(self.topology.topics);
+        let mut topic = 0;
+        while left > 0 {
+            let batch = self.batch_messages_of(topic).min(left);
+            theirs += if topic < topics { batch } else { 0 };
+            left -= batch;
+            topic = (topic + 1) % self.topology.topics;
+        }
+        theirs
+    }
+
+    fn batch_messages_of(&self, topic: u64) -> u64 {
+        self.batch_messages_beside.filter(|_| topic > 0).unwrap_or(self.batch_messages)
     }
 
     fn uses_full_client(&self) -> bool {
@@ -218,7 +235,7 @@ impl Load {
     /// Blocks until the next tick and wakes the schedule. The runtime's timers are not used, because they would add a
     /// millisecond to every latency.
     pub(crate) fn sleep_until_tick(&self) {
-        std::thread::sleep(Duration::from_micros(TICK_US - self.now_us() % TICK_US));
+        std::thread::sleep(Duration::from_micros(self.plan.tick_us - self.now_us() % self.plan.tick_us));
         self.progress.notify_one();
     }
 
@@ -295,14 +312,15 @@ impl Schedule<'_> {
             PublishMode::Single => (1, None),
             PublishMode::Full => {
                 load.wait(|| load.has_delivered(sent.saturating_sub(AHEAD_MESSAGES.min(most)))).await;
-                (plan.batch_messages, None)
+                (plan.batch_messages_of(self.batches % plan.topology.topics), None)
             }
             PublishMode::Rate { messages_per_second } => {
                 load.wait(|| load.rate_started_us.get().is_some()).await;
-                let (tick, messages) = next_due(self.tick.unwrap_or(load.now_us() / TICK_US), messages_per_second);
+                let (tick, messages) =
+                    next_due(self.tick.unwrap_or(load.now_us() / plan.tick_us), plan.tick_us, messages_per_second);
                 self.tick = Some(tick);
-                load.wait(|| load.now_us() >= tick * TICK_US).await;
-                (messages, Some(tick * TICK_US))
+                load.wait(|| load.now_us() >= tick * plan.tick_us).await;
+                (messages, Some(tick * plan.tick_us))
             }
         };
         let max_in_flight =
@@ -339,8 +357,8 @@ pub(crate) async fn until(is_met: impl Fn() -> bool) {
 }
 
 /// Returns the first tick after `last` at which messages are due, and their number.
-fn next_due(last: u64, messages_per_second: u64) -> (u64, u64) {
-    let ticks_per_second = 1_000_000 / TICK_US;
+fn next_due(last: u64, tick_us: u64, messages_per_second: u64) -> (u64, u64) {
+    let ticks_per_second = 1_000_000 / tick_us;
     let due_by = |tick| tick * messages_per_second / ticks_per_second;
     let tick = ((due_by(last) + 1) * ticks_per_second).div_ceil(messages_per_second);
     (tick, due_by(tick) - due_by(last))
@@ -367,12 +385,13 @@ mod tests {
         let plan = args.plan(&"drain-1+topics-3+batch-10".parse().unwrap(), Target::default());
         // Each topic gets one message, and then they get 10, 10, 10 and 5 in turn.
         assert_eq!([1, 2, 3].map(|topics| plan.messages_in_first(topics, 38)), [16, 27, 38]);
+        assert_eq!(Plan { batch_messages_beside: Some(2), ..plan }.messages_in_first(1, 38), 28);
     }
 
     #[test]
     fn a_second_holds_exactly_the_rate() {
         for rate in [1, 7, 999, 1000, 1500, 10_000] {
-            let batches = std::iter::successors(Some((123, 0)), |(tick, _)| Some(next_due(*tick, rate)));
+            let batches = std::iter::successors(Some((123, 0)), |(tick, _)| Some(next_due(*tick, TICK_US, rate)));
             assert_eq!(batches.take_while(|(tick, _)| *tick <= 1123).map(|(_, messages)| messages).sum::<u64>(), rate);
         }
     }

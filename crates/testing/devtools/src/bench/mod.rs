@@ -50,7 +50,7 @@ use clap::Parser;
 use rand::{RngCore, SeedableRng};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::case::{Case, Disturbance};
+use self::case::{Case, Disturbance, PublishMode, Workload};
 use self::figures::RatioReference;
 use self::load::Plan;
 use self::runner::{ServerSource, ServerUnderTest};
@@ -145,7 +145,7 @@ pub(crate) struct Args {
 // The sizes of the suites' cases. A doc comment here would become the description of the command.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Sizes {
-    /// Stored megabytes in the suites `comparison`, `reads` and `growth`
+    /// Stored megabytes in the suites `comparison`, `readme`, `reads` and `growth`
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     megabytes: u32,
     /// Messages per second in the latency test of the suites `comparison` and `headline` [default: 20000; for
@@ -310,6 +310,14 @@ impl Args {
             measured: Duration::from_secs(case.seconds.unwrap_or(self.seconds).max(1)),
             size,
             batch_messages,
+            batch_messages_beside: case.batch_messages_beside,
+            tick_us: match case.workload {
+                Workload::Flow(PublishMode::Rate { messages_per_second }) if case.is_even => {
+                    1_000_000 / messages_per_second
+                }
+                _ => load::TICK_US,
+            },
+            keeps_messages_apart: case.batch_messages == Some(1),
             max_in_flight: self.window.into(),
             receiver_queue: self.receiver_queue.max(1),
             acks: self.acks,

@@ -214,7 +214,7 @@ fn can_run(kind: Kind, case: &Case) -> bool {
         (_, Workload::Search { .. }, _) => kind.is_kafka(),
         (_, Workload::Transactional { .. }, _) => kind == Kind::HulseKafka,
         (_, Workload::Refill { .. }, _) => kind == Kind::Hulse,
-        (Kind::HulseKafka | Kind::Floor | Kind::Running, _, _) if case.waits_for_all_replicas => false,
+        (Kind::Floor | Kind::Running, _, _) if case.waits_for_all_replicas => false,
         (Kind::Hulse | Kind::Nodes, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
         (Kind::Floor, _, _)
         | (Kind::HulseKafka, Workload::Tools { .. }, _)
@@ -386,7 +386,7 @@ fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
         plan.topic_numbers = block_on(placement::spread(&plan, &plan.target.nodes))?;
     }
     let _volume = case.is_on_cloud_volume.then(|| CloudVolume::limit(&plan.target)).transpose()?;
-    // Kafka always waits for all replicas that are in sync.
+    // Kafka always waits for all replicas that are in sync, and a Kafka topic of Hulse gets a config for that.
     let raises_quorum = plan.waits_for_all_replicas && !plan.target.kind.is_kafka();
     if raises_quorum {
         block_on(pulsar::set_ack_quorum(&plan, true))?;

@@ -23,12 +23,16 @@ pub(crate) enum Suite {
     HeadlineShort,
     /// Throughput with all replicas counted, latency up to p99.99, and catch-up with small entries
     Comparison,
+    /// The comparison in the README: both protocols, and all replicas counted; use it with --replicated
+    Readme,
     /// The cost of durable writes, against the baseline server and `fio`
     Writes,
     /// Cold reads, and their effect on producers
     Reads,
     /// The same requests with --megabytes and ten times as much stored
     Growth,
+    /// Loads that are hard for one shared log: interleaved backlogs, and a stream of tiny messages
+    Shapes,
 }
 
 /// A group of cases that run on the same servers and are printed as one result table.
@@ -114,10 +118,19 @@ impl Suite {
                 let backlog = format!("drain-{megabytes}+partitions-100+batch-1+aged+rate-10000");
                 vec![
                     subject("Maximum throughput", SELECTABLE, "full+all-replicas full+partitions-100+all-replicas"),
-                    subject("Publish latency", SELECTABLE, &format!("rate-{rate}+seconds-{seconds}")),
-                    subject("A cold backlog of small entries", SELECTABLE, &backlog),
+                    subject("Publish latency", SELECTABLE, &format!("rate-{rate}+seconds-{seconds}+all-replicas")),
+                    subject("A cold backlog of small entries", READING, &backlog),
                 ]
             }
+            Suite::Readme => vec![
+                subject("Maximum throughput", SELECTABLE, "full+all-replicas"),
+                subject("Publish latency", &[Hulse, HulseKafka, Pulsar, Kafka], "rate-50000+size-400+all-replicas"),
+                subject(
+                    "A cold backlog of small entries",
+                    READING,
+                    &format!("drain-{megabytes}+partitions-100+batch-1"),
+                ),
+            ],
             Suite::Writes => vec![
                 subject("Fixed rates", SELECTABLE, "rate-10000 rate-10000+cloud rate-200+size-100"),
                 subject("Full load", SELECTABLE, "full"),
@@ -134,6 +147,16 @@ impl Suite {
                     subject("Refilling a lost node", &[Hulse], &refill),
                     subject("A cold backlog", READING, &format!("drain-{megabytes}+partitions-100")),
                     subject("Single requests", READING, &single),
+                ]
+            }
+            Suite::Shapes => {
+                let kafka = &[Hulse, HulseKafka, KafkaNoSync];
+                let beside = "drain-300+size-300+topics-2+batch-1+only-1+beside-136+aged";
+                vec![
+                    subject("A cold backlog", kafka, "drain-1000+partitions-100"),
+                    subject("Small entries beside large ones", &[Hulse, KafkaNoSync], beside),
+                    subject("Topics that are not sorted yet", &[Hulse, KafkaNoSync], "drain-100+topics-100+batch-1"),
+                    subject("Key_Shared", &[Hulse, Pulsar], "rate-5000+even+size-100+shared-4+keys-1000"),
                 ]
             }
             Suite::Growth => {

@@ -13,6 +13,7 @@ use futures_util::future::try_join_all;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
+use super::cluster::REPLICAS;
 use super::load::{Batch, Load, Plan, Schedule};
 use super::raw_connection::connect;
 use super::target::{Kind, Target};
@@ -26,11 +27,15 @@ const REQUEST_BYTES: u64 = 900_000;
 
 /// Creates the topic and waits until every partition is served by the intended leader. Other nodes refuse a fetch.
 pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
-    let sync_after = if plan.target.kind == Kind::Kafka { 1 } else { i64::MAX }.to_string();
+    let (key, value) = match plan.target.kind {
+        Kind::Kafka => ("flush.messages", 1),
+        Kind::HulseKafka if plan.waits_for_all_replicas => ("min.insync.replicas", REPLICAS as i64),
+        _ => ("flush.messages", i64::MAX),
+    };
     let replicas = plan.target.nodes.len().max(1) as i32;
     wire::check_topic_response(
         &request(&plan.target.address, |out| {
-            wire::create(&plan.name, plan.topology.topics, replicas, ("flush.messages", &sync_after), out)
+            wire::create(&plan.name, plan.topology.topics, replicas, (key, &value.to_string()), out)
         })
         .await?,
     )?;
@@ -84,12 +89,20 @@ async fn produce_to(load: &Load, address: &str, mut waiting: mpsc::Receiver<Batc
         let (payload, mut request, mut written) = (incompressible(plan.size as usize), Vec::new(), 0_u64);
         // The batches of a partition become one, whose size would decide what a search reads.
         let joins_batches = plan.first_timestamp_ms.is_none();
-        while let (Ok(permit), Some(first)) = (sent.reserve().await, waiting.recv().await) {
+        let mut left_over = None;
+        while let Ok(permit) = sent.reserve().await {
+            let next = if left_over.is_some() { left_over.take() } else { waiting.recv().await };
+            let Some(first) = next else { break };
             let (mut batches, mut messages) = (vec![first], first.messages);
             while joins_batches
                 && messages * plan.size < REQUEST_BYTES
                 && let Ok(batch) = waiting.try_recv()
             {
+                // The partitions take turns, so the first is also the first to get a second message.
+                if plan.keeps_messages_apart && batch.messages == 1 && batch.topic == first.topic {
+                    left_over = Some(batch);
+                    break;
+                }
                 messages += batch.messages;
                 batches.push(batch);
             }
