@@ -123,8 +123,26 @@ const roles = {
     subscription: `${MOVES}, Unblock`,
     reserved: MOVES,
     iot: "Start the simulator",
-    access: "Grant, Edit, Revoke, Edit, Revoke",
+    access: "Permissions, Users, Grant, Edit, Revoke, Edit, Revoke",
   }),
+
+  async "a tenant admin creates a user and revokes its password"() {
+    await main.getByLabel("Token").fill(values[2]);
+    await press("Sign in");
+    await page.getByRole("button", { name: "Sign out" }).waitFor();
+    await open("access?tab=users");
+    await press("Create user");
+    await dialog.getByLabel("Name").fill("joe");
+    await press("Create", dialog);
+    const headers = { authorization: `Basic ${btoa(`joe:${await dialog.locator("pre").textContent()}`)}` };
+    const status = async () => (await fetch(new URL("/admin/v2/persistent/public/default", url), { headers })).status;
+    assert.equal(await status(), 200);
+    await press("Close", dialog);
+    await press("Revoke password 1");
+    await press("Revoke password 1", dialog);
+    await page.getByText("The credentials are revoked.").waitFor();
+    assert.equal(await status(), 401);
+  },
 };
 
 await run({ pages, roles });

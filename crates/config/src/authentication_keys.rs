@@ -18,6 +18,7 @@ use super::{ConfigError, Values};
 keys! {
     /// The keys that configure how clients authenticate.
     AuthenticationKeys;
+    "securityDirectory" security_directory: String = "", "directory", "Directory with cert.pem, key.pem, secret.key and optionally ca.pem. It changes the defaults of other keys: TLS on the ports 6651 and 8443 and between servers, JWTs, authorization, and the superuser admin. A proxy gets only TLS. Not in Pulsar.";
     "authenticationEnabled" is_enabled: bool = "false", "", "Require clients to authenticate on every port.";
     "authenticationProviders" providers: Names = "", "classes", "Comma-separated authentication providers, by Pulsar's class names: org.apache.pulsar.broker.authentication. followed by AuthenticationProviderToken (JWT), AuthenticationProviderBasic (password), AuthenticationProviderTls (mTLS) or oidc.AuthenticationProviderOpenID (OpenID Connect).";
     "authenticationRefreshCheckSeconds" renewal_seconds: AtLeastOne = "60", "s", "How long before a client's token expires the client is asked for a new one.";
@@ -29,6 +30,7 @@ keys! {
     "authenticateOriginalAuthData" original_proves_itself: bool = "false", "", "Require proxies to forward the original client's credentials, and authenticate those too.";
     "tokenSecretKey" token_secret_key: String = "", "key", "Secret key that verifies JWTs signed with a symmetric algorithm: file:///path, data:;base64,… or base64 text.";
     "tokenPublicKey" token_public_key: String = "", "key", "Public key, in DER or PEM, that verifies JWTs signed with a private key: file:///path, data:;base64,… or base64 text.";
+    "tokenOtherKeyFiles" token_other_keys: Names = "", "files", "Comma-separated files with further keys that verify JWTs, of the same kind as tokenSecretKey or tokenPublicKey. A file counts while it exists. Not in Pulsar.";
     "tokenPublicAlg" token_public_algorithm: String = "", "", "JWT signature algorithm of tokenPublicKey, such as RS256 or ES256. If empty, it is derived from the key.";
     "tokenAuthClaim" token_role_claim: String = "sub", "claim", "JWT claim that holds the client's role. If the claim is a list, its first element is used. Under MultiRolesTokenAuthorizationProvider all count, also in OpenID Connect tokens.";
     "tokenAudienceClaim" token_audience_claim: String = "", "claim", "JWT claim that holds the token's audience. If empty, the audience is not checked.";
@@ -46,6 +48,7 @@ keys! {
     "openIDCacheRefreshAfterWriteSeconds" issuer_keys_refresh_seconds: AtLeastOne = "64800", "s", "Age at which the cached signing keys of an OpenID Connect issuer are fetched again.";
     "openIDCacheExpirationSeconds" issuer_keys_expiry_seconds: AtLeastOne = "86400", "s", "Age at which the cached signing keys of an OpenID Connect issuer expire, even if no new keys could be fetched.";
     "openIDKeyIdCacheMissRefreshSeconds" issuer_unknown_key_seconds: AtLeastOne = "300", "s", "Minimum interval between requests to an OpenID Connect issuer that are caused by tokens with an unknown key id.";
+    "brokerClientTokenRole" own_role: String = "", "role", "Unless brokerClientAuthenticationPlugin is set, the broker authenticates to the others with JWTs for this role, which it signs with tokenSecretKey and which last an hour. The role must be a superuser. Not in Pulsar.";
     "brokerClientAuthenticationPlugin" own_plugin: String = "", "class", "Plugin with which this process authenticates to the brokers of its cluster: org.apache.pulsar.client.impl.auth.AuthenticationToken, AuthenticationBasic or AuthenticationOAuth2.";
     "brokerClientAuthenticationParameters" own_parameters: String = "", "", "Parameters of brokerClientAuthenticationPlugin, such as token:… or file:///path.";
 }
@@ -84,6 +87,8 @@ pub struct HttpAuthentication {
 pub enum OwnCredentialsError {
     #[error("cannot use brokerClientAuthenticationPlugin and brokerClientAuthenticationParameters")]
     Plugin(#[from] PluginError),
+    #[error(transparent)]
+    OwnTokens(#[from] BadSettings),
 }
 
 impl AuthenticationConfig {
@@ -102,7 +107,12 @@ impl AuthenticationConfig {
         if !self.keys.is_enabled {
             return Ok(Credentials::default());
         }
-        Ok(Credentials::from_plugin(&self.keys.own_plugin, &self.keys.own_parameters)?)
+        let of_plugin = Credentials::from_plugin(&self.keys.own_plugin, &self.keys.own_parameters)?;
+        if of_plugin.method() != "none" || self.keys.own_role.is_empty() {
+            return Ok(of_plugin);
+        }
+        let tokens = authentication::own_tokens(&self.keys.token_settings(), self.keys.own_role.clone())?;
+        Ok(Credentials::token_supplier(tokens))
     }
 
     /// Loads signing keys and password files and builds the authenticator for both listeners. Call it after logging has
@@ -121,6 +131,19 @@ impl AuthenticationConfig {
 }
 
 impl AuthenticationKeys {
+    fn token_settings(&self) -> TokenSettings {
+        TokenSettings {
+            secret_key: self.token_secret_key.clone(),
+            public_key: self.token_public_key.clone(),
+            other_key_files: self.token_other_keys.0.iter().map(PathBuf::from).collect(),
+            public_algorithm: self.token_public_algorithm.clone(),
+            role_claim: self.token_role_claim.clone(),
+            audience_claim: self.token_audience_claim.clone(),
+            audience: self.token_audience.clone(),
+            clock_skew: Duration::from_secs(self.token_clock_skew_seconds.into()),
+        }
+    }
+
     fn open_id_settings(&self) -> OpenIdSettings {
         let seconds = |count: &AtLeastOne| Duration::from_secs(count.0.into());
         let milliseconds = |count: &AtLeastOne| Duration::from_millis(count.0.into());
@@ -149,15 +172,7 @@ impl AuthenticationKeys {
         Authenticator::new(&authentication::Settings {
             providers: self.providers.0.clone(),
             anonymous: Some(self.anonymous_role.clone()),
-            token: TokenSettings {
-                secret_key: self.token_secret_key.clone(),
-                public_key: self.token_public_key.clone(),
-                public_algorithm: self.token_public_algorithm.clone(),
-                role_claim: self.token_role_claim.clone(),
-                audience_claim: self.token_audience_claim.clone(),
-                audience: self.token_audience.clone(),
-                clock_skew: Duration::from_secs(self.token_clock_skew_seconds.into()),
-            },
+            token: self.token_settings(),
             roles_claim: (provider == Some(Provider::MultiRoles)).then(|| claim.to_owned()),
             basic: self.users.clone(),
             open_id: self.open_id_settings(),

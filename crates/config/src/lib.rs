@@ -48,6 +48,7 @@ mod pulsar_keys;
 mod report;
 mod review;
 mod secrets;
+mod security_directory;
 mod security_keys;
 pub mod table;
 mod tls_keys;
@@ -335,6 +336,7 @@ impl Values {
             values.by_key.iter().map(|(key, value)| (key.clone(), value.text.clone())).collect();
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
         values.by_key.values_mut().for_each(|value| value.substitute_variables(value_of));
+        values.set_security_defaults();
         if process == ProcessKind::Node {
             values.set_node_defaults();
         }

@@ -48,6 +48,7 @@ const BROKER_ONLY_KEYS: &[&str] = &[
     "brokerServicePortTls",
     "tlsEnabled",
     "brokerClientTlsEnabled",
+    "brokerClientTokenRole",
     "proxyRoles",
     "authenticateOriginalAuthData",
 ];

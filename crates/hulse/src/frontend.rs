@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use audit_trail::AuditTrail;
 use authentication::{Authenticator, BadSettings};
 use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, TransactionsConfig};
 use cli_common::terminal::print_line;
@@ -26,7 +27,7 @@ use thiserror::Error;
 use tls::ServerTls;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tracing::warn;
 
 use crate::functions::{self, FunctionsConfig};
@@ -41,7 +42,7 @@ use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
-use crate::{features, monitoring, release, samples};
+use crate::{audit, features, monitoring, release, samples};
 
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
@@ -162,9 +163,12 @@ pub(crate) struct Frontend {
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
     export: SpanExport,
+    audit_writer: Option<audit_trail::Writer>,
     /// The WebSocket service, if it is enabled.
     sockets: Option<WebSockets>,
     worker: Option<Arc<functions::Worker>>,
+    /// The tasks that follow users, revocations and key files.
+    _credentials: JoinSet<()>,
 }
 
 /// The validated TLS and authentication settings of the ports, built before any port is bound.
@@ -327,9 +331,16 @@ impl Frontend {
             web_service_url_tls: web_service_url_tls.clone(),
             ..hulse_config::broker_config(keys, &budget)
         };
+        let credentials = match &ports.authentication {
+            Some((_, http)) => http.authenticator.follow(Some(&storage.metadata)).await?,
+            None => JoinSet::new(),
+        };
         let broker = Broker::start(configure(keys, load_balancer.as_ref()), storage.clone()).await?;
         ports.protocols.follow_deletions(&broker);
         on_initialized();
+        let retention = audit::retention(keys, &ports.authentication);
+        let audit_trail = AuditTrail::open(broker.config().broker_id.clone(), storage.metadata.clone(), retention);
+        let audit_writer = audit::start_writer(audit_trail.clone(), storage.ledgers.clone(), is_standalone);
         let worker = deployment.functions.embedded(WorkerHost {
             broker: &broker,
             storage: &storage,
@@ -375,7 +386,7 @@ impl Frontend {
             network.join_cluster(peers);
         }
         let (binary_authentication, http_authentication) = ports.authentication.unzip();
-        let api = HttpApi::new(keys, &deployment, &broker, http_authentication)?;
+        let api = HttpApi::new(keys, &deployment, &broker, http_authentication, audit_trail)?;
         let origins = ports.origins.with_hosts([host.as_str()]);
         let services = Services {
             monitor: &monitor,
@@ -466,8 +477,10 @@ impl Frontend {
             web,
             stop_web,
             export,
+            audit_writer,
             sockets,
             worker,
+            _credentials: credentials,
         })
     }
 
@@ -538,6 +551,9 @@ impl Frontend {
             warn!(?within, "graceful shutdown timed out and was cut short; no acknowledged message is lost");
         }
         web.abort();
+        if let Some(writer) = self.audit_writer {
+            writer.stop().await;
+        }
         self.export.stop().await;
     }
 }

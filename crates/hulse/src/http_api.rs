@@ -6,6 +6,7 @@ use std::time::Duration;
 
 pub(crate) use admin::serve;
 use admin::{Admin, Settings};
+use audit_trail::AuditTrail;
 use broker::Broker;
 use client::{ClientOptions, UrlError};
 use hulse_config::memory::Budget;
@@ -27,6 +28,7 @@ pub(crate) type Extension = Arc<dyn admin::Extension>;
 pub(crate) struct HttpApi {
     authentication: Option<admin::Authentication>,
     console: web_console::Settings,
+    audit_trail: Arc<AuditTrail>,
 }
 
 /// Adds metrics of a node's bookie to the broker's page.
@@ -49,6 +51,7 @@ impl HttpApi {
         deployment: &Deployment,
         broker: &Broker,
         settings: Option<HttpAuthentication>,
+        audit_trail: Arc<AuditTrail>,
     ) -> Result<Self, AnyError> {
         let authentication = settings.map(authentication);
         let open_id = OpenIdClientSettings {
@@ -70,7 +73,7 @@ impl HttpApi {
             masked_fields: keys.console_masked_fields.clone(),
             protocols: Vec::new(),
         };
-        Ok(Self { authentication, console })
+        Ok(Self { authentication, console, audit_trail })
     }
 
     /// Returns the service for [`serve`], and the WebSocket service if it is enabled. Call it when the listeners of
@@ -92,13 +95,16 @@ impl HttpApi {
             web_console::Settings { protocols, ..self.console },
             services.network,
             services.monitor.clone(),
+            self.audit_trail,
         );
         let samples = Arc::new(samples);
         if let Some(bookie) = deployment.own_bookie.clone().filter(|_| !deployment.is_standalone) {
             console.show_own_bookie(bookie, samples.clone());
         }
+        let authenticator = services.authentication.map(|one| &one.authenticator);
         let settings = Settings {
             authentication: self.authentication,
+            users: Some(authentication::UserStore::of(authenticator, &services.storage.metadata)),
             broker_client: services.to_brokers.clone(),
             version: PULSAR_VERSION,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),

@@ -101,6 +101,13 @@ async fn serve(
     if let Some(store) = &store {
         crate::release::check_supports(&**store).await?;
     }
+    let _credentials = match &settings.authentication {
+        Some(authentication) => Some(authentication.authenticator.follow_if_allowed(store.as_ref()).await?),
+        None => None,
+    };
+    if settings.authentication.is_some() && store.is_none() {
+        ready += "\n  note      this proxy knows no stored users and no revoked tokens: set metadataStoreUrl";
+    }
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
     crate::monitoring::start_for_process("the proxy");
     cli_tools::print_line(&ready);
@@ -242,9 +249,9 @@ fn authentication(
     Ok(Some(Authentication {
         authenticator: binary.authenticator,
         renewal_time: binary.renewal_time,
-        authenticate_request: Box::new(move |headers, certificate| {
+        authenticate_request: Box::new(move |headers, remote| {
             let web = Arc::clone(&web);
-            Box::pin(async move { web.identity(headers, certificate).await })
+            Box::pin(async move { web.identity(headers, remote).await })
         }),
         own,
         forwards_credentials: keys.forwards_credentials,

@@ -19,6 +19,16 @@ def test_rotating_the_signing_key(tmp_path):
     follow([*steps, ("text", "refused")], tmp_path)
 
 
+@pytest.mark.long
+def test_two_teams_use_the_same_names_in_every_protocol(tmp_path):
+    page = "docs/security/teams.md"
+    shop = blocks(page, "## Create the tenant", "## Let the team")
+    assert shop[0][1].count("\n") <= 5
+    bank = [(language, text.replace("shop", "bank")) for language, text in shop]
+    foreign = sh("hulse admin --conf-file shop.conf users get bank-app || echo refused") + [("text", "refused")]
+    follow(secured() + blocks(page) + bank + foreign, tmp_path)
+
+
 def test_granting_permissions(tmp_path):
     none_left = [*sh('echo "left: [$(hulse admin topics permissions acme/shop/orders 2>&1)]"'), ("text", "left: []")]
     follow(secured() + blocks("docs/security/authorization.md") + none_left, tmp_path)

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
+use authentication::{AuthenticationError, Authenticator, Identity, Origin, PresentedCredentials, SelfAsPrincipal};
 use authorization::{Caller, role_list};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -55,9 +55,11 @@ impl Authentication {
     pub async fn identity(
         &self,
         headers: &HeaderMap,
-        certificate: Option<&[u8]>,
+        remote: Option<&PeerInfo>,
     ) -> Result<Identity, AuthenticationError> {
         let authenticator = &self.authenticator;
+        let certificate = remote.and_then(|remote| remote.certificate.as_deref());
+        let origin = Origin { protocol: Origin::HTTP, peer: remote.map(|remote| remote.address) };
         let (credentials, named_method) =
             (credentials_in(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
         if let Some(method) = named_method {
@@ -65,14 +67,16 @@ impl Authentication {
                 .as_ref()
                 .filter(|credentials| credentials.method == method)
                 .map_or(&[][..], |shown| &shown.data);
-            return authenticator.authenticate_credentials(PresentedCredentials { method, data, certificate }).await;
+            return authenticator
+                .authenticate_credentials(PresentedCredentials { method, data, certificate, origin })
+                .await;
         }
         let mut refused = None;
         let certificate_alone = certificate.map(|_| RawCredentials { method: "tls", data: Cow::Borrowed(&[]) });
         let token = credentials.as_ref().and_then(token_as_password);
         for RawCredentials { method, data } in token.into_iter().chain(credentials).chain(certificate_alone) {
             match authenticator
-                .authenticate_credentials(PresentedCredentials { method, data: &data, certificate })
+                .authenticate_credentials(PresentedCredentials { method, data: &data, certificate, origin })
                 .await
             {
                 Ok(identity) => return Ok(identity),
@@ -89,7 +93,7 @@ impl Authentication {
         headers: &HeaderMap,
         remote: Option<&PeerInfo>,
     ) -> Result<(Caller, Identity), AuthenticationError> {
-        let identity = self.identity(headers, remote.and_then(|remote| remote.certificate.as_deref())).await?;
+        let identity = self.identity(headers, remote).await?;
         // A non-ASCII name must not be treated as absent, or the request would get the proxy's own permissions.
         let original = headers.get(ORIGINAL).map(|name| String::from_utf8_lossy(name.as_bytes()));
         let original = original.as_deref().filter(|name| !name.is_empty());

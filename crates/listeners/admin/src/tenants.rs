@@ -1,14 +1,16 @@
 //! `/admin/v2/tenants`: creating, reading, updating and deleting tenants, and their limits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use authorization::{Permission, TenantOperation as Do};
+use authorization::{Caller, Permission, TenantOperation as Do};
+use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{LimitedResource, TenantInfo};
+use broker::api::{LimitedResource, Resource, TenantInfo};
 
 use crate::Admin;
+use crate::audit::Changed;
 use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::{Body, ForceQuery, QueryParams};
@@ -74,11 +76,49 @@ async fn create(State(admin): State<Admin>, Path(tenant): Path<String>, body: Bo
     reply::no_content()
 }
 
-async fn update(State(admin): State<Admin>, Path(tenant): Path<String>, body: Body) -> Answer {
+async fn update(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Path(tenant): Path<String>,
+    body: Body,
+) -> Answer {
     let info = check(&admin, body).await?;
-    let done = admin.broker.update_tenant(&tenant, info).await;
-    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, format!("Tenant {tenant} not found"))?;
-    reply::no_content()
+    let not_found = format!("Tenant {tenant} not found");
+    let before = admin.broker.tenant(&tenant).await?.ok_or_else(|| Refusal::not_found(not_found.clone()))?;
+    if let Some(added) = info.allowed_clusters.iter().find(|cluster| !before.allowed_clusters.contains(cluster)) {
+        check_may_add_cluster(&admin, &caller, &tenant, added).await?;
+    }
+    let change = difference(&before, &info);
+    admin.broker.update_tenant(&tenant, info).await.override_error(Kind::NotFound, StatusCode::NOT_FOUND, not_found)?;
+    let mut answer = reply::no_content()?;
+    answer.extensions_mut().insert(Changed(change));
+    Ok(answer)
+}
+
+/// Each cluster has its own limits, so a tenant could evade those of this one in another.
+async fn check_may_add_cluster(admin: &Admin, caller: &Caller, tenant: &str, cluster: &str) -> Result<(), Refusal> {
+    if admin.broker.usage_sharing().limits(tenant).await?.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "tenant `{tenant}` has limits, which do not hold in the cluster `{cluster}`: ask a superuser to allow that cluster"
+    );
+    let session = admin.broker.session(caller.clone());
+    let decision = session.check(Permission::SuperUser, Resource::Tenant(tenant), "allow a cluster").await;
+    decision.override_error(Kind::Unauthorized, StatusCode::FORBIDDEN, why)
+}
+
+/// Names the administrators and clusters that an update adds and removes, as JSON.
+fn difference(before: &TenantInfo, after: &TenantInfo) -> String {
+    let roles = [before, after].map(|info| BTreeSet::from_iter(info.admin_roles.iter().flatten()));
+    let clusters = [before, after].map(|info| BTreeSet::from_iter(&info.allowed_clusters));
+    let mut changes = BTreeMap::new();
+    for (name, [before, after]) in [("AdminRoles", roles), ("Clusters", clusters)] {
+        changes.insert(format!("added{name}"), &after - &before);
+        changes.insert(format!("removed{name}"), &before - &after);
+    }
+    changes.retain(|_, names| !names.is_empty());
+    serde_json::json!(changes).to_string()
 }
 
 async fn remove(
@@ -97,6 +137,9 @@ async fn remove(
         for namespace in admin.broker.namespaces(&tenant).await? {
             crate::namespaces::delete_with_topics(&admin, &namespace).await?;
         }
+    }
+    if admin.broker.namespaces(&tenant).await?.is_empty() {
+        crate::users::delete_of_tenant(&admin, &tenant).await?;
     }
     let done = admin.broker.delete_tenant(&tenant).await;
     done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "The tenant still has active namespaces")?;

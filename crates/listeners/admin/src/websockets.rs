@@ -6,7 +6,7 @@
 use std::future::pending;
 use std::time::SystemTime;
 
-use authentication::Identity;
+use authentication::{Identity, Validity};
 use authorization::{Caller, Permission, TopicOperation};
 use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
@@ -108,6 +108,7 @@ struct SessionRequest {
     caller: Caller,
     /// When the caller's credentials expire.
     expires: Option<SystemTime>,
+    validity: Validity,
     path_params: PathParams,
     parameters: Parameters,
     upgrade: Upgrade,
@@ -122,6 +123,7 @@ impl FromRequestParts<Admin> for SessionRequest {
             admin: admin.clone(),
             caller: parts.extensions.get::<Caller>().cloned().unwrap_or_default(),
             expires: parts.extensions.get::<Identity>().and_then(|identity| identity.expires),
+            validity: parts.extensions.get::<Identity>().map(|identity| identity.validity.clone()).unwrap_or_default(),
             path_params: PathParams::read(parts, admin).await.map_err(|_| Refused::topic_name().into_response())?,
             parameters: Parameters::new(query),
             upgrade: Upgrade::from_request(parts).map_err(IntoResponse::into_response)?,
@@ -135,7 +137,7 @@ impl SessionRequest {
     }
 
     async fn authorize(self, needs: Vec<Access>) -> Result<AuthorizedSession, Refused> {
-        let Self { admin, caller, expires, parameters, upgrade, .. } = self;
+        let Self { admin, caller, expires, validity, parameters, upgrade, .. } = self;
         let sockets = admin.websockets.clone().ok_or_else(Refused::disabled)?;
         let (session, mut grants) = (admin.broker.session(caller.clone()), Vec::new());
         for access in needs {
@@ -145,10 +147,11 @@ impl SessionRequest {
             })?);
         }
         let termination = Box::pin(async move {
-            // Either event ends the session.
+            // Each event ends the session.
             runtime::select! {
                 () = wait_for_revocation(&grants) => "Not authorized",
                 () = wait_until(expires) => "Credentials have expired",
+                () = validity.revoked() => "Credentials have been revoked",
             }
         });
         let connections = admin.long_requests.connections.clone();

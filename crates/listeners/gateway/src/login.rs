@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use authentication::{Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
+use authentication::{Authenticator, Identity, Origin, PresentedCredentials, SelfAsPrincipal, Validity};
 use authorization::{Caller, first_role, role_list};
 use broker::api::Peer;
 use tracing::info;
@@ -36,6 +36,8 @@ pub struct Principal {
     pub role: Option<Arc<str>>,
     /// When the credentials expire, in Unix milliseconds. The listener must close the connection then.
     pub expires_at_ms: Option<u64>,
+    /// The listener must pass this to its transport.
+    pub validity: Validity,
 }
 
 /// The credentials are refused. The reason is only logged.
@@ -55,7 +57,12 @@ impl Principal {
     pub fn new(roles: Option<Arc<str>>, expires_at_ms: Option<u64>, address: SocketAddr) -> Principal {
         let role =
             roles.as_ref().map(|list| if first_role(list) == &**list { list.clone() } else { first_role(list).into() });
-        Principal { caller: Caller::new(roles, None, Some(address)), role, expires_at_ms }
+        Principal {
+            caller: Caller::new(roles, None, Some(address)),
+            role,
+            expires_at_ms,
+            validity: Validity::default(),
+        }
     }
 
     /// Returns the role list. Renewed credentials must have the same, because the permissions were checked for it.
@@ -72,15 +79,17 @@ impl Principal {
 
 /// Authenticates a client. Without an authenticator, every client is accepted and has no role.
 pub async fn authenticate(
+    protocol: &'static str,
     authenticator: Option<&Authenticator>,
     credentials: Credentials<'_>,
     address: SocketAddr,
 ) -> Result<Principal, Refused> {
     let Some(authenticator) = authenticator else { return Ok(Principal::new(None, None, address)) };
-    match identify(authenticator, credentials).await {
-        Ok(Identity { role, other_roles, expires }) => {
-            Ok(Principal::new(Some(role_list(&role, &other_roles)), expires.map(unix_ms), address))
-        }
+    match identify(authenticator, credentials, Origin::new(protocol, address)).await {
+        Ok(Identity { role, other_roles, expires, validity, .. }) => Ok(Principal {
+            validity,
+            ..Principal::new(Some(role_list(&role, &other_roles)), expires.map(unix_ms), address)
+        }),
         Err(reason) => {
             info!(peer = %address, reason, "authentication failed");
             tokio::time::sleep(FAILURE_DELAY).await;
@@ -89,9 +98,14 @@ pub async fn authenticate(
     }
 }
 
-async fn identify(authenticator: &Authenticator, credentials: Credentials<'_>) -> Result<Identity, String> {
-    let (method, data) = method_of(credentials)?;
-    let presented = PresentedCredentials { method, data: &data, certificate: credentials.certificate };
+async fn identify(
+    authenticator: &Authenticator,
+    credentials: Credentials<'_>,
+    origin: Origin,
+) -> Result<Identity, String> {
+    let (method, data) = method_of(credentials)
+        .inspect_err(|reason| telemetry::audit_login(origin.protocol, origin.peer, "unknown", Err(*reason)))?;
+    let presented = PresentedCredentials { method, data: &data, certificate: credentials.certificate, origin };
     let identity = authenticator.authenticate_credentials(presented).await.map_err(|error| error.to_string())?;
     // A proxy's role is valid only together with that of its client, which these protocols cannot carry.
     let checked = authenticator.check_original_principal(&identity.role, None, SelfAsPrincipal::Refused);

@@ -220,6 +220,7 @@ pub(crate) use api;
 macro_rules! areas {
     ($($name:ident: $area:ty,)*) => {
         /// The shared state of each area.
+        #[allow(dead_code, reason = "some areas share nothing")]
         pub(crate) struct Areas {
             $(pub(crate) $name: $area,)*
         }

@@ -10,7 +10,7 @@ use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
 use crate::{Refusal, admin, quotas};
 
 /// The check logs in to the cluster with it.
-pub use crate::sasl::scram::Hash as ScramHash;
+pub use authentication::scram::Hash as ScramHash;
 
 /// What becomes of a valid topic config.
 #[derive(Debug, PartialEq, Eq)]

@@ -289,6 +289,9 @@ impl Connection {
             while self.start_requests(cx)? {
                 self.collect_replies(cx)?;
             }
+            if let Some(validity) = self.state.areas.sasl.new_validity.take() {
+                self.transport.close_on_revocation(&validity);
+            }
             if let Some(account) = &self.state.account {
                 self.transport.set_account(account);
             }

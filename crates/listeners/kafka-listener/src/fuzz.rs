@@ -1,11 +1,11 @@
 //! Fuzz targets: no input may cause a panic or an allocation out of proportion.
 
+use authentication::scram::{Challenged, ClientFirst, Hash, Verifier};
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::{self, ApiKey};
 
 use crate::decode::decode;
 use crate::records::{FetchRequest, OversizedRequest, ProduceRequest};
-use crate::sasl::scram::{Challenged, ClientFirst, Credential, Hash};
 use crate::{names, sasl, wire};
 
 /// Decodes a request without its size field.
@@ -38,7 +38,8 @@ pub fn kafka_request(input: &[u8]) {
 pub fn kafka_text(input: &[u8]) {
     let _ = (sasl::messages::plain(input), sasl::messages::oauth_bearer(input), ClientFirst::parse(input));
     if let Ok(first) = ClientFirst::parse(b"n,,n=user,r=a") {
-        let challenged = Challenged::new(Hash::Sha256, first, Credential::new(Hash::Sha256, 1, b"salt", b"key"), "b");
+        let challenged =
+            Challenged::new(Hash::Sha256, first, vec![Verifier::new(Hash::Sha256, 1, b"salt", b"key")], "b");
         assert!(challenged.verify(input).is_err(), "a proof was guessed");
     }
     if let (Ok(name), Ok(namespace)) = (str::from_utf8(input), "a/b".parse()) {

@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use authentication::Validity;
 use broker::api::Outbox;
 use futures_util::task::AtomicWaker;
 use tracing::debug;
@@ -49,6 +50,7 @@ pub struct Transport<F: Framing = SizePrefixed> {
     on_stop: Arc<AtomicWaker>,
     affinity: ShardAffinity,
     is_established: bool,
+    validity: Validity,
     reading: Reading<F>,
     writing: Writing,
 }
@@ -72,6 +74,8 @@ pub enum Closed {
     NotSending,
     #[error("evicted before completing the handshake because a connection limit was reached")]
     Evicted,
+    #[error("the credentials have been revoked")]
+    Revoked,
 }
 
 impl<F: Framing> Transport<F> {
@@ -94,6 +98,7 @@ impl<F: Framing> Transport<F> {
             outbox,
             affinity: ShardAffinity::new(shard),
             is_established: false,
+            validity: Validity::default(),
             reading: Reading::new(),
             writing: Writing::new(),
         }
@@ -137,6 +142,11 @@ impl<F: Framing> Transport<F> {
         }
     }
 
+    /// Ends the connection with [`Closed::Revoked`] when this login is revoked. A renewed login replaces the last one.
+    pub fn close_on_revocation(&mut self, validity: &Validity) {
+        self.validity = validity.clone();
+    }
+
     /// Counts a message that was refused because its checksum was wrong.
     pub fn count_checksum_error(&self) {
         self.listener.counters.checksum_error();
@@ -152,7 +162,7 @@ impl<F: Framing> Transport<F> {
         self.stream.has_hung_up()
     }
 
-    /// Ready when the connection has been evicted or the listener is stopping.
+    /// Ready when the connection has been evicted, its login is revoked, or the listener is stopping.
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
         if let Some(permit) = &mut self.permit
             && permit.poll_evicted(cx).is_ready()
@@ -160,7 +170,10 @@ impl<F: Framing> Transport<F> {
             return Poll::Ready(Closed::Evicted);
         }
         self.on_stop.register(cx.waker());
-        if self.is_stopping() { Poll::Ready(Closed::Stopping) } else { Poll::Pending }
+        if self.is_stopping() {
+            return Poll::Ready(Closed::Stopping);
+        }
+        self.validity.poll_revoked(cx).map(|()| Closed::Revoked)
     }
 
     /// Writes the output and reads once. Ready when input has arrived, when the output has drained to less than

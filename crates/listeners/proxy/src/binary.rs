@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use authentication::{Identity, PresentedCredentials};
+use authentication::{Identity, Origin, PresentedCredentials};
 use bytes::Bytes;
 use connection_limit::{ConnectionPermit, Evicted};
 use http_server::Listener;
@@ -39,6 +39,7 @@ pub(crate) struct AdmittedClient {
     pub(crate) connect: CommandConnect,
     /// The client's identity. `None` if the proxy does not authenticate.
     pub(crate) identity: Option<Identity>,
+    pub(crate) origin: Origin,
 }
 
 /// The error that is sent to a client instead of the response that it asked for.
@@ -108,7 +109,8 @@ async fn serve(
     shared: &Shared,
 ) -> io::Result<()> {
     let handshake = Box::pin(async {
-        let (client, admitted) = timeout(HANDSHAKE_TIME, receive(socket, tls, shared)).await??;
+        let (client, admitted) =
+            timeout(HANDSHAKE_TIME, receive(socket, Origin::new("Pulsar", peer), tls, shared)).await??;
         let connect_broker = async {
             let admitted = admitted?;
             Ok::<_, Refusal>((admitted.connect_to_broker(shared, admitted.target()?.as_ref()).await?, admitted))
@@ -141,6 +143,7 @@ async fn serve(
 
 async fn receive(
     socket: DetachedStream,
+    origin: Origin,
     tls: Option<ServerTls>,
     shared: &Shared,
 ) -> io::Result<(Link, Result<AdmittedClient, Refusal>)> {
@@ -157,7 +160,7 @@ async fn receive(
     let Command::Connect(connect) = client.receive().await? else {
         return Err(io::Error::other("the client sent a command before CONNECT"));
     };
-    Ok((client, AdmittedClient::admit(shared, *connect, certificate.as_deref()).await))
+    Ok((client, AdmittedClient::admit(shared, *connect, certificate.as_deref(), origin).await))
 }
 
 impl AdmittedClient {
@@ -165,14 +168,16 @@ impl AdmittedClient {
         shared: &Shared,
         connect: CommandConnect,
         certificate: Option<&[u8]>,
+        origin: Origin,
     ) -> Result<AdmittedClient, Refusal> {
-        let client = AdmittedClient { connect, identity: None };
+        let client = AdmittedClient { connect, identity: None, origin };
         let Some(authentication) = &shared.settings.authentication else { return Ok(client) };
         if !client.connect.original_principal().is_empty() {
             let message = "a client of a proxy must not set an original principal".to_owned();
             return Err(Refusal { code: ServerError::AuthorizationError, message });
         }
-        let presented = PresentedCredentials { method: client.method(), data: client.connect.auth_data(), certificate };
+        let presented =
+            PresentedCredentials { method: client.method(), data: client.connect.auth_data(), certificate, origin };
         match authentication.authenticator.authenticate(presented).await {
             Ok(identity) => Ok(AdmittedClient { identity: Some(identity), ..client }),
             Err(reason) => {

@@ -42,7 +42,7 @@ use axum::http::HeaderMap;
 use client::Credentials;
 use connection_limit::ConnectionLimiter;
 use futures_util::future::BoxFuture;
-use http_server::LongRequests;
+use http_server::{LongRequests, PeerInfo};
 use metadata::MetadataStore;
 use runtime::{TaskKind, Thread};
 use tls::ClientTls;
@@ -111,7 +111,7 @@ pub struct Authentication {
 }
 
 /// Authenticates an HTTP request from its headers and client certificate, in the same way as a broker.
-pub type RequestAuthenticator = dyn for<'a> Fn(&'a HeaderMap, Option<&'a [u8]>) -> BoxFuture<'a, Result<Identity, AuthenticationError>>
+pub type RequestAuthenticator = dyn for<'a> Fn(&'a HeaderMap, Option<&'a PeerInfo>) -> BoxFuture<'a, Result<Identity, AuthenticationError>>
     + Send
     + Sync;
 

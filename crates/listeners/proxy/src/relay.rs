@@ -387,8 +387,11 @@ impl Relay<'_> {
             let end = self.state.lock().deadline;
             let left = end.map_or(EXPIRY_CHECK_INTERVAL, |end| end.duration_since(now()).unwrap_or_default());
             if !left.is_zero() {
-                // Both branches just restart the check.
+                let validity = self.state.lock().client.identity.as_ref().map(|one| one.validity.clone());
+                let validity = validity.unwrap_or_default();
+                // The last two branches just restart the check.
                 runtime::select! {
+                    () = validity.revoked() => return Err("the client's credentials have been revoked".to_owned()),
                     () = sleep(left.min(EXPIRY_CHECK_INTERVAL)) => {}
                     () = self.deadline_changed.notified() => {}
                 }
@@ -429,7 +432,8 @@ impl Relay<'_> {
     async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), CloseReason> {
         let data = response.response.as_ref().and_then(|auth| auth.auth_data.clone()).unwrap_or_default();
         let method = self.state.lock().client.method().to_owned();
-        let presented = PresentedCredentials { method: &method, data: &data, certificate: None };
+        let origin = self.state.lock().client.origin;
+        let presented = PresentedCredentials { method: &method, data: &data, certificate: None, origin };
         let renewed = authentication
             .authenticator
             .authenticate_credentials(presented)

@@ -3,8 +3,9 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use authentication::Identity;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Query, Request};
@@ -105,8 +106,9 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
             headers.insert(LOCAL_CLIENT, HeaderValue::from_static("true"));
         }
     }
-    let expires = match settings.authentication.as_ref().filter(|one| !is_file && (one.guards_metrics || !is_metrics)) {
-        Some(authentication) => authenticate(authentication, &head, &mut headers).await?,
+    let identity = match settings.authentication.as_ref().filter(|one| !is_file && (one.guards_metrics || !is_metrics))
+    {
+        Some(authentication) => Some(authenticate(authentication, &head, &mut headers).await?),
         None => None,
     };
     let is_socket = path.starts_with("/ws/");
@@ -171,7 +173,7 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         // The tunnel holds the client's connection permit and ends when either side closes.
         Some(client) => drop(runtime::spawn(
             TaskKind::Connection("WebSocket tunnel"),
-            tunnel(client, hyper::upgrade::on(&mut answer), expires, charges.map(|[connection, _body]| connection)),
+            tunnel(client, hyper::upgrade::on(&mut answer), identity, charges.map(|[connection, _body]| connection)),
         )),
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
@@ -234,16 +236,14 @@ fn json_response(body: &Value) -> Response {
 }
 
 /// Authenticates a request and adds the original principal to `headers`. As with Pulsar's proxy, a token or password is
-/// forwarded to the broker; for clients without one, the proxy presents its own credentials. Returns when the client's
-/// credentials expire.
+/// forwarded to the broker; for clients without one, the proxy presents its own credentials.
 async fn authenticate(
     authentication: &Authentication,
     head: &Parts,
     headers: &mut HeaderMap,
-) -> Result<Option<SystemTime>, Refusal> {
+) -> Result<Identity, Refusal> {
     let remote = head.extensions.get::<PeerInfo>();
-    let certificate = remote.and_then(|remote| remote.certificate.as_deref());
-    let identity = (authentication.authenticate_request)(headers, certificate).await.map_err(|reason| {
+    let identity = (authentication.authenticate_request)(headers, remote).await.map_err(|reason| {
         // The path is not logged, because it may contain a secret.
         let from = remote.map(|remote| tracing::field::display(remote.address));
         info!(from, %reason, "authentication failed for an HTTP request");
@@ -264,7 +264,7 @@ async fn authenticate(
             headers.insert(header::AUTHORIZATION, own);
         }
     }
-    Ok(identity.expires)
+    Ok(identity)
 }
 
 /// Returns the headers without the hop-by-hop ones.
@@ -398,8 +398,9 @@ fn stream_body(body: Incoming, chunk_timeout: Duration) -> Body {
     }))
 }
 
-/// Relays an upgraded WebSocket connection until either side closes or the client's credentials expire.
-async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime>, _connection: Option<Charge>) {
+/// Relays an upgraded WebSocket connection until either side closes or the client's credentials end.
+async fn tunnel(client: OnUpgrade, broker: OnUpgrade, identity: Option<Identity>, _connection: Option<Charge>) {
+    let (expires, validity) = identity.map(|identity| (identity.expires, identity.validity)).unwrap_or_default();
     let left = expires.map(|end| end.duration_since(now()).unwrap_or_default());
     let (Ok(client), Ok(broker)) = (client.await, broker.await) else { return };
     let halves = |side| tokio::io::split(Box::new(TokioIo::new(side)) as Stream);
@@ -410,6 +411,7 @@ async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime
         _ = tokio::io::copy(&mut from_broker, &mut to_client) => {}
         // Close the tunnel when the credentials expire, because a broker without authentication would keep it open.
         () = sleep(left.unwrap_or_default()), if left.is_some() => {}
+        () = validity.revoked() => {}
     }
 }
 

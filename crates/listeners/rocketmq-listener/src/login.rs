@@ -86,15 +86,18 @@ impl Login {
         let access_key = request.fields.get(ACCESS_KEY);
         if let Some(secret) = secret_of(request, settings) {
             if is_signed(request, &secret) {
+                telemetry::audit_login("RocketMQ", Some(address), "signature", Ok(access_key.unwrap_or_default()));
                 let principal = Principal::new(access_key.map(Into::into), None, address);
                 return Ok(Login { principal, proof: Proof::Signature });
             }
+            telemetry::audit_login("RocketMQ", Some(address), "signature", Err("the signature is wrong"));
             info!(peer = %address, reason = "the signature is wrong", "authentication failed");
             tokio::time::sleep(FAILURE_DELAY).await;
             return Err(Refused);
         }
         let credentials = Credentials { user: None, password: access_key.map(str::as_bytes), certificate };
-        let principal = gateway::authenticate(settings.authenticator.as_ref(), credentials, address).await?;
+        let principal =
+            gateway::authenticate("RocketMQ", settings.authenticator.as_ref(), credentials, address).await?;
         let proof =
             if principal.role.is_some() { Proof::Credential(access_key.map(Into::into)) } else { Proof::Unneeded };
         Ok(Login { principal, proof })

@@ -41,7 +41,7 @@ const FILES: &[(&str, &str)] = files! {
     "allowed.js" "health.js" "pages/holders.js" "pages/hour.js" "pages/unblock.js"
     "backlog.js" "openid.js" "pages/configs.js" "pages/declare.js"
     "kafka.js" "pages/amqp.js" "pages/letters.js" "pages/mqtt.js" "pages/search.js"
-    "diff.js" "pages/acls.js" "pages/connector.js" "pages/subjects.js"
+    "diff.js" "pages/acls.js" "pages/users.js" "pages/connector.js" "pages/subjects.js"
 };
 
 /// The compressed form of each of [`FILES`]. It is made when the file is first requested.

@@ -50,6 +50,7 @@ enum TokenSource {
     Variable(String),
     /// A program and its arguments. Its standard output is the token.
     Program(Vec<String>),
+    Supplier(Box<dyn Fn() -> String + Send + Sync>),
 }
 
 /// An error from obtaining credentials. It never contains a secret.
@@ -78,6 +79,11 @@ impl Credentials {
     /// Creates credentials from a literal token.
     pub fn token(token: impl Into<String>) -> Self {
         AuthMethod::Token(TokenSource::Text(token.into())).into()
+    }
+
+    /// Creates credentials that call `supplier` for each connection, and whenever the server asks for a new token.
+    pub fn token_supplier(supplier: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        AuthMethod::Token(TokenSource::Supplier(Box::new(supplier))).into()
     }
 
     /// Returns the client certificate for mTLS authentication, to be used in [`tls::ClientSettings`].
@@ -144,6 +150,7 @@ impl TokenSource {
     async fn read(&self) -> Result<String, CredentialsError> {
         let (token, from) = match self {
             TokenSource::Text(token) => (token.clone(), "the given text".to_owned()),
+            TokenSource::Supplier(supplier) => (supplier(), "the result of the supplier".to_owned()),
             TokenSource::File(path) => {
                 let failed = |source| CredentialsError::File { path: path.clone(), source: Arc::new(source) };
                 (java_properties::text(&std::fs::read(path).map_err(failed)?), path.display().to_string())

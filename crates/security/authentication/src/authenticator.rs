@@ -1,9 +1,11 @@
 //! The enabled authentication providers, and the choice of the provider for a client's credentials.
 
+mod revoking;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use runtime::clock;
@@ -12,10 +14,14 @@ use tracing::info;
 
 use crate::internal::{INTERNAL_ROLE_PREFIX, InternalKeySource, InternalTokens};
 use crate::open_id::{OpenId, OpenIdSettings};
-use crate::passwords::Passwords;
+use crate::passwords::{self, Passwords};
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
+use crate::scram::{self, Challenged, ClientFirst, Hash};
 use crate::token::{IssueError, TokenProvider, TokenSettings, other_roles};
-use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials, source};
+use crate::validity::Logins;
+use crate::{
+    AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, Origin, PresentedCredentials, UserStore, source,
+};
 
 /// The enabled providers and their settings.
 #[derive(Clone, Debug, Default)]
@@ -65,6 +71,8 @@ struct Inner {
     proxies: ProxySettings,
     roles_claim: Option<String>,
     internal: InternalTokens,
+    users: OnceLock<Arc<UserStore>>,
+    logins: Logins,
 }
 
 /// An authentication provider.
@@ -73,23 +81,21 @@ enum Provider {
     Basic(Reloaded<Passwords>),
     Tls,
     OpenId(OpenId),
+    /// The store of users. It is in no list of providers, and is asked for the users that it has.
+    Stored(Arc<UserStore>),
 }
 
 const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
+
+/// The class and the method under which passwords are counted.
+const BASIC: (&str, &str) = ("AuthenticationProviderBasic", "basic");
 
 impl Provider {
     /// Creates the provider that Pulsar's class name `class` stands for.
     fn new(class: &str, settings: &Settings) -> Result<Self, BadSettings> {
         let unsupported = |why| BadSettings::Provider(class.to_owned(), why);
         match class.strip_prefix(PACKAGE) {
-            Some("AuthenticationProviderToken") => {
-                let mut token = settings.token.clone();
-                token.secret_key = source::pinned(&token.secret_key);
-                token.public_key = source::pinned(&token.public_key);
-                let files =
-                    source::file(&token.secret_key).into_iter().chain(source::file(&token.public_key)).collect();
-                Reloaded::new("token key", files, None, move || TokenProvider::new(&token)).map(Self::Token)
-            }
+            Some("AuthenticationProviderToken") => TokenProvider::reloaded(&settings.token).map(Self::Token),
             Some("AuthenticationProviderBasic") => {
                 let value = source::pinned(&settings.basic);
                 let files = Vec::from_iter(source::file(&value));
@@ -108,7 +114,7 @@ impl Provider {
     fn class(&self) -> &'static str {
         match self {
             Self::Token(_) => "AuthenticationProviderToken",
-            Self::Basic(_) => "AuthenticationProviderBasic",
+            Self::Basic(_) | Self::Stored(_) => BASIC.0,
             Self::Tls => "AuthenticationProviderTls",
             Self::OpenId(_) => "AuthenticationProviderOpenID",
         }
@@ -117,7 +123,7 @@ impl Provider {
     fn method(&self) -> &'static str {
         match self {
             Self::Token(_) | Self::OpenId(_) => "token",
-            Self::Basic(_) => "basic",
+            Self::Basic(_) | Self::Stored(_) => BASIC.1,
             Self::Tls => "tls",
         }
     }
@@ -126,6 +132,7 @@ impl Provider {
         match self {
             Self::Token(tokens) => tokens.get().check(presented.data, now()),
             Self::Basic(passwords) => passwords.get().check(presented.data).await,
+            Self::Stored(users) => users.check(presented.data, presented.origin).await,
             Self::OpenId(issuers) => issuers.check(presented.data).await,
             Self::Tls => presented
                 .certificate
@@ -151,14 +158,17 @@ impl Authenticator {
         }
         let methods: Vec<&str> = providers.iter().map(Provider::method).collect();
         info!(?methods, anonymous, "authentication is enabled");
+        let counted = providers.iter().map(|one| (one.class(), one.method())).chain([BASIC]);
         Ok(Self {
             inner: Arc::new(Inner {
-                counts: providers.iter().map(|one| ((one.class(), one.method()), Counts::default())).collect(),
+                counts: counted.map(|key| (key, Counts::default())).collect(),
                 providers,
                 anonymous: anonymous.map(Identity::without_expiry),
                 proxies: settings.proxies.clone(),
                 roles_claim: settings.roles_claim.clone(),
                 internal: InternalTokens::default(),
+                users: OnceLock::new(),
+                logins: Logins::default(),
             }),
         })
     }
@@ -211,7 +221,11 @@ impl Authenticator {
     pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
         let is_internal = InternalTokens::is_one(presented.method, presented.data);
         match &self.inner.anonymous {
-            Some(anonymous) if !is_internal && !self.supports_method(presented.method) => Ok(anonymous.clone()),
+            Some(anonymous)
+                if !is_internal && !self.supports_method(presented.method) && !self.is_stored(presented) =>
+            {
+                Ok(anonymous.clone())
+            }
             _ => self.authenticate_credentials(presented).await,
         }
     }
@@ -225,44 +239,89 @@ impl Authenticator {
         presented: PresentedCredentials<'_>,
     ) -> Result<Identity, AuthenticationError> {
         if presented.data.len() > MAX_CREDENTIALS {
-            return Err(AuthenticationError::new(format!(
-                "credentials of {} bytes are too long",
-                presented.data.len()
-            )));
+            let reason =
+                AuthenticationError::new(format!("credentials of {} bytes are too long", presented.data.len()));
+            return conclude(presented.origin, "unknown", Err(reason));
         }
         if InternalTokens::is_one(presented.method, presented.data) {
-            return self.inner.internal.check(presented.data, now()).await;
+            return conclude(presented.origin, "token", self.inner.internal.check(presented.data, now()).await);
         }
-        let mut refused = None;
-        for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
-            let counts = &self.inner.counts[&(provider.class(), provider.method())];
-            match provider.authenticate(presented).await.and_then(|found| self.with_other_roles(found, presented)) {
-                Ok(identity) if identity.role.starts_with(INTERNAL_ROLE_PREFIX) => {
-                    refused = Some((AuthenticationError::new("the role is reserved for internal tokens"), counts));
-                }
-                Ok(identity) => {
-                    counts.accepted.fetch_add(1, Relaxed);
-                    return Ok(identity);
-                }
-                Err(reason) => refused = Some((reason, counts)),
+        let stored = self.store_for(presented);
+        let is_in_file = || passwords::split(presented.data).is_ok_and(|(user, _)| self.is_in_file(user));
+        let configured = if stored.is_none() || is_in_file() { &self.inner.providers[..] } else { &[] };
+        let mut last = None;
+        for provider in configured.iter().chain(&stored) {
+            if provider.method() == presented.method && !matches!(last, Some((_, Ok(_)))) {
+                last = Some((provider, provider.authenticate(presented).await));
             }
         }
-        let Some((reason, counts)) = refused else {
+        let Some((provider, found)) = last else {
+            presented.origin.audit("unknown", Err("no provider has the client's method"));
             let method: String = presented.method.chars().take(32).collect();
             return Err(AuthenticationError::new(format!("no provider for the method `{}`", method.escape_debug())));
         };
-        counts.refused.fetch_add(1, Relaxed);
-        Err(reason)
+        let outcome = found.and_then(|found| self.admit(self.with_other_roles(found, presented)?, presented.origin));
+        let counts = &self.inner.counts[&(provider.class(), provider.method())];
+        let count = if outcome.is_ok() { &counts.accepted } else { &counts.refused };
+        count.fetch_add(1, Relaxed);
+        conclude(presented.origin, provider.method(), outcome)
+    }
+
+    /// Answers the first message of a SCRAM client. An unknown user gets a salt too, and fails as with a wrong password.
+    pub fn begin_scram(&self, hash: Hash, message: &[u8]) -> Result<Challenged, AuthenticationError> {
+        let first = ClientFirst::parse(message).map_err(AuthenticationError::new)?;
+        let users = self.user_store().ok_or_else(|| AuthenticationError::new("there is no store of users"))?;
+        let verifiers = users.verifiers(&first.user, hash);
+        Ok(Challenged::new(hash, first, verifiers, &scram::nonce()))
+    }
+
+    /// Checks the final message of a SCRAM client, and returns its identity and the final message of the server.
+    pub fn finish_scram(
+        &self,
+        challenged: &Challenged,
+        message: &[u8],
+        origin: Origin,
+    ) -> Result<(Identity, String), AuthenticationError> {
+        let (outcome, answer) = match challenged.verify(message) {
+            Ok((identity, answer)) => (self.admit(identity, origin), answer),
+            Err(reason) => (Err(AuthenticationError::new(reason)), String::new()),
+        };
+        Ok((conclude(origin, "SCRAM", outcome)?, answer))
+    }
+
+    /// Verifies a token in order to revoke it. This is no login, and a revoked token passes.
+    pub async fn holder_of(&self, token: &str) -> Result<Identity, AuthenticationError> {
+        let presented = PresentedCredentials {
+            method: "token",
+            data: token.as_bytes(),
+            certificate: None,
+            origin: Origin::default(),
+        };
+        let mut outcome = Err(AuthenticationError::new("tokens are not enabled"));
+        for provider in &self.inner.providers {
+            if provider.method() == presented.method && outcome.is_err() {
+                outcome = provider.authenticate(presented).await;
+            }
+        }
+        outcome
+    }
+
+    /// Returns whether `role` is that of proxies, of anonymous clients, or of a user in the password file.
+    pub fn is_configured_role(&self, role: &str) -> bool {
+        self.inner.proxies.is_proxy(role)
+            || self.anonymous().is_some_and(|one| &*one.role == role)
+            || self.is_in_file(role)
     }
 
     /// Returns the counters of each provider. If several providers reject an attempt, only the last one counts it.
     pub fn provider_stats(&self) -> impl Iterator<Item = ProviderStats> {
-        self.inner.counts.iter().map(|(&(provider, method), counts)| ProviderStats {
+        let all = self.inner.counts.iter().map(|(&(provider, method), counts)| ProviderStats {
             provider,
             method,
             accepted: counts.accepted.load(Relaxed),
             refused: counts.refused.load(Relaxed),
-        })
+        });
+        all.filter(|one| self.supports_method(one.method) || one.accepted + one.refused > 0)
     }
 
     /// Returns whether [`Self::issue_token`] has a key to sign with, which is `tokenSecretKey`.
@@ -296,6 +355,33 @@ impl Authenticator {
             .find_map(|one| if let Provider::Token(tokens) = one { Some(tokens.get()) } else { None })
     }
 
+    fn password_file(&self) -> Option<Arc<Passwords>> {
+        self.inner
+            .providers
+            .iter()
+            .find_map(|one| if let Provider::Basic(file) = one { Some(file.get()) } else { None })
+    }
+
+    fn is_in_file(&self, user: &str) -> bool {
+        self.password_file().is_some_and(|file| file.hash_of(user).is_some())
+    }
+
+    pub(crate) fn user_store(&self) -> Option<&Arc<UserStore>> {
+        self.inner.users.get()
+    }
+
+    fn is_stored(&self, presented: PresentedCredentials<'_>) -> bool {
+        let has = |user| self.user_store().is_some_and(|store| store.users.get(user).is_some());
+        presented.method == BASIC.1 && passwords::split(presented.data).is_ok_and(|(user, _)| has(user))
+    }
+
+    /// Without a password file, the store also refuses the unknown users, which then take as long as known ones.
+    fn store_for(&self, presented: PresentedCredentials<'_>) -> Option<Provider> {
+        let store = self.user_store().filter(|_| presented.method == BASIC.1)?;
+        let is_alone = !self.supports_method(BASIC.1) && !store.users.records.read().is_empty();
+        (is_alone || self.is_stored(presented)).then(|| Provider::Stored(store.clone()))
+    }
+
     fn supports_method(&self, method: &str) -> bool {
         self.inner.providers.iter().any(|provider| provider.method() == method)
     }
@@ -305,6 +391,16 @@ impl fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.inner.providers.iter().map(Provider::method)).finish()
     }
+}
+
+/// Reports the outcome of a login to the audit trail.
+fn conclude(
+    origin: Origin,
+    method: &'static str,
+    outcome: Result<Identity, AuthenticationError>,
+) -> Result<Identity, AuthenticationError> {
+    origin.audit(method, outcome.as_ref().map(|identity| &*identity.role).map_err(|reason| reason.0.as_str()));
+    outcome
 }
 
 pub(crate) fn now() -> SystemTime {
@@ -348,7 +444,12 @@ mod tests {
         ] {
             let authenticator = Authenticator::new(&settings(providers, anonymous)).unwrap();
             let found = authenticator
-                .authenticate(PresentedCredentials { method, data: data.as_bytes(), certificate: None })
+                .authenticate(PresentedCredentials {
+                    method,
+                    data: data.as_bytes(),
+                    certificate: None,
+                    origin: Origin::default(),
+                })
                 .await;
             let found = found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string());
             assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{method} {providers:?}");

@@ -10,7 +10,12 @@ pub fn credentials(input: &[u8]) {
     runtime.block_on(async {
         for method in ["token", "basic", "tls"] {
             let _ = authenticator()
-                .authenticate(PresentedCredentials { method, data: input, certificate: Some(input) })
+                .authenticate(PresentedCredentials {
+                    method,
+                    data: input,
+                    certificate: Some(input),
+                    origin: Default::default(),
+                })
                 .await;
         }
     });

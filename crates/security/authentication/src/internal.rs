@@ -54,7 +54,7 @@ impl InternalKey {
             0 => None,
             seconds => Some(UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?),
         };
-        Some(Identity { role: role.into(), other_roles: Vec::new(), expires })
+        Some(Identity { expires, ..Identity::without_expiry(role) })
     }
 }
 

@@ -12,6 +12,8 @@
 //!
 //! - Which providers exist and which one is asked: `authenticator`.
 //! - One provider: `token`, `passwords` or `open_id`. The role of a client certificate is [`tls::common_name`].
+//! - Stored users and revoked tokens: `users`, over `mirror`. Their passwords are hashed by [`scram`].
+//! - When an open connection loses its login: `authenticator::revoking` and `validity`.
 //! - How keys and password files are located and parsed: `source`, `keys` and `hashes`.
 //! - The rules for proxies that act on behalf of clients: `proxies`.
 //! - The keys and tokens that `hulse tokens` creates: [`signing`].
@@ -22,16 +24,22 @@ mod anonymizer;
 mod authenticator;
 #[doc(hidden)]
 pub mod fuzz;
+mod hash_queue;
 mod hashes;
 mod internal;
 mod keys;
+mod mirror;
 mod open_id;
 mod passwords;
 mod proxies;
+pub mod scram;
 pub mod signing;
 mod source;
 mod token;
+mod users;
+mod validity;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -43,7 +51,13 @@ pub use open_id::{KeyCacheSettings, OpenIdSettings};
 pub use proxies::{ProxySettings, SelfAsPrincipal};
 pub use source::BadSource;
 pub use tls::Reloaded;
-pub use token::{IssueError, TokenSettings};
+pub use token::{IssueError, TokenSettings, own_tokens};
+pub use users::revocations::Revocations;
+pub use users::user::{Credential, User, new_password};
+pub use users::{UserError, UserStore};
+pub use validity::Validity;
+
+use crate::validity::Proof;
 
 /// The maximum size of credentials in bytes, well above that of any real ones.
 const MAX_CREDENTIALS: usize = 64 * 1024;
@@ -58,10 +72,30 @@ pub struct PresentedCredentials<'a> {
     pub data: &'a [u8],
     /// The client's certificate in DER, already verified by TLS.
     pub certificate: Option<&'a [u8]>,
+    pub origin: Origin,
+}
+
+/// Where a login comes from.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin {
+    pub protocol: &'static str,
+    pub peer: Option<SocketAddr>,
+}
+
+impl Origin {
+    pub const HTTP: &str = "HTTP";
+
+    pub fn new(protocol: &'static str, peer: SocketAddr) -> Self {
+        Self { protocol, peer: Some(peer) }
+    }
+
+    fn audit(self, method: &str, outcome: Result<&str, &str>) {
+        telemetry::audit_login(self.protocol, self.peer, method, outcome);
+    }
 }
 
 /// An authenticated principal.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Identity {
     /// The client's role, which is never empty.
     pub role: Arc<str>,
@@ -69,12 +103,19 @@ pub struct Identity {
     pub other_roles: Vec<String>,
     /// The time at which the credentials expire, if they do.
     pub expires: Option<SystemTime>,
+    /// Whoever keeps a connection open must close it when this is revoked.
+    pub validity: Validity,
+    proof: Proof,
 }
 
 impl Identity {
     /// Creates an identity whose credentials never expire.
     fn without_expiry(role: &str) -> Self {
-        Self { role: role.into(), other_roles: Vec::new(), expires: None }
+        Self::proven(role, Proof::Irrevocable)
+    }
+
+    fn proven(role: &str, proof: Proof) -> Self {
+        Self { role: role.into(), other_roles: Vec::new(), expires: None, validity: Validity::default(), proof }
     }
 }
 

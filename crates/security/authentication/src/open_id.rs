@@ -192,7 +192,7 @@ impl OpenId {
             .ok_or_else(|| AuthenticationError::new("the token's issuer is not one of openIDAllowedTokenIssuers"))?;
         let id = token.key_id().ok_or_else(|| AuthenticationError::new("the token has no key id (`kid` header)"))?;
         // Check the claims first, so that a token that would be rejected anyway cannot trigger a request to the issuer.
-        let identity = self.claims.check(&claims, now())?;
+        let identity = Identity { proof: token.proof(&claims, None), ..self.claims.check(&claims, now())? };
         if identity.expires.is_none() {
             return Err(AuthenticationError::new("the token has no expiration time (`exp` claim)"));
         }

@@ -1,21 +1,17 @@
 //! Basic authentication: users and password hashes in the format of `htpasswd`.
 
-use std::sync::{Arc, OnceLock};
-
-use ring::hmac;
 use runtime::HashMap;
-use tokio::sync::{Mutex, Semaphore};
 use tracing::warn;
 
+use crate::hash_queue::{FEW_WAITING, HashQueue, Verified};
 use crate::hashes::Hash;
+use crate::validity::{Fingerprint, Proof};
 use crate::{AuthenticationError, BadSettings, Identity, source};
 
 /// The maximum password length in bytes, because the time to hash a password grows with its length.
-const MAX_PASSWORD: usize = 1024;
+pub(crate) const MAX_PASSWORD: usize = 1024;
 
-/// The maximum number of password checks that wait to be hashed. Each occupies a connection that other clients may
-/// need.
-const MAX_WAITING: usize = 256;
+pub(crate) const WRONG_PASSWORD: &str = "unknown user or wrong password";
 
 const KEY: &str = "basicAuthConf";
 
@@ -24,20 +20,13 @@ pub(crate) struct Passwords {
     users: HashMap<String, User>,
     /// The hash that is checked for unknown users, so that the response time does not reveal which users exist.
     decoy: Option<Hash>,
-    /// Allows one hash at a time, so that password guessing uses at most one core and never a thread that serves
-    /// clients.
-    hash_lock: Arc<Mutex<()>>,
-    /// Limits the checks that wait for `hash_lock` to [`MAX_WAITING`].
-    waiting: Semaphore,
+    queue: HashQueue,
 }
 
 struct User {
     hash: Hash,
-    /// A fast HMAC of the password that was verified before. A client that presents it again does not queue behind
-    /// password guessers.
-    verified: OnceLock<hmac::Tag>,
-    /// The key of that HMAC: the text of the slow hash, including its salt.
-    key: hmac::Key,
+    fingerprint: Fingerprint,
+    verified: Verified,
 }
 
 impl Passwords {
@@ -57,7 +46,7 @@ impl Passwords {
                 .split_once(':')
                 .filter(|(user, _)| !user.is_empty())
                 .ok_or_else(|| wrong(format!("line {} is not `USER:HASH`, as htpasswd writes it", at + 1)))?;
-            let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());
+            let fingerprint = Fingerprint::of(hash.as_bytes());
             let Some(hash) = Hash::parse(hash.trim_end_matches(':')) else {
                 warn!(
                     user,
@@ -67,50 +56,41 @@ impl Passwords {
                 continue;
             };
             decoy.get_or_insert_with(|| hash.clone());
-            users.insert(user.to_owned(), User { hash, verified: OnceLock::new(), key });
+            users.insert(user.to_owned(), User { hash, fingerprint, verified: Verified::default() });
         }
         if users.is_empty() {
             warn!("no user can log in with basic authentication: {KEY} has no `USER:HASH` line in htpasswd format");
         }
-        Ok(Self { users, decoy, hash_lock: Arc::default(), waiting: Semaphore::new(MAX_WAITING) })
+        Ok(Self { users, decoy, queue: HashQueue::new(FEW_WAITING) })
     }
 
     /// Checks `credentials` of the form `user:password`.
     pub(crate) async fn check(&self, credentials: &[u8]) -> Result<Identity, AuthenticationError> {
-        let at = credentials.iter().position(|byte| *byte == b':');
-        let (user, password) = at.map(|at| (&credentials[..at], &credentials[at + 1..])).unwrap_or_default();
-        let user = std::str::from_utf8(user).unwrap_or_default();
-        if user.is_empty() || password.is_empty() || password.len() > MAX_PASSWORD {
-            return Err(AuthenticationError::new("the credentials are not `user:password`"));
-        }
+        let (user, password) = split(credentials)?;
         let known = self.users.get(user);
-        let is_cached = || known.is_some_and(|known| known.was_verified(password));
-        if is_cached() {
-            return Ok(Identity::without_expiry(user));
-        }
-        let _waiting =
-            self.waiting.try_acquire().map_err(|_| AuthenticationError::new("too many password checks are pending"))?;
-        let hash_guard = self.hash_lock.clone().lock_owned().await;
-        if is_cached() {
-            return Ok(Identity::without_expiry(user));
-        }
-        let (hash, given) = (known.map(|known| &known.hash).or(self.decoy.as_ref()).cloned(), password.to_vec());
-        let is_equal = runtime::blocking("password check", move || {
-            let _hash_guard = hash_guard;
-            hash.is_some_and(|hash| hash.matches(&given))
-        });
-        let (Ok(true), Some(known)) = (is_equal.await, known) else {
-            return Err(AuthenticationError::new("unknown user or wrong password"));
-        };
-        known.verified.get_or_init(|| hmac::sign(&known.key, password));
-        Ok(Identity::without_expiry(user))
+        let hash = known.map(|known| &known.hash).or(self.decoy.as_ref()).cloned();
+        let fingerprint = self.hash_of(user);
+        let given = password.to_vec();
+        let verify = move || if hash?.matches(&given) { fingerprint } else { None };
+        let matched = self.queue.check(user, || known?.verified.recall(password), verify).await?;
+        let (known, matched) = known.zip(matched).ok_or_else(|| AuthenticationError::new(WRONG_PASSWORD))?;
+        Ok(Identity::proven(user, Proof::PasswordInFile(known.verified.remember(matched, password))))
+    }
+
+    pub(crate) fn hash_of(&self, user: &str) -> Option<Fingerprint> {
+        self.users.get(user).map(|known| known.fingerprint)
     }
 }
 
-impl User {
-    fn was_verified(&self, password: &[u8]) -> bool {
-        self.verified.get().is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
+/// Splits `user:password`.
+pub(crate) fn split(credentials: &[u8]) -> Result<(&str, &[u8]), AuthenticationError> {
+    let at = credentials.iter().position(|byte| *byte == b':');
+    let (user, password) = at.map(|at| (&credentials[..at], &credentials[at + 1..])).unwrap_or_default();
+    let user = std::str::from_utf8(user).unwrap_or_default();
+    if user.is_empty() || password.is_empty() || password.len() > MAX_PASSWORD {
+        return Err(AuthenticationError::new("the credentials are not `user:password`"));
     }
+    Ok((user, password))
 }
 
 #[cfg(test)]
@@ -148,7 +128,7 @@ mod tests {
         }
         assert!(passwords.check(&[0xff, b':', b'x']).await.is_err());
 
-        let _guessing = passwords.waiting.acquire_many(MAX_WAITING as u32).await.unwrap();
+        let _guessing = passwords.queue.waiting.acquire_many(FEW_WAITING as u32).await.unwrap();
         passwords.check(b"new:secret").await.unwrap();
         assert_eq!(passwords.check(b"new:x").await.unwrap_err().to_string(), "too many password checks are pending");
     }

@@ -168,6 +168,18 @@ impl SigningKey {
         expires: Option<SystemTime>,
         headers: &[(String, String)],
     ) -> Result<String, BadKey> {
+        self.sign_issued(subject, None, expires, headers)
+    }
+
+    /// Like [`Self::sign`], with the claim `iat` if `issued` is given. Pulsar's tokens do not have it.
+    pub fn sign_issued(
+        &self,
+        subject: &str,
+        issued: Option<SystemTime>,
+        expires: Option<SystemTime>,
+        headers: &[(String, String)],
+    ) -> Result<String, BadKey> {
+        let issued = issued.map_or_else(String::new, |at| format!(",\"iat\":{}", crate::token::issued_at(at)));
         let text = |text: &str| Value::from(text).to_string();
         // The fields are in the same order as in Pulsar, so that both produce identical bytes.
         let headers = headers.iter().filter(|(name, _)| name != "alg");
@@ -175,7 +187,7 @@ impl SigningKey {
         let expires = expires.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         let expires = expires.map_or_else(String::new, |end| format!(",\"exp\":{end}"));
         let header = format!("{{{header}\"alg\":\"{}\"}}", self.algorithm);
-        self.sign_json(&header, &format!("{{\"sub\":{}{expires}}}", text(subject)))
+        self.sign_json(&header, &format!("{{\"sub\":{}{expires}{issued}}}", text(subject)))
     }
 
     pub(crate) fn sign_json(&self, header: &str, claims: &str) -> Result<String, BadKey> {

@@ -1,6 +1,7 @@
 //! JWT authentication: parses a JSON Web Token, verifies its signature and claims, and extracts the role.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -9,11 +10,13 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tls::Reloaded;
 use tracing::warn;
 
 use crate::internal::INTERNAL_ROLE_PREFIX;
 use crate::keys::{self, Key, Mismatch};
 use crate::signing::{BadKey, SigningKey};
+use crate::validity::{Fingerprint, Proof, TokenProof};
 use crate::{AuthenticationError, BadSettings, Identity, source};
 
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
@@ -24,6 +27,9 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 /// The size of all roles of a token. Sessions and queues store them, and 400 UUIDs fit.
 const MAX_ROLES_BYTES: usize = 16 << 10;
 
+/// The lifetime of the tokens that a server issues to itself.
+const OWN_LIFETIME: Duration = Duration::from_secs(3600);
+
 /// The JWT settings as they are configured. An empty string means that the key is not set.
 #[derive(Clone, Debug, Default)]
 pub struct TokenSettings {
@@ -31,6 +37,8 @@ pub struct TokenSettings {
     pub secret_key: String,
     /// `tokenPublicKey`
     pub public_key: String,
+    /// `tokenOtherKeyFiles`
+    pub other_key_files: Vec<PathBuf>,
     /// `tokenPublicAlg`; if empty, it is derived from the key.
     pub public_algorithm: String,
     /// `tokenAuthClaim`; if empty, `sub` is used.
@@ -43,9 +51,10 @@ pub struct TokenSettings {
     pub clock_skew: Duration,
 }
 
-/// The provider for tokens that are signed with one configured key.
+/// The provider for tokens that are signed with a configured key.
 pub(crate) struct TokenProvider {
-    key: Key,
+    /// The key that also signs, and then the others.
+    keys: Vec<(Fingerprint, Key)>,
     claims: ClaimRules,
 }
 
@@ -58,15 +67,36 @@ pub(crate) struct ClaimRules {
     pub(crate) clock_skew: Duration,
 }
 
+/// Returns a source of short-lived tokens for `role`, which are signed with the current secret key.
+pub fn own_tokens(
+    settings: &TokenSettings,
+    role: String,
+) -> Result<impl Fn() -> String + Send + Sync + use<>, BadSettings> {
+    let provider = TokenProvider::reloaded(settings)?;
+    let issue = move || provider.get().issue(&role, runtime::clock::wall() + OWN_LIFETIME);
+    issue().map_err(|_| BadSettings::Missing { key: "tokenSecretKey", provider: "brokerClientTokenRole" })?;
+    Ok(move || issue().unwrap_or_default())
+}
+
 impl TokenProvider {
+    /// Creates a provider that follows its key files.
+    pub(crate) fn reloaded(settings: &TokenSettings) -> Result<Reloaded<Self>, BadSettings> {
+        let mut settings = settings.clone();
+        settings.secret_key = source::pinned(&settings.secret_key);
+        settings.public_key = source::pinned(&settings.public_key);
+        let first = source::file(&settings.secret_key).into_iter().chain(source::file(&settings.public_key));
+        let files = first.chain(settings.other_key_files.clone()).collect();
+        Reloaded::new("token key", files, None, move || Self::new(&settings))
+    }
+
     pub(crate) fn new(settings: &TokenSettings) -> Result<Self, BadSettings> {
-        let key = if !settings.secret_key.trim().is_empty() {
+        let first = if !settings.secret_key.trim().is_empty() {
             let key = "tokenSecretKey";
             let bytes = source::read(&settings.secret_key).map_err(|source| BadSettings::Source { key, source })?;
             if let Some(warning) = keys::secret_warning(&bytes) {
                 warn!(key, "{warning}");
             }
-            Key::secret(bytes).map_err(|why| BadSettings::Value { key, why })?
+            (Fingerprint::of(&bytes), Key::secret(bytes).map_err(|why| BadSettings::Value { key, why })?)
         } else if !settings.public_key.trim().is_empty() {
             let name = "tokenPublicKey";
             let bytes =
@@ -77,13 +107,30 @@ impl TokenProvider {
                 let why = format!("`{algorithm}` does not match the key in tokenPublicKey");
                 return Err(BadSettings::Value { key: "tokenPublicAlg", why });
             }
-            key
+            (Fingerprint::of(&bytes), key)
         } else {
             return Err(BadSettings::Missing {
                 key: "tokenSecretKey or tokenPublicKey",
                 provider: "AuthenticationProviderToken",
             });
         };
+        // All keys are of one kind. A public key that was taken for a secret would let anybody sign.
+        let is_secret = matches!(first.1, Key::Secret(_));
+        let mut keys = vec![first];
+        for path in &settings.other_key_files {
+            let wrong =
+                |why| BadSettings::Value { key: "tokenOtherKeyFiles", why: format!("{}: {why}", path.display()) };
+            let bytes = match std::fs::read(path) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                read => read.map_err(|error| wrong(error.to_string()))?,
+            };
+            let key = match Key::public(&bytes) {
+                Ok(_) if is_secret => Err("expected a secret key, as in tokenSecretKey".to_owned()),
+                Err(_) if is_secret => Key::secret(bytes.clone()),
+                public => public,
+            };
+            keys.push((Fingerprint::of(&bytes), key.map_err(wrong)?));
+        }
         let audience = match (settings.audience_claim.trim(), settings.audience.trim()) {
             ("", "") => None,
             ("", _) => return Err(BadSettings::Missing { key: "tokenAudienceClaim", provider: "tokenAudience" }),
@@ -96,18 +143,25 @@ impl TokenProvider {
             "" => "sub".to_owned(),
             claim => claim.to_owned(),
         };
-        Ok(Self { key, claims: ClaimRules { role, audience, clock_skew: settings.clock_skew } })
+        Ok(Self { keys, claims: ClaimRules { role, audience, clock_skew: settings.clock_skew } })
     }
 
     pub(crate) fn check(&self, token: &[u8], now: SystemTime) -> Result<Identity, AuthenticationError> {
         let token = Token::parse(token)?;
-        token.verify(&self.key)?;
-        self.claims.check(&token.claims()?, now)
+        let verify = |(id, key): &(Fingerprint, Key)| token.verify(key).map(|()| *id);
+        let key =
+            verify(&self.keys[0]).or_else(|why| self.keys[1..].iter().find_map(|key| verify(key).ok()).ok_or(why))?;
+        let claims = token.claims()?;
+        Ok(Identity { proof: token.proof(&claims, Some(key)), ..self.claims.check(&claims, now)? })
+    }
+
+    pub(crate) fn has(&self, key: Fingerprint) -> bool {
+        self.keys.iter().any(|(id, _)| *id == key)
     }
 
     /// Returns the key, if it can also sign.
     pub(crate) fn signing_key(&self) -> Option<SigningKey> {
-        let Key::Secret(bytes) = &self.key else { return None };
+        let Key::Secret(bytes) = &self.keys[0].1 else { return None };
         SigningKey::of_secret(bytes.clone()).ok()
     }
 
@@ -119,6 +173,7 @@ impl TokenProvider {
             claims[claim] = json!(audiences);
         }
         claims["exp"] = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().into();
+        claims["iat"] = issued_at(runtime::clock::wall());
         let header = json!({ "alg": key.algorithm() });
         Ok(key.sign_json(&header.to_string(), &claims.to_string())?)
     }
@@ -188,6 +243,11 @@ impl<'a> Token<'a> {
         Ok(Self { header, signed, claims, signature })
     }
 
+    pub(crate) fn proof(&self, claims: &Map<String, Value>, key: Option<Fingerprint>) -> Proof {
+        let issued_ms = time(claims, "iat").ok().flatten().map(unix_ms);
+        Proof::Token(TokenProof { digest: Fingerprint::of(self.signed.as_bytes()), issued_ms, key })
+    }
+
     pub(crate) fn key_id(&self) -> Option<&str> {
         self.header.kid.as_deref()
     }
@@ -219,6 +279,15 @@ impl<'a> Token<'a> {
     }
 }
 
+pub(crate) fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+/// Returns the claim `iat`. Its milliseconds let a token follow a revocation within the same second.
+pub(crate) fn issued_at(time: SystemTime) -> Value {
+    (unix_ms(time) as f64 / 1000.0).into()
+}
+
 /// Decodes one base64url part of a token.
 pub(crate) fn decode(part: &str) -> Option<Vec<u8>> {
     BASE64URL.decode(part).ok()
@@ -248,9 +317,7 @@ impl ClaimRules {
             role => role,
         };
         match role.and_then(Value::as_str) {
-            Some(role) if !role.trim().is_empty() => {
-                Ok(Identity { role: role.into(), other_roles: Vec::new(), expires })
-            }
+            Some(role) if !role.trim().is_empty() => Ok(Identity { expires, ..Identity::without_expiry(role) }),
             _ => Err(AuthenticationError::new(format!("the token names no role in its claim `{}`", self.role))),
         }
     }

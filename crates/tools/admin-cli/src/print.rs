@@ -34,6 +34,7 @@ pub(crate) fn response(
 ) -> Result<(), Failure> {
     let output = match invocation.verb.output {
         Output::Json if !is_get => Output::Nothing,
+        Output::Text if !is_get && reply.text().is_empty() => Output::Nothing,
         output => output,
     };
     if let Output::Fixed(text) = output {
@@ -82,6 +83,7 @@ pub(crate) fn response(
                 }
             }
         }
+        Output::Audit => crate::audit::print(out, &serde_json::from_str(text).map_err(unreadable)?),
         Output::Load => crate::load::print(out, &serde_json::from_str(text).map_err(unreadable)?),
         Output::Text => line(out, &escape_value(&unquoted(text))),
         Output::Upper => line(out, &escape_value(&unquoted(text).to_uppercase())),

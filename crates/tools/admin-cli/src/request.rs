@@ -58,7 +58,8 @@ impl Invocation {
     /// Expands the `{x}` placeholders of a path template. A query parameter without a value is omitted.
     pub(crate) fn path(&self, template: &str) -> String {
         let (path, query) = template.split_once('?').unwrap_or((template, ""));
-        let is_absolute = ["/admin/", "/api/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
+        let is_absolute =
+            ["/admin/", "/api/", "/lookup/", "/proxy-stats/", "/status.html"].iter().any(|root| path.starts_with(root));
         // Legacy v1 names, which include a cluster, use the v1 API paths.
         let version = if self.has_v1_name() { "/admin" } else { "/admin/v2" };
         let mut out = if is_absolute { "" } else { version }.to_owned();

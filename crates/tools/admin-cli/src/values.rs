@@ -55,6 +55,8 @@ pub(crate) enum Kind {
     Package,
     /// The path of a JSON file, whose contents are the value.
     File,
+    /// The path of a file with a password or a token, which is the value.
+    Secret,
 }
 
 impl Kind {
@@ -85,6 +87,7 @@ impl Kind {
             "namespace" => Kind::Namespace,
             "package" => Kind::Package,
             "file" => Kind::File,
+            "secret" => Kind::Secret,
             _ => text.strip_prefix("list:").map_or(Kind::Choice(text), Kind::List),
         }
     }
@@ -111,7 +114,7 @@ impl Kind {
             Kind::Topic | Kind::Persistent => "TOPIC",
             Kind::Namespace => "TENANT/NAMESPACE",
             Kind::Package => "TYPE://TENANT/NAMESPACE/NAME@VERSION",
-            Kind::File => "FILE",
+            Kind::File | Kind::Secret => "FILE",
         }
     }
 
@@ -206,6 +209,10 @@ impl Kind {
                 Some(_) => Ok(text.into()),
                 None => Err(wrong("function://, sink:// or source:// and TENANT/NAMESPACE/NAME[@VERSION]")),
             },
+            Kind::Secret => {
+                let content = fs::read_to_string(text).map_err(|error| format!("cannot read it: {error}"))?;
+                Ok(content.trim_end_matches(['\r', '\n']).into())
+            }
             Kind::File => {
                 let content = fs::read(text).map_err(|error| format!("cannot read it: {error}"))?;
                 serde_json::from_slice(&content).map_err(|error| format!("it does not hold JSON: {error}"))

@@ -78,6 +78,9 @@ pub struct Create {
     /// Lifetime of the token, such as 90s, 30m, 1h, 3d, 2w or 10y [default: no expiry]
     #[arg(short, long, value_name = "TIME", value_parser = relative_time)]
     expiry_time: Option<Duration>,
+    /// Add the current time as the claim `iat`, which a token needs once its role's earlier tokens are revoked
+    #[arg(long)]
+    issued_at: bool,
     /// Secret key for signing: a file path, file:///PATH, data:;base64,TEXT, or base64 text. Inline keys are visible to
     /// other users in the process list
     #[arg(long, value_name = "KEY")]
@@ -183,7 +186,7 @@ fn create(arguments: &Create) -> Result<(), Failure> {
         Some(time) => Some(now().checked_add(time).ok_or_else(|| usage("--expiry-time is too far away"))?),
         None => None,
     };
-    print_line(&key.sign(&arguments.subject, expires, &arguments.headers)?);
+    print_line(&key.sign_issued(&arguments.subject, arguments.issued_at.then(now), expires, &arguments.headers)?);
     Ok(())
 }
 

@@ -65,7 +65,12 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
     let tuning = agree(&offer, wish)?;
     let Method::Open(open) = receive(transport).await? else { return Err(expected("open")) };
     let name = open.virtual_host.as_str();
-    let refused = || Code::NotAllowed.because(format!("vhost '{name}' does not exist, or access to it is refused"));
+    let refused = || {
+        if let Some(role) = principal.caller.role() {
+            telemetry::audit_refusal(Some(role), None, principal.caller.address(), &"virtual host", name);
+        }
+        Code::NotAllowed.because(format!("vhost '{name}' does not exist, or access to it is refused"))
+    };
     let namespace = shared.admit(&principal.caller, name).await?.ok_or_else(refused)?;
     let vhost = shared.vhost(namespace).await?;
     send(transport, Method::OpenOk(OpenOk {}));
@@ -130,7 +135,9 @@ async fn log_in(shared: &Shared, transport: &Transport<Frames>, start_ok: &Start
     };
     let credentials = Credentials { user, password, certificate: transport.certificate() };
     let principal =
-        gateway::authenticate(shared.settings.authenticator.as_ref(), credentials, transport.remote()).await.ok()?;
+        gateway::authenticate("AMQP", shared.settings.authenticator.as_ref(), credentials, transport.remote())
+            .await
+            .ok()?;
     Some((principal.role.as_deref().or(user).unwrap_or_default().to_owned(), principal))
 }
 

@@ -1,9 +1,12 @@
-//! The SCRAM credentials of users.
+//! Kafka's requests for SCRAM credentials, on the store of users.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use authorization::Permission;
-use broker::api::Resource;
+use authentication::scram::{Hash, MIN_ITERATIONS, Verifier};
+use authentication::{User, UserError, UserStore};
+use broker::BrokerErrorKind;
+use broker::api::BrokerError;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use kafka_protocol::messages::describe_user_scram_credentials_response::{
@@ -14,11 +17,11 @@ use kafka_protocol::messages::{
     DescribeUserScramCredentialsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use network::UserAdmin;
 use tracing::info;
 
 use super::{outcome, remove_repeated};
-use crate::sasl::scram::{self, Credential, Hash, MIN_ITERATIONS, User};
-use crate::{Code, Cx, Refusal, stored, text};
+use crate::{Code, Cx, Refusal, text};
 
 /// The most iterations that Kafka accepts.
 const MAX_ITERATIONS: u32 = 16_384;
@@ -26,15 +29,46 @@ const MAX_ITERATIONS: u32 = 16_384;
 /// The longest user name and the longest salt.
 const MAX_BYTES: usize = 1024;
 
+const NO_CREDENTIAL: UserError = UserError::NotFound("the user has no such SCRAM credential");
+
 /// A change of one credential of a user.
 enum Change {
     Delete { mechanism: i8 },
     Set(ScramCredentialUpsertion),
 }
 
-/// A credential lets its holder use any role, so only superusers manage them.
-async fn authorize(cx: &Cx) -> Result<(), Refusal> {
-    cx.authorize(Permission::SuperUser, Resource::Cluster, Code::ClusterAuthorizationFailed).await
+impl From<UserError> for Refusal {
+    fn from(error: UserError) -> Refusal {
+        let code = match error {
+            UserError::Store(error) => return error.into(),
+            UserError::NotFound(_) => Code::ResourceNotFound,
+            UserError::Invalid(_) | UserError::Conflict(_) | UserError::NotInForce(_) => Code::UnacceptableCredential,
+        };
+        Refusal::new(code, error.to_string())
+    }
+}
+
+/// A tenant's administrator manages the users of the tenant to whose namespace it has connected. Also returns that
+/// tenant, which is `None` for a superuser.
+async fn authorize(cx: &Cx) -> Result<(UserAdmin<'_>, Option<&str>), Refusal> {
+    let tenant = Some(cx.client.namespace.tenant());
+    let right = UserAdmin::authorize(&cx.shared.broker, &cx.client.caller, tenant).await.map_err(denied)?;
+    Ok((right, tenant.filter(|_| right != UserAdmin::Superuser)))
+}
+
+fn is_managed(user: &User, tenant: Option<&str>) -> bool {
+    tenant.is_none() || user.tenant.as_deref() == tenant
+}
+
+fn denied(error: BrokerError) -> Refusal {
+    if error.kind == BrokerErrorKind::Unauthorized {
+        return Refusal::new(Code::ClusterAuthorizationFailed, error.message);
+    }
+    error.into()
+}
+
+fn store(cx: &Cx) -> Arc<UserStore> {
+    UserStore::of(cx.shared.settings.authenticator.as_ref(), &cx.shared.store)
 }
 
 pub(super) async fn describe_credentials(
@@ -43,19 +77,24 @@ pub(super) async fn describe_credentials(
 ) -> DescribeUserScramCredentialsResponse {
     let mut response = DescribeUserScramCredentialsResponse::default();
     let described = async {
-        authorize(&cx).await?;
+        let (_, tenant) = authorize(&cx).await?;
+        let users = store(&cx);
         let mut names: Vec<StrBytes> = request.users.into_iter().flatten().map(|user| user.name).collect();
         if names.is_empty() {
-            names = scram::users(&*cx.shared.store).await?.into_iter().map(text).collect();
+            let all = users.list(tenant).await?.into_iter();
+            names = all.filter(|(_, user)| !user.credentials().is_empty()).map(|(name, _)| text(name)).collect();
         }
         remove_repeated(&mut names, StrBytes::clone);
         for name in names {
-            let user = stored::read::<User>(&*cx.shared.store, &scram::path(&name)).await;
-            let user = user.and_then(|(user, _)| user.ok_or_else(no_credential));
+            let is_shown = |user: &User| is_managed(user, tenant) && !user.credentials().is_empty();
+            let user = users.user(&name).await.and_then(|user| user.filter(is_shown).ok_or(NO_CREDENTIAL));
+            let user = user.map_err(Refusal::from);
             let mut result = DescribeUserScramCredentialsResult::default().with_user(name);
-            for (hash, credential) in user.iter().flat_map(|user| &user.credentials) {
-                let info = CredentialInfo::default().with_iterations(credential.iterations as i32);
-                result.credential_infos.push(info.with_mechanism(if *hash == Hash::Sha256 { 1 } else { 2 }));
+            for (hash, mechanism) in Hash::ALL.into_iter().zip(1..) {
+                if let Some(verifier) = user.as_ref().ok().and_then(|user| user.verifiers(hash).next()) {
+                    let info = CredentialInfo::default().with_iterations(verifier.iterations as i32);
+                    result.credential_infos.push(info.with_mechanism(mechanism));
+                }
             }
             (result.error_code, result.error_message) = outcome(user);
             response.results.push(result);
@@ -89,29 +128,45 @@ pub(super) async fn alter_credentials(
 }
 
 async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refusal> {
-    authorize(cx).await?;
+    let (right, tenant) = authorize(cx).await?;
     if name.trim().is_empty() || name.len() > MAX_BYTES {
         return Err(unacceptable(format!("a user name must have 1 to {MAX_BYTES} bytes")));
     }
-    let apply = |user: Option<User>| {
-        let mut user = user.unwrap_or_default();
-        for change in changes {
-            match change {
-                Change::Delete { mechanism } => {
-                    drop(user.credentials.remove(&hash(*mechanism)?).ok_or_else(no_credential)?)
-                }
-                Change::Set(given) => drop(user.credentials.insert(hash(given.mechanism)?, credential(given)?)),
-            }
+    let mut deleted = Vec::new();
+    let mut set = Vec::new();
+    for change in changes {
+        match change {
+            Change::Delete { mechanism } => deleted.push(hash(*mechanism)?),
+            Change::Set(given) => set.push((hash(given.mechanism)?, verifier(given)?)),
         }
-        Ok(Some(user).filter(|user| !user.credentials.is_empty()))
+    }
+    let users = store(cx);
+    let broker = &cx.shared.broker;
+    if !set.is_empty() {
+        right.authorize_password(broker, cx.shared.settings.authenticator.as_ref(), name).await.map_err(denied)?;
+        if users.user(name).await?.is_none() {
+            right.check_room(&users).map_err(denied)?;
+        }
+    }
+    let apply = |user: Option<User>| {
+        let mut user = user.unwrap_or_else(|| User::new(tenant.map(str::to_owned)));
+        if !is_managed(&user, tenant) {
+            return Err(UserError::Conflict("the name is that of a user outside the tenant"));
+        }
+        if deleted.iter().any(|hash| user.verifiers(*hash).next().is_none()) {
+            return Err(NO_CREDENTIAL);
+        }
+        deleted.iter().for_each(|hash| user.remove_mechanism(*hash));
+        set.iter().for_each(|(hash, verifier)| user.set_mechanism(*hash, verifier.clone()));
+        Ok(Some(user).filter(|user| !user.credentials().is_empty()))
     };
-    stored::update(&*cx.shared.store, &scram::path(name), apply).await?;
+    users.change_user(name, broker.cluster_version(), apply).await?;
     let by = cx.client.caller.role().map(telemetry::logged_role);
     info!(user = name, by, "SCRAM credentials changed");
     Ok(())
 }
 
-fn credential(given: &ScramCredentialUpsertion) -> Result<Credential, Refusal> {
+fn verifier(given: &ScramCredentialUpsertion) -> Result<Verifier, Refusal> {
     let (hash, iterations) = (hash(given.mechanism)?, u32::try_from(given.iterations).unwrap_or(0));
     if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&iterations) {
         return Err(unacceptable(format!("the number of iterations must be {MIN_ITERATIONS} to {MAX_ITERATIONS}")));
@@ -119,7 +174,7 @@ fn credential(given: &ScramCredentialUpsertion) -> Result<Credential, Refusal> {
     if !(1..=MAX_BYTES).contains(&given.salt.len()) || given.salted_password.len() != hash.output_bytes() {
         return Err(unacceptable("the salt or the salted password has a wrong length".to_owned()));
     }
-    Ok(Credential::new(hash, iterations, &given.salt, &given.salted_password))
+    Ok(Verifier::new(hash, iterations, &given.salt, &given.salted_password))
 }
 
 fn hash(mechanism: i8) -> Result<Hash, Refusal> {
@@ -128,10 +183,6 @@ fn hash(mechanism: i8) -> Result<Hash, Refusal> {
         2 => Ok(Hash::Sha512),
         _ => Err(Refusal::new(Code::UnsupportedSaslMechanism, "the SCRAM mechanism is unknown")),
     }
-}
-
-fn no_credential() -> Refusal {
-    Refusal::new(Code::ResourceNotFound, "the user has no such SCRAM credential")
 }
 
 fn unacceptable(message: String) -> Refusal {

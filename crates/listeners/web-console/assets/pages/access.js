@@ -5,6 +5,7 @@ import { ask, show } from "../dialog.js";
 import { dateTime, duration } from "../format.js";
 import { badge, button, card, changeButton, changeColumn, checkbox, copyButton, empty, facts, h, heading, input, linkForm, muted, namespaceInput, notice, row, select, table, tabs, text } from "../ui.js";
 import { acls } from "./acls.js";
+import { users } from "./users.js";
 
 const ACTIONS = ["produce", "consume", "functions", "sources", "sinks", "packages"];
 
@@ -14,10 +15,13 @@ const LIFETIMES = [3600, 86_400, 604_800, 2_592_000, 31_536_000];
 /** @param {import("../ui.js").View} view */
 export async function access(view) {
   const namespace = view.param("namespace", "public/default");
-  const sections = server.protocols.includes("Kafka") && tabs(view, { "": "Permissions", acls: "Kafka ACLs" });
-  if (sections && view.param("tab") === "acls") {
+  const hasAcls = server.protocols.includes("Kafka");
+  const tenant = await getIfAvailable(`tenants/${segment(namespace.split("/")[0])}`);
+  const sections = (Boolean(tenant) || hasAcls) && tabs(view, { "": "Permissions", ...(tenant && { users: "Users" }), ...(hasAcls && { acls: "Kafka ACLs" }) });
+  const section = view.param("tab") === "users" ? users : hasAcls && view.param("tab") === "acls" && acls;
+  if (section) {
     const filter = input("Role or name contains", "filter", { type: "search", value: view.param("filter") });
-    return [heading("Access"), linkForm(view, "Show", {}, namespaceInput(namespace, await someNamespaces()), filter), sections, await acls(view, namespace)];
+    return [heading("Access"), linkForm(view, "Show", {}, namespaceInput(namespace, await someNamespaces()), filter), sections, await section(view, namespace)];
   }
   const path = `namespaces/${namespacePath(namespace)}/permissions`;
   /** @param {string} role @param {string[]} granted */
@@ -44,9 +48,7 @@ export async function access(view) {
     if (error.kind !== "denied" && error.kind !== "missing") throw error;
     return notice("warn", "The permissions cannot be listed", error.message);
   });
-  const [list, suggestions, configuration, tenant] = await Promise.all([
-    listing, someNamespaces(), getIfAvailable("brokers/configuration/runtime"), getIfAvailable(`tenants/${segment(namespace.split("/")[0])}`),
-  ]);
+  const [list, suggestions, configuration] = await Promise.all([listing, someNamespaces(), getIfAvailable("brokers/configuration/runtime")]);
   return [
     heading("Access"),
     String(configuration?.authorizationEnabled) === "false" && notice("warn", "Authorization is off", "Permissions are stored, but have no effect until authorizationEnabled=true."),
@@ -81,7 +83,7 @@ function createToken(maxSeconds) {
   ask("Create token", "Create", [
     input("Role", "role", { required: true }),
     select("Valid for", "seconds", String(choices[0]), Object.fromEntries(choices.map((seconds) => [seconds, duration(seconds)]))),
-    muted("A token cannot be revoked before it expires, but the permissions of its role can."),
+    muted("To revoke it before it expires, use the tab Users."),
   ], async ({ role, seconds }) => {
     const { token, expires } = await (await request("POST", `tokens/${segment(role)}?seconds=${seconds}`)).json();
     const shown = h("pre", {}, token);

@@ -1,0 +1,115 @@
+//! The defaults that `securityDirectory` stands for: TLS on all ports and between servers, JWTs, and authorization.
+
+use std::path::Path;
+
+use super::{ProcessKind, Values};
+
+const KEY: &str = "securityDirectory";
+
+type Defaults = &'static [(&'static str, &'static str)];
+
+const PORTS: Defaults = &[
+    ("webServicePort", ""),
+    ("webServicePortTls", "8443"),
+    ("tlsCertificateFilePath", "{dir}/cert.pem"),
+    ("tlsKeyFilePath", "{dir}/key.pem"),
+];
+
+const CLIENTS: Defaults = &[
+    ("brokerServicePort", ""),
+    ("brokerServicePortTls", "6651"),
+    ("authenticationEnabled", "true"),
+    ("authenticationProviders", "org.apache.pulsar.broker.authentication.AuthenticationProviderToken"),
+    ("tokenSecretKey", "file:{dir}/secret.key"),
+    ("tokenOtherKeyFiles", "{dir}/next.key,{dir}/previous.key"),
+    ("authorizationEnabled", "true"),
+    ("superUserRoles", "admin"),
+];
+
+/// Only a standalone server has a plaintext port for Kafka by default.
+const STANDALONE: Defaults = &[("kafkaListeners", "")];
+
+const BROKER: Defaults = &[
+    ("brokerClientTlsEnabled", "true"),
+    ("brokerClientTrustCertsFilePath", "{dir}/{ca}"),
+    ("brokerClientTokenRole", "hulse-node"),
+    ("bookkeeperTLSClientAuthentication", "true"),
+    ("bookkeeperTLSTrustCertsFilePath", "{dir}/{ca}"),
+];
+
+const BOOKIE: Defaults = &[
+    ("tlsProviderFactoryClass", "org.apache.bookkeeper.tls.TLSContextFactory"),
+    ("tlsKeyStoreType", "PEM"),
+    ("tlsCertificatePath", "{dir}/cert.pem"),
+    ("tlsKeyStore", "{dir}/key.pem"),
+    ("clientTrustStore", "{dir}/{ca}"),
+    ("onlySecureClientsAllowed", "true"),
+];
+
+/// A proxy passes the credentials of its clients on, so it needs no signing key.
+const PROXY: Defaults = &[
+    ("servicePort", ""),
+    ("servicePortTls", "6651"),
+    ("tlsEnabledWithBroker", "true"),
+    ("brokerClientTrustCertsFilePath", "{dir}/{ca}"),
+];
+
+impl Values {
+    /// A key that is given keeps its value, unless a file has it empty or at Pulsar's default. Otherwise the line
+    /// `authenticationEnabled=false` of Pulsar's `broker.conf` would leave the server open.
+    pub(super) fn set_security_defaults(&mut self) {
+        let Some(directory) = self.text(KEY).filter(|path| !path.is_empty()).map(str::to_owned) else { return };
+        let authority = if Path::new(&directory).join("ca.pem").exists() { "ca.pem" } else { "cert.pem" };
+        let parts: &[Defaults] = match self.process {
+            ProcessKind::Standalone => &[PORTS, CLIENTS, STANDALONE],
+            ProcessKind::Broker => &[PORTS, CLIENTS, BROKER],
+            ProcessKind::Node => &[PORTS, CLIENTS, BROKER, BOOKIE],
+            ProcessKind::Bookie => &[BOOKIE],
+            ProcessKind::Proxy => &[PORTS, PROXY],
+        };
+        for (key, text) in parts.concat() {
+            if self.is_used(key) && !self.overrides(key) {
+                self.insert(
+                    key.to_owned(),
+                    &text.replace("{ca}", authority).replace("{dir}", &directory),
+                    self.source(KEY),
+                );
+            }
+        }
+        if let Some(role) = self.text("brokerClientTokenRole").filter(|role| !role.is_empty())
+            && let Some(others) = self.text("superUserRoles")
+        {
+            let all = format!("{others},{role}");
+            self.insert("superUserRoles".to_owned(), &all, self.source("superUserRoles"));
+        }
+    }
+
+    fn overrides(&self, key: &str) -> bool {
+        self.by_key.get(key).is_some_and(|given| match given.source {
+            super::Source::File(_) => !given.text.is_empty() && !super::pulsar_keys::is_default_value(key, &given.text),
+            _ => true,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chosen_keys_win_but_pulsars_defaults_do_not() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "securityDirectory=/s\nauthenticationEnabled=false\nsuperUserRoles=ops").unwrap();
+        let sets = ["webServicePort=8080".to_owned()];
+        let values = Values::collect(ProcessKind::Node, Some(file.path()), std::iter::empty(), &sets).unwrap();
+        for (key, expected) in [
+            ("authenticationEnabled", "true"),
+            ("superUserRoles", "ops,hulse-node"),
+            ("webServicePort", "8080"),
+            ("brokerServicePort", ""),
+            ("clientTrustStore", "/s/cert.pem"),
+        ] {
+            assert_eq!(values.text(key), Some(expected), "{key}");
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Users and revocations on nodes that restart or lose the metadata store.
+
+use metadata::Expected;
+
+use crate::simulation::protocols::mqtt::*;
+use crate::simulation::script::*;
+
+const BAD_CREDENTIALS: u8 = 0x86;
+const NOT_AUTHORIZED: u8 = 0x87;
+
+const PASSWORD: &str = "basic:joe:open sesame";
+
+/// The nodes sign their own tokens.
+async fn cluster() -> [Server; 3] {
+    announce("make the store demand credentials");
+    let nodes: [Server; 3] = nodes(&format!("{TOKENS} --mqtt brokerClientTokenRole=admin")).await;
+    create_user(&nodes[0]).await;
+    wait(SECOND).await;
+    nodes
+}
+
+async fn create_user(server: &Server) {
+    server.put("users/joe?namespace=public/default", json!({"password": "open sesame"})).await;
+}
+
+fn login(secret: &str) -> Login {
+    Login::clean("").with_password(secret.to_owned())
+}
+
+async fn code(server: &Server, secret: &str) -> u8 {
+    Device::try_connect(server.host(), login(secret)).await.code
+}
+
+async fn expect_revocation(device: &mut Device, since: Instant) {
+    assert_eq!(device.expect(DISCONNECT).await[0], NOT_AUTHORIZED);
+    assert!(since.elapsed() < 5 * SECOND, "{:?}", since.elapsed());
+}
+
+#[test]
+fn a_revocation_reaches_a_node_that_was_stopped_or_cut_off() {
+    script(async || {
+        let [first, cut_off, stopped] = cluster().await;
+        let secrets = [PASSWORD.to_owned(), token("a"), token("b")];
+        announce_the_final_stop();
+        stopped.stop().await;
+        let mut open = Vec::new();
+        for secret in &secrets {
+            open.push([first.mqtt(login(secret)).await, cut_off.mqtt(login(secret)).await]);
+        }
+        cut_off.cut_from_store();
+        first.delete("users/joe").await;
+        first.post("revocations", json!({"token": secrets[1]})).await;
+        first.post("revocations/b", ()).await;
+        let revoked = Instant::now();
+        for [device, _] in &mut open {
+            expect_revocation(device, revoked).await;
+        }
+        cut_off.resume();
+        let resumed = Instant::now();
+        for [_, device] in &mut open {
+            expect_revocation(device, resumed).await;
+        }
+        stopped.start().await;
+        for node in [&stopped, &cut_off, &first] {
+            for secret in &secrets {
+                assert_eq!(code(node, secret).await, BAD_CREDENTIALS);
+            }
+            assert_eq!(code(node, &expiring_token("a", HOUR)).await, 0);
+        }
+    });
+}
+
+#[test]
+fn a_node_whose_session_has_expired_reads_the_users_again() {
+    script(async || {
+        let [first, _, cut_off] = cluster().await;
+        assert_eq!(code(&cut_off, PASSWORD).await, 0);
+        announce_the_final_stop();
+        cut_off.cut_from_store();
+        wait(10 * SECOND).await;
+        first.post("users/joe/passwords", json!({"password": "another one"})).await;
+        first.delete("users/joe/passwords/1").await;
+        cut_off.resume();
+        wait(5 * SECOND).await;
+        assert_eq!(code(&cut_off, PASSWORD).await, BAD_CREDENTIALS);
+        assert_eq!(code(&cut_off, "basic:joe:another one").await, 0);
+    });
+}
+
+#[test]
+fn a_revocation_spares_renewed_connections_and_publishes_no_will() {
+    script(async || {
+        let server = standalone(&format!("{TOKENS} --mqtt")).await;
+        create_user(&server).await;
+        let old = expiring_token("joe", HOUR);
+        let new = token("joe");
+        let mut leaked = server.mqtt(login(&old).with_will("last")).await;
+        let mut renewed = server.mqtt(Login { token: Some(old.clone()), ..Login::clean("") }).await;
+        renewed.subscribe("last").await;
+        renewed.authenticate_again(&new).await;
+        assert_eq!(renewed.expect(AUTH).await[0], 0);
+
+        server.post("revocations", json!({"token": old})).await;
+        expect_revocation(&mut leaked, Instant::now()).await;
+        // Padding changes the text of a token, but not its signature.
+        assert_eq!(code(&server, &format!("{new}=")).await, 0);
+        assert_eq!(code(&server, &format!("{old}=")).await, BAD_CREDENTIALS);
+        wait(10 * SECOND).await;
+        renewed.expect_nothing().await;
+
+        announce("its credentials are refused until it is deleted");
+        server.store().put("/hulse/revocations-1/role-joe", "corrupt".into(), Expected::Any).await.unwrap();
+        expect_revocation(&mut renewed, Instant::now()).await;
+        server.delete("revocations/joe").await;
+        assert_eq!(code(&server, &new).await, 0);
+    });
+}

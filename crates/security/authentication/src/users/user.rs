@@ -1,0 +1,210 @@
+//! A user, and its node `/kafka/scram/user-<name>`. The name is the role.
+//!
+//! Version 1 has a verifier for each SCRAM mechanism, and is written whenever it can express the user. Version 2 adds the
+//! tenant, and passwords that have a verifier for both mechanisms.
+
+use std::collections::BTreeMap;
+
+use cluster_version::ClusterVersion;
+use serde::{Deserialize, Serialize};
+
+use crate::UserError;
+use crate::hash_queue::Verified;
+use crate::mirror::Record;
+use crate::passwords::MAX_PASSWORD;
+use crate::scram::{self, Hash, Verifier};
+use crate::validity::Fingerprint;
+
+const MIN_PASSWORD: usize = 8;
+
+/// **Invariant:** at most two credentials have the same mechanism, and they share its salt and iterations, because a
+/// SCRAM server must name those before it learns which password the client has.
+#[derive(Clone, Default, PartialEq)]
+pub struct User {
+    /// The tenant whose administrators manage the user.
+    pub tenant: Option<String>,
+    credentials: Vec<Credential>,
+}
+
+/// The salted hashes of one password.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Credential {
+    pub id: u32,
+    verifiers: BTreeMap<Hash, Verifier>,
+    #[serde(skip)]
+    verified: Verified,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored<C> {
+    version: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+    credentials: C,
+}
+
+/// Returns a password of 128 random bits, which needs no escaping in a URL or a configuration file.
+pub fn new_password() -> String {
+    Vec::from_iter(scram::random()[..16].iter().map(|byte| format!("{byte:02x}"))).concat()
+}
+
+impl User {
+    pub fn new(tenant: Option<String>) -> Self {
+        Self { tenant, credentials: Vec::new() }
+    }
+
+    pub fn credentials(&self) -> &[Credential] {
+        &self.credentials
+    }
+
+    pub fn verifiers(&self, hash: Hash) -> impl Iterator<Item = &Verifier> {
+        self.credentials.iter().filter_map(move |credential| credential.verifiers.get(&hash))
+    }
+
+    /// Adds a credential. This computes for some milliseconds.
+    pub fn add_password(&mut self, password: &str) -> Result<(), UserError> {
+        check_password(password)?;
+        if Hash::ALL.into_iter().any(|hash| self.verifiers(hash).count() > 1) {
+            return Err(UserError::Conflict("the user has two passwords already: remove one first"));
+        }
+        let verifier = |hash| (hash, Verifier::of_password(hash, password.as_bytes(), self.verifiers(hash).next()));
+        let verifiers = Hash::ALL.map(verifier);
+        self.push(verifiers.into());
+        Ok(())
+    }
+
+    pub fn remove_credential(&mut self, id: u32) -> Result<(), UserError> {
+        let at = self.credentials.iter().position(|credential| credential.id == id);
+        self.credentials.remove(at.ok_or(UserError::NotFound("the user has no password with this number"))?);
+        Ok(())
+    }
+
+    /// Replaces every password that works with a mechanism.
+    pub fn set_mechanism(&mut self, hash: Hash, verifier: Verifier) {
+        self.remove_mechanism(hash);
+        self.push([(hash, verifier)].into());
+    }
+
+    /// Removes every password that works with a mechanism, so that it does not stay valid through the other one.
+    pub fn remove_mechanism(&mut self, hash: Hash) {
+        self.credentials.retain(|credential| !credential.verifiers.contains_key(&hash));
+    }
+
+    pub(crate) fn has(&self, verifier: Fingerprint) -> bool {
+        self.credentials.iter().flat_map(|one| one.verifiers.values()).any(|one| one.fingerprint() == verifier)
+    }
+
+    /// Returns the verifier that a password matches. This computes for some milliseconds.
+    pub(crate) fn verify(&self, password: &[u8]) -> Option<Fingerprint> {
+        self.credentials.iter().find_map(|credential| {
+            let (hash, verifier) = credential.verifiers.first_key_value()?;
+            verifier.matches(*hash, password).then(|| credential.verified.remember(verifier.fingerprint(), password))
+        })
+    }
+
+    /// Like [`Self::verify`], but fast, and only for a password that it has accepted before.
+    pub(crate) fn recall(&self, password: &[u8]) -> Option<Fingerprint> {
+        self.credentials.iter().find_map(|credential| credential.verified.recall(password))
+    }
+
+    fn push(&mut self, verifiers: BTreeMap<Hash, Verifier>) {
+        let id = self.credentials.last().map_or(1, |last| last.id.wrapping_add(1));
+        self.credentials.push(Credential { id, verifiers, verified: Verified::default() });
+    }
+}
+
+impl Credential {
+    pub fn mechanisms(&self) -> Vec<Hash> {
+        self.verifiers.keys().copied().collect()
+    }
+}
+
+impl PartialEq for Credential {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.verifiers == other.verifiers
+    }
+}
+
+impl Record for User {
+    const ROOT: &str = "/kafka/scram";
+    const PREFIX: &str = "user-";
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        if let Ok(Stored { version: 2, tenant, credentials }) = serde_json::from_slice(bytes) {
+            return Some(Self { tenant, credentials });
+        }
+        let stored: Stored<BTreeMap<Hash, Verifier>> = serde_json::from_slice(bytes).ok()?;
+        let mut user = Self::default();
+        stored.credentials.into_iter().for_each(|(hash, verifier)| user.set_mechanism(hash, verifier));
+        (stored.version == 1).then_some(user)
+    }
+
+    fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
+        let encoded = if self.tenant.is_none() && self.credentials.iter().all(|one| one.verifiers.len() == 1) {
+            let credentials = BTreeMap::from_iter(self.credentials.iter().flat_map(|one| &one.verifiers));
+            serde_json::to_vec(&Stored { version: 1, tenant: None, credentials })
+        } else {
+            in_force.require(ClusterVersion::V0_7, "users other than a superuser's SCRAM credentials")?;
+            serde_json::to_vec(&Stored { version: 2, tenant: self.tenant.clone(), credentials: &self.credentials })
+        };
+        Ok(encoded.expect("a struct of strings and numbers encodes"))
+    }
+
+    fn unreadable() -> Self {
+        Self::default()
+    }
+}
+
+/// Refuses a password that some protocol could not carry, or would take for a token.
+fn check_password(password: &str) -> Result<(), UserError> {
+    if !(MIN_PASSWORD..=MAX_PASSWORD).contains(&password.len()) || password.contains(char::is_control) {
+        let rule = format!("a password has {MIN_PASSWORD} to {MAX_PASSWORD} bytes, and no control characters");
+        return Err(UserError::Invalid(rule));
+    }
+    let is_jwt = password.starts_with("ey") && password.matches('.').count() == 2;
+    if is_jwt || password.starts_with("token:") || password.starts_with("basic:") {
+        return Err(UserError::Invalid(
+            "a password must not look like a JWT, or begin with `token:` or `basic:`".into(),
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The credential of the example in RFC 7677, whose password is `pencil`.
+    const GOLDEN_1: &str = r#"{"version":1,"credentials":{"SCRAM-SHA-256":{"iterations":4096,"salt":"W22ZaJ0SNY7soEsUEjb6gQ==","storedKey":"WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=","serverKey":"wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU="}}}"#;
+    const GOLDEN_2: &str = r#"{"version":2,"tenant":"shop","credentials":[{"id":3,"verifiers":{"SCRAM-SHA-256":{"iterations":4096,"salt":"W22ZaJ0SNY7soEsUEjb6gQ==","storedKey":"WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=","serverKey":"wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU="}}}]}"#;
+
+    #[test]
+    fn golden_users_verify_their_password() {
+        for golden in [GOLDEN_1, GOLDEN_2] {
+            let user = User::decode(golden.as_bytes()).unwrap();
+            assert!(user.recall(b"pencil").is_none() && user.verify(b"pencil").is_some());
+            assert!(user.recall(b"pencil").is_some() && user.recall(b"pen").or(user.verify(b"pen")).is_none());
+            assert_eq!(user.encode(ClusterVersion::V0_7).unwrap(), golden.as_bytes());
+            assert_eq!(user.encode(ClusterVersion::V0_6).is_ok(), golden == GOLDEN_1);
+            assert!(User::decode(golden.replace("version\":", "version\":1").as_bytes()).is_none());
+        }
+    }
+
+    #[test]
+    fn two_passwords_are_valid_until_kafka_replaces_them() {
+        let mut user = User::decode(GOLDEN_1.as_bytes()).unwrap();
+        user.add_password("the second").unwrap();
+        assert!(matches!(user.add_password("the third"), Err(UserError::Conflict(_))));
+        let valid = |user: &User| ["pencil", "the second", "new"].map(|one| user.verify(one.as_bytes()).is_some());
+        assert_eq!(valid(&user), [true, true, false]);
+        user.set_mechanism(Hash::Sha256, Verifier::of_password(Hash::Sha256, b"new", None));
+        assert_eq!(valid(&user), [false, false, true]);
+    }
+
+    #[test]
+    fn a_password_must_work_in_every_protocol() {
+        for password in ["short", "with a \0 byte", "token:abcdef", "basic:abc:def", "eyes.and.ears"] {
+            assert!(check_password(password).is_err(), "{password}");
+        }
+    }
+}
