@@ -44,6 +44,10 @@ const secured = {
     assert.deepEqual((await main.locator("td").allTextContents()).slice(1, -1), ["denied 401", "<b>eve", "DELETE /admin/v2/tenants/public"]);
     const [saved] = await Promise.all([page.waitForEvent("download"), press("Download")]);
     assert.equal(JSON.parse(await readFile(await saved.path(), "utf8")).fields.role, "<b>eve");
+    await open("logs", { tab: "access", role: "<b>eve" });
+    await see("permission refused");
+    await see("The retention is 30 days.");
+    await scan();
   },
 
   async "the log is searched, and its levels are changed"() {

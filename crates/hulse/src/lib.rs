@@ -59,6 +59,7 @@
 )]
 
 mod added_disks;
+mod audit;
 #[cfg(feature = "cli")]
 mod autorecovery;
 mod backup;
@@ -112,6 +113,8 @@ mod process;
 mod process_list;
 #[cfg(feature = "cli")]
 mod proxy;
+#[cfg(feature = "cli")]
+mod questions;
 #[cfg(feature = "cli")]
 mod recovery_daemon;
 mod recovery_report;

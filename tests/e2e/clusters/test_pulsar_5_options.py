@@ -186,7 +186,7 @@ def test_roles_are_anonymized_in_the_log(guarded, anonymizer, logged):
         assert server.call(method, f"{TOPICS}/{path}")[0] in (401, 403)
     server.stop()
     lines = map(json.loads, server.log_text().splitlines())
-    expected = {"administrative change", "message view", "authorization failed: permission denied"}
+    expected = {"login", "administrative change", "message view", "authorization failed: permission denied"}
     assert {line["message"] for line in lines if line.get("role") == logged} == expected
     assert "alice" not in server.log_text()
 

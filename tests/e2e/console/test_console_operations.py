@@ -49,7 +49,7 @@ def test_the_log_and_the_audit_records_are_filtered_and_paged(guarded):
     assert paths(f"before={first['next']}") == ["made"] and server.get("/admin/v2/audit?limit=3")["next"] is None
 
     written = [json.loads(line) for line in server.log_text().splitlines()]
-    written = [(line["level"], line["message"]) for line in written if line["target"] != "audit"]
+    written = [(line["level"], line["message"]) for line in written if not line["target"].startswith("audit")]
     kept = server.get("/admin/v2/logs?limit=5000")["lines"]
     assert [(line["level"], line["message"]) for line in reversed(kept)][: len(written)] == written != []
     assert server.get("/admin/v2/logs?level=warn")["lines"] == []
@@ -59,7 +59,7 @@ def test_the_log_and_the_audit_records_are_filtered_and_paged(guarded):
     assert "127.0.0.1" in refused[0]["fields"]["connection"], "a line has the fields of its connection"
     for query in ("limit=0", "limit=5001", "level=loud", "result=maybe", "before=x"):
         assert server.call("GET", f"/admin/v2/logs?{query}")[0] == 400
-    for path in ("logs", "audit"):
+    for path in ("logs", "audit", "audit/access"):
         assert call_as(server, token("eve"), "GET", f"/admin/v2/{path}")[0] == 401
     status, reason = server.call("POST", "/admin/v2/tokens/app?seconds=60")
     assert status == 412 and "hulse tokens create" in reason, "creating tokens is off by default"

@@ -1,6 +1,11 @@
-"""Administration in Kafka's protocol and in AMQP leaves the same audit records as REST."""
+"""Administration and logins leave audit records in every protocol."""
+
+import json
 
 import amqp_support
+import pika
+import pytest
+import wire
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
@@ -18,7 +23,9 @@ from confluent_kafka.admin import (
     ScramMechanism,
     UserScramCredentialUpsertion,
 )
+from hulse import until
 from kafka_support import error_code, kafka, result
+from reference import running_reference
 from test_authentication import token
 from test_kafka import guarded, plain
 
@@ -72,6 +79,9 @@ def test_the_changes_of_kafka_admin_clients_are_recorded(guarded):
         ("admin", "DeleteTopics", TOPIC, 200),
     ]
     assert records(server, "Kafka", "&result=denied") == [denied]
+    changes = [line["fields"]["change"] for line in server.get("/admin/v2/audit?filter=change=")["lines"]]
+    assert {"partitions=1", "partitions=2", "retention.ms=60000", "deleted=1"} < set(changes)
+    assert any('"operation":"Read"' in change for change in changes)
 
 
 def test_the_changes_of_amqp_clients_are_recorded(guarded):
@@ -107,3 +117,50 @@ def test_the_changes_of_amqp_clients_are_recorded(guarded):
         ("admin", "queue.delete", queue, 200),
         ("admin", "exchange.delete", "exchanges/public/default/x", 200),
     ]
+
+
+def test_refused_logins_are_recorded_and_no_secret_is(guarded):
+    server, secret = guarded(**amqp_support.listening()), "open-sesame"
+    cluster = {"serviceUrl": f"http://me:{secret}@127.0.0.1:1", "authenticationParameters": secret}
+    for method, path, body in [
+        ("PUT", "clusters/other", cluster),
+        ("PUT", "persistent/public/default/t", {"login": secret}),
+        ("PUT", f"namespaces/public/default/property/password/{secret}", None),
+        ("PUT", "users/ann", {"password": secret}),
+    ]:
+        assert server.call(method, f"/admin/v2/{path}", body)[0] < 300, path
+    wrong = server.admin(**plain("x") | {"sasl_username": secret, "sasl_password": secret})
+    until(lambda: server.get("/admin/v2/audit/access?result=denied&filter=protocol=Kafka")["lines"])
+    del wrong
+    for password in secret, "", token("stranger"):
+        with pytest.raises(pika.exceptions.AMQPConnectionError):
+            amqp_support.connect(server, password, secret)
+    with pytest.raises((AssertionError, ConnectionError)):
+        wire.Connection(server.port, timeout=60)
+    own, server.headers = server.headers, {"Authorization": f"Bearer {secret}"}
+    assert server.call("GET", "/admin/v2/tenants")[0] == 401
+    server.headers = own
+    refused = [line["fields"] for line in server.get("/admin/v2/audit/access?result=denied")["lines"]]
+    kinds = [fields.get("protocol") or fields["right"] for fields in refused]
+    assert [kind for kind in kinds if kind != "Kafka"] == ["HTTP", "Pulsar", "virtual host", "AMQP", "AMQP"]
+    trail = json.dumps([server.get(f"/admin/v2/{path}") for path in ("audit", "audit/access")])
+    for hidden in secret, token("admin").split(".")[2]:
+        assert hidden not in trail + server.log_text()
+
+
+@pytest.mark.long
+def test_the_trail_of_three_nodes_outlives_their_restarts(tmp_path):
+    with running_reference(tmp_path) as reference:
+        with reference.load():
+            pass
+        reference.admin("tenants", "update", "public", "--admin-roles", "joe")
+        for node in reference.all:
+            reference.restart(node)
+        (line,) = reference.admin("audit", "changes", "--filter", "joe", "--since", "1h").splitlines()
+        assert 'role=admin method=POST path=/admin/v2/tenants/public change={"addedAdminRoles":["joe"]' in line
+        logins = reference.admin("audit", "access", "--result", "ok")
+        for protocol in "HTTP", "Pulsar", "Kafka", "MQTT", "AMQP", "RocketMQ":
+            assert f"protocol={protocol} " in logins
+        before = reference.admin("audit", "access", "-n", "1").split()[-2:]
+        assert before[0] == "--before" and "login" in reference.admin("audit", "access", *before)
+        assert reference.admin("audit", "views") == ""

@@ -28,7 +28,8 @@ impl<N> KeepRecent<N> {
 
 impl<S: Subscriber + for<'span> LookupSpan<'span>, N: 'static> Layer<S> for KeepRecent<N> {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        if self.console == Console::Absent {
+        // The audit trail has its own records, which a bug report must not have.
+        if self.console == Console::Absent || event.metadata().target().split("::").next() == Some("audit") {
             return;
         }
         let mut fields = Fields(Vec::new());

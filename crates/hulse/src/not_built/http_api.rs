@@ -2,7 +2,9 @@
 //! and refuse every request.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
+use audit_trail::AuditTrail;
 use axum::Router;
 use axum::http::StatusCode;
 use broker::Broker;
@@ -29,6 +31,7 @@ impl HttpApi {
         _: &Deployment,
         _: &Broker,
         _: Option<HttpAuthentication>,
+        _: Arc<AuditTrail>,
     ) -> Result<Self, AnyError> {
         Ok(Self)
     }

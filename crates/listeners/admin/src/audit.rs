@@ -1,12 +1,14 @@
 //! Audit logging: decides which requests are logged, so that operators can see who changed what. For who looked at
 //! messages, see `message_views`.
 
+mod bodies;
+
 use std::borrow::Cow;
 
 use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use http_server::AuditEvent;
 
 use crate::Admin;
@@ -19,6 +21,10 @@ const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 #[derive(Clone)]
 pub(crate) struct Unaudited;
 
+/// A response extension with which a handler says what it has changed. It replaces the body in the record.
+#[derive(Clone)]
+pub(crate) struct Changed(pub(crate) String);
+
 /// Middleware that writes an audit line for every request that modifies something, including refused and, above all,
 /// unauthorized ones.
 pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
@@ -30,6 +36,10 @@ pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, ne
     }
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (request.method().clone(), request.uri().clone());
+    let (request, body) = match bodies::copy(request).await {
+        Ok(both) => both,
+        Err(refusal) => return refusal.into_response(),
+    };
     let answer = next.run(request).await;
     if answer.extensions().get::<Unaudited>().is_some() {
         return answer;
@@ -37,23 +47,32 @@ pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, ne
     // A redirected request is logged by the broker that serves it, and an admitted upload when it has arrived.
     if answer.extensions().get::<BrokerRedirect>().is_none() && !answer.status().is_informational() {
         let path = uri.path_and_query().map_or("", |path| path.as_str());
+        let is_secret = |key: &str| admin.settings().is_secret_key(key);
+        let change = match answer.extensions().get::<Changed>() {
+            Some(Changed(change)) => Some(change.clone()),
+            None if answer.status().is_client_error() => None,
+            None => body.map(|body| bodies::describe(&body, &is_secret)),
+        };
         AuditEvent {
             role: caller.role(),
             original: caller.original_principal(),
             from: caller.address(),
             method: &method,
-            path: &without_secret(path, |key| admin.settings().is_secret_key(key)),
+            path: &without_secret(path, is_secret),
             status: answer.status(),
         }
-        .log();
+        .log_change(change.as_deref());
     }
     answer
 }
 
-/// Returns the path, with the value masked if the request sets a secret configuration key.
+/// Returns the path, with the value masked if the request sets a secret configuration key or property.
 pub(crate) fn without_secret(path: &str, is_secret: impl Fn(&str) -> bool) -> Cow<'_, str> {
-    match path.strip_prefix(CONFIGURATION).and_then(|rest| rest.split_once('/')) {
-        Some((key, _)) if is_secret(key) => Cow::Owned(format!("{CONFIGURATION}{key}/****")),
+    let of_property = || path.strip_prefix("/admin/v2/namespaces/")?.splitn(3, '/').nth(2)?.strip_prefix("property/");
+    match path.strip_prefix(CONFIGURATION).or_else(of_property).and_then(|rest| rest.split_once('/')) {
+        Some((key, value)) if is_secret(key) || key.contains('%') => {
+            Cow::Owned(format!("{}****", &path[..path.len() - value.len()]))
+        }
         _ => Cow::Borrowed(path),
     }
 }
@@ -66,6 +85,8 @@ mod tests {
     fn secrets_are_not_logged() {
         for (path, expected) in [
             ("/admin/v2/tenants/acme?force=true", "/admin/v2/tenants/acme?force=true"),
+            ("/admin/v2/namespaces/t/n/property/secret/b", "/admin/v2/namespaces/t/n/property/secret/****"),
+            ("/admin/v2/brokers/configuration/%73ecret/b", "/admin/v2/brokers/configuration/%73ecret/****"),
             ("/admin/v2/brokers/configuration/a/b", "/admin/v2/brokers/configuration/a/b"),
             ("/admin/v2/brokers/configuration/secret/b/c", "/admin/v2/brokers/configuration/secret/****"),
         ] {

@@ -6,6 +6,7 @@
 use authorization::Caller;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
+use telemetry::{AuditKind, AuditReport};
 use tracing::info;
 
 use crate::Admin;
@@ -65,17 +66,34 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
         }
         text
     };
+    // The query of a WebSocket may contain credentials.
+    let path = bounded(uri.path().to_owned());
+    let topic = topic.map(bounded);
+    let messages = messages.map(bounded);
+    let report = AuditReport {
+        kind: AuditKind::View,
+        role: caller.role(),
+        original: caller.original_principal(),
+        from: caller.address(),
+        status: status.as_u16(),
+        fields: &[
+            ("method", Some(method.as_str())),
+            ("path", Some(path.as_str())),
+            ("topic", topic.as_deref()),
+            ("messages", messages.as_deref()),
+        ],
+    };
+    report.send();
     info!(
         target: TARGET,
-        role = caller.role().map(telemetry::logged_role),
-        original = caller.original_principal().map(telemetry::logged_role),
-        from = caller.address().map(|address| address.to_string()),
+        role = report.role.map(telemetry::logged_role),
+        original = report.original.map(telemetry::logged_role),
+        from = report.from.map(|address| address.to_string()),
         method = method.as_str(),
-        // The query of a WebSocket may contain credentials.
-        path = bounded(uri.path().to_owned()),
-        topic = topic.map(bounded),
-        messages = messages.map(bounded),
-        status = status.as_u16(),
+        path,
+        topic,
+        messages,
+        status = report.status,
         "message view"
     );
     response

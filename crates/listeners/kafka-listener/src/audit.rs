@@ -4,6 +4,14 @@ use network::{AuditedChange, AuditedError};
 
 use crate::{Code, Cx, Refusal};
 
+/// A topic has fewer configs.
+const MAX_LISTED: usize = 64;
+
+/// Joins the parts of one change.
+pub(crate) fn list(parts: impl Iterator<Item = String>) -> String {
+    Vec::from_iter(parts.take(MAX_LISTED)).join(" ")
+}
+
 impl Cx {
     pub(crate) fn audit(&self, method: &'static str, path: String) -> AuditedChange {
         self.shared.settings.audit.begin(&self.client.caller, method, path)

@@ -25,12 +25,14 @@
 //! | how the open conditions of all servers are collected | `alerts` |
 //! | what a server contributes to a bug report | `server_reports` |
 //! | the statements of the query page | `sql` |
-//! | the log lines and audit records that are kept | `recent_log` |
+//! | the log lines that are kept | `recent_log` |
+//! | how the audit trail is read | `audit` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod activity;
 mod alerts;
+mod audit;
 mod bookie_figures;
 mod figures;
 mod files;
@@ -52,6 +54,7 @@ use std::sync::{Arc, OnceLock};
 
 use admin::reply::Refusal;
 use admin::{Admin, Extension, Routes};
+use audit_trail::AuditTrail;
 pub use authentication::OpenIdClientSettings;
 use axum::extract::Request;
 use axum::{Router, middleware};
@@ -79,6 +82,7 @@ pub struct Console {
     settings: Settings,
     network: Network,
     monitor: Arc<Monitor>,
+    audit_trail: Arc<AuditTrail>,
     gateway: Gateway,
     search_turns: search::Turns,
     replay_turns: search::Turns,
@@ -117,11 +121,17 @@ pub fn resume_sessions(router: Router) -> Router {
 }
 
 impl Console {
-    pub fn new(settings: Settings, network: &Network, monitor: Arc<Monitor>) -> Arc<Self> {
+    pub fn new(
+        settings: Settings,
+        network: &Network,
+        monitor: Arc<Monitor>,
+        audit_trail: Arc<AuditTrail>,
+    ) -> Arc<Self> {
         let console = Arc::new(Self {
             settings,
             network: network.clone(),
             monitor,
+            audit_trail,
             gateway: Gateway::new(network.broker().clone()),
             search_turns: Default::default(),
             replay_turns: Default::default(),
@@ -165,6 +175,7 @@ impl Inspector for Console {
                 activity::BACKLOGS => activity::own_backlogs(gateway.broker(), question).await?,
                 activity::HISTORY => return json_answer(&activity::own_history(&self, question).await?),
                 alerts::VERB => return json_answer(&alerts::own_findings(&self.monitor, question).await),
+                audit::VERB => return json_answer(&audit::in_memory(&self, question)?),
                 bookie_figures::VERB => return json_answer(&bookie_figures::own_page(&self)),
                 server_reports::VERB => return json_answer(&server_reports::own(&self)),
                 topic_list::VERB => return topic_list::answer(&self, question).await,
@@ -186,6 +197,7 @@ impl Extension for Console {
             .merge(session::routes())
             .merge(bookie_figures::routes())
             .merge(alerts::routes())
+            .merge(audit::routes())
             .merge(recent_log::routes())
             .merge(server_reports::routes())
             .merge(tokens::routes())

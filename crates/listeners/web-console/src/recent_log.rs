@@ -1,14 +1,12 @@
-//! The newest log lines and audit records of this process, kept in memory for the web console. Pulsar does not have
-//! these endpoints.
+//! The newest log lines of this process, kept in memory for the web console. Pulsar does not have this endpoint.
 //!
-//! Log lines, changes and views of messages are kept apart, so that none displaces another. Their locks are held only
-//! to copy bytes.
+//! Their lock is held only to copy bytes.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{Admin, Routes, VIEWS_TARGET, get};
+use admin::{Admin, Routes, get};
 use authorization::Permission;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -26,30 +24,15 @@ const MAX_BYTES: usize = 1 << 20;
 const DEFAULT_LIMIT: usize = 100;
 
 static LOG: Mutex<Ring> = Mutex::new(Ring::new());
-static AUDIT: Mutex<Ring> = Mutex::new(Ring::new());
-static VIEWS: Mutex<Ring> = Mutex::new(Ring::new());
 
 /// Keeps a line of the log, whose message is the field `message`. The caller has escaped and shortened the values.
 pub fn keep_log_line(level: Level, target: &str, fields: &[(&str, String)]) {
     let encoded = serde_json::to_vec(&(unix_ms(), target, fields)).expect("numbers and strings always encode");
-    let ring = match target {
-        "audit" => &AUDIT,
-        VIEWS_TARGET => &VIEWS,
-        _ => &LOG,
-    };
-    lock(ring).push(level, &encoded);
+    lock(&LOG).push(level, &encoded);
 }
 
 pub(crate) fn routes() -> Routes {
-    let of = |ring: &'static Mutex<Ring>| {
-        get(Permission::SuperUser, move |State(admin): State<Admin>, Query(query): Query<LineQuery>| {
-            lines(admin, ring, query)
-        })
-    };
-    Routes::new()
-        .route("/admin/v2/logs", of(&LOG))
-        .route("/admin/v2/audit", of(&AUDIT))
-        .route("/admin/v2/audit/messages", of(&VIEWS))
+    Routes::new().route("/admin/v2/logs", get(Permission::SuperUser, lines))
 }
 
 /// Returns the newest lines of the log that are at least as severe as `least` and fit into `max_bytes`, oldest first.
@@ -82,17 +65,6 @@ struct Line {
     target: String,
     message: String,
     fields: Map<String, Value>,
-    /// Only audit records have one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    result: Option<Outcome>,
-}
-
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Outcome {
-    Ok,
-    Denied,
-    Failed,
 }
 
 #[derive(Default, Deserialize)]
@@ -102,7 +74,8 @@ struct LineQuery {
     filter: String,
     /// The least severe level that is wanted.
     level: Option<String>,
-    result: Option<Outcome>,
+    /// Only audit records have a result, so no line matches one.
+    result: Option<audit_trail::Outcome>,
     /// The role or the original principal.
     role: Option<String>,
     /// The `next` of the previous page.
@@ -112,14 +85,14 @@ struct LineQuery {
     limit: Option<usize>,
 }
 
-async fn lines(admin: Admin, ring: &'static Mutex<Ring>, query: LineQuery) -> Answer {
+async fn lines(State(admin): State<Admin>, Query(query): Query<LineQuery>) -> Answer {
     if let Some(wanted) = query.broker.as_ref().filter(|id| **id != admin.broker.config().broker_id) {
         let others = admin.broker.load_manager().other_brokers().await?;
         let mut elsewhere = BrokerError::new(BrokerErrorKind::NotFound, "no broker has this id");
         elsewhere.redirect_to = others.into_iter().find(|(id, _)| id == wanted).map(|(_, address)| address.into());
         return Err(elsewhere.into());
     }
-    reply::confidential_json(page(ring, &query)?)
+    reply::confidential_json(page(&LOG, &query)?)
 }
 
 /// Returns the newest lines that match, newest first.
@@ -131,7 +104,7 @@ fn page(ring: &Mutex<Ring>, query: &LineQuery) -> Result<Value, Refusal> {
     }
     let level = query.level.as_deref().map_or(Ok(Level::TRACE), str::parse);
     let level = level.map_err(|_| invalid("`level` must be error, warn, info, debug or trace".to_owned()))?;
-    let is_filtered = !query.filter.is_empty() || query.result.is_some() || query.role.is_some();
+    let is_filtered = !query.filter.is_empty() || query.role.is_some();
     let (copies, kept, displaced) = {
         let ring = lock(ring);
         let copies = ring.newest(level, query.before.unwrap_or(u64::MAX));
@@ -193,13 +166,7 @@ impl Line {
             serde_json::from_slice(encoded).expect("`keep_log_line` has encoded it");
         let mut fields: Map<String, Value> = fields.into_iter().collect();
         let message = fields.remove("message").as_ref().and_then(Value::as_str).unwrap_or_default().to_owned();
-        let is_audit = ["audit", VIEWS_TARGET].contains(&target.as_str());
-        let result = is_audit.then(|| match fields.get("status").and_then(Value::as_str) {
-            Some("401" | "403") => Outcome::Denied,
-            Some(status) if status.starts_with(['4', '5']) => Outcome::Failed,
-            _ => Outcome::Ok,
-        });
-        Self { number, time, level: level.as_str(), target, message, fields, result }
+        Self { number, time, level: level.as_str(), target, message, fields }
     }
 
     /// Leaves out what functions and connectors have said, because their errors may quote messages.
@@ -216,7 +183,7 @@ impl Line {
     fn has_origin_and_result(&self, query: &LineQuery) -> bool {
         let is_by =
             |role: &str| ["role", "original"].iter().any(|name| self.fields.get(*name).is_some_and(|it| it == role));
-        query.role.as_deref().is_none_or(is_by) && query.result.is_none_or(|wanted| self.result == Some(wanted))
+        query.role.as_deref().is_none_or(is_by) && query.result.is_none()
     }
 
     /// Searches the target, the message, and each field as `name=value`.

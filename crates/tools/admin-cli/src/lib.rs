@@ -17,6 +17,7 @@
 //! - To change how verbs are compared with `pulsar-admin`, start in `tests/e2e/admin_cases.py` and
 //!   `tests/e2e/admin_verbs.py`.
 
+mod audit;
 mod command_line;
 mod connectors;
 pub mod consumers;

@@ -152,6 +152,8 @@ pub(crate) enum Output {
     Message,
     /// The load of a cluster, with the decisions of its load balancer.
     Load,
+    /// Audit records, one per line.
+    Audit,
     /// This fixed text, regardless of the response.
     Fixed(&'static str),
 }
@@ -348,6 +350,7 @@ impl Output {
             "compact" => Output::Compact,
             "each" => Output::Each,
             "message" => Output::Message,
+            "audit" => Output::Audit,
             "load" => Output::Load,
             _ => Output::Fixed(text.strip_prefix("say ").unwrap_or_else(|| panic!("unknown output format {text}"))),
         }

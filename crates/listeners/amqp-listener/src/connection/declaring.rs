@@ -32,7 +32,9 @@ impl Connection {
             Method::Declare(declare) => {
                 // Clients repeat their declarations all the time, and an exclusive queue is a part of its connection.
                 let is_routine = declare.exclusive || self.vhost().queue(declare.queue.as_str()).is_some();
-                let mut audit = self.audit("queue.declare", &Name::Queue(declare.queue.to_string()));
+                let change = format!("durable={} auto_delete={}", declare.durable, declare.auto_delete);
+                let mut audit =
+                    self.audit("queue.declare", &Name::Queue(declare.queue.to_string())).with_change(change);
                 let declared = self.declare_queue(number, &declare).await;
                 if let Ok(answer) = &declared
                     && declare.queue.is_empty()
@@ -78,7 +80,9 @@ impl Connection {
         let (answer, nowait) = match method {
             Method::Declare(declare) => {
                 let is_routine = self.vhost().exchange(declare.exchange.as_str()).is_some();
-                let audit = self.audit("exchange.declare", &Name::Exchange(declare.exchange.to_string()));
+                let change = format!("type={} durable={}", declare.kind, declare.durable);
+                let audit =
+                    self.audit("exchange.declare", &Name::Exchange(declare.exchange.to_string())).with_change(change);
                 let declared = self.declarer().declare_exchange(&declare).await;
                 audit.unless(declare.passive || is_routine && declared.is_ok()).end(declared)?;
                 (Method::DeclareOk(exchange::DeclareOk {}), declare.nowait)

@@ -97,6 +97,16 @@ impl Cx {
 }
 
 impl Changes {
+    fn describe(&self) -> String {
+        let described = self.operations.iter().map(|(operation, name, value)| match *operation {
+            DELETE => describe_for_audit(name, "=", None),
+            APPEND => describe_for_audit(name, "+=", value.as_deref()),
+            SUBTRACT => describe_for_audit(name, "-=", value.as_deref()),
+            _ => describe_for_audit(name, "=", value.as_deref()),
+        });
+        crate::audit::list(described)
+    }
+
     fn apply(&self, configs: &mut Configs, table: &[Definition]) -> Result<(), Refusal> {
         if self.replaces_all {
             configs.clear();
@@ -329,8 +339,9 @@ pub(super) async fn replace(cx: Cx, request: AlterConfigsRequest) -> AlterConfig
     for resource in request.resources {
         let operations = resource.configs.into_iter().map(|config| (SET, config.name, config.value)).collect();
         let changes = Changes { replaces_all: true, operations };
-        let audit =
-            audit(&cx, "AlterConfigs", resource.resource_type, &resource.resource_name).unless(request.validate_only);
+        let audit = audit(&cx, "AlterConfigs", resource.resource_type, &resource.resource_name)
+            .with_change(changes.describe())
+            .unless(request.validate_only);
         let changed =
             change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
         let mut result = alter_configs_response::AlterConfigsResourceResponse::default();
@@ -349,6 +360,7 @@ pub(super) async fn alter(cx: Cx, request: IncrementalAlterConfigsRequest) -> In
             resource.configs.into_iter().map(|config| (config.config_operation, config.name, config.value)).collect();
         let changes = Changes { replaces_all: false, operations };
         let audit = audit(&cx, "IncrementalAlterConfigs", resource.resource_type, &resource.resource_name)
+            .with_change(changes.describe())
             .unless(request.validate_only);
         let changed =
             change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
@@ -359,6 +371,12 @@ pub(super) async fn alter(cx: Cx, request: IncrementalAlterConfigsRequest) -> In
             .push(result.with_resource_type(resource.resource_type).with_resource_name(resource.resource_name));
     }
     response
+}
+
+/// No config of a topic or group is secret, but a client may send any other, such as a broker's password.
+pub(super) fn describe_for_audit(name: &str, operator: &str, value: Option<&str>) -> String {
+    let is_known = TOPIC_CONFIGS.iter().chain(GROUP_CONFIGS).any(|definition| definition.name == name);
+    format!("{name:.256}{operator}{:.256}", if is_known { value.unwrap_or("<default>") } else { "****" })
 }
 
 fn audit(cx: &Cx, method: &'static str, resource_type: i8, name: &str) -> AuditedChange {

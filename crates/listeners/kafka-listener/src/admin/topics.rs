@@ -52,7 +52,9 @@ async fn create(cx: Cx, mut request: CreateTopicsRequest) -> CreateTopicsRespons
             true => Err(invalid_request(REPEATED)),
             false => create_one(&cx, &wanted, request.validate_only, &mut result).await,
         };
-        (result.error_code, result.error_message) = outcome(audit.end(created));
+        let given = wanted.configs.iter().map(|one| configs::describe_for_audit(&one.name, "=", one.value.as_deref()));
+        let change = crate::audit::list(std::iter::once(format!("partitions={}", result.num_partitions)).chain(given));
+        (result.error_code, result.error_message) = outcome(audit.with_change(change).end(created));
         response.topics.push(result);
     }
     response
@@ -150,7 +152,10 @@ pub(super) async fn add_partitions(cx: Cx, mut request: CreatePartitionsRequest)
     let repeated = remove_repeated(&mut request.topics, |topic| topic.name.clone());
     let mut response = CreatePartitionsResponse::default();
     for wanted in request.topics {
-        let audit = cx.audit_topic("CreatePartitions", &wanted.name).unless(request.validate_only);
+        let audit = cx
+            .audit_topic("CreatePartitions", &wanted.name)
+            .with_change(format!("partitions={}", wanted.count))
+            .unless(request.validate_only);
         let grown = match repeated.contains(&wanted.name) {
             true => Err(invalid_request(REPEATED)),
             false => grow(&cx, &wanted, request.validate_only).await,

@@ -96,7 +96,11 @@ pub(super) async fn alter(cx: Cx, request: AlterClientQuotasRequest) -> AlterCli
             let named = altered::EntityData::default().with_entity_name(part.entity_name.clone());
             result.entity.push(named.with_entity_type(part.entity_type.clone()));
         }
-        let audit = cx.audit("AlterClientQuotas", path).unless(request.validate_only);
+        let change = crate::audit::list(entry.ops.iter().map(|operation| match operation.remove {
+            true => format!("{:.256}=<default>", operation.key.as_str()),
+            false => format!("{:.256}={}", operation.key.as_str(), operation.value),
+        }));
+        let audit = cx.audit("AlterClientQuotas", path).with_change(change).unless(request.validate_only);
         (result.error_code, result.error_message) =
             outcome(audit.end(alter_one(&cx, &entry, request.validate_only).await));
         response.entries.push(result);

@@ -1,4 +1,4 @@
-// The newest audit records and log lines of one broker.
+// The audit trail of all brokers, and the newest log lines of one.
 
 import { get, getIfAvailable, request, server } from "../api.js";
 import { ask } from "../dialog.js";
@@ -8,7 +8,7 @@ import { announce, badge, button, card, changeButton, empty, h, heading, input, 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../ui.js").Column} Column */
 
-/** All that the server keeps. */
+/** The most that one request returns. */
 const ALL = "5000";
 
 /** @type {Record<string, import("../ui.js").Tone>} */
@@ -25,15 +25,18 @@ const auditColumns = (...what) => [
   text("Result", ({ result, fields }) => badge(`${result} ${fields.status ?? ""}`.trim(), TONES[result])),
   text("Role", ({ fields }) => (fields.original && fields.original !== fields.role ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
   ...what,
-  text("From", ({ fields }) => fields.from ?? "–"),
+  text("From", ({ broker, fields }) => h("div", {}, fields.from ?? "–", h("div", { class: "muted" }, `to ${broker}`))),
 ];
 
 const CHANGE_COLUMNS = auditColumns(text("Action", ({ message, fields }) =>
-  h("div", { class: "wrap" }, fields.method ? h("code", {}, `${fields.method} ${fields.path}`) : [message, fieldsOf(fields)])));
+  h("div", { class: "wrap" }, fields.method ? [h("code", {}, `${fields.method} ${fields.path}`), fields.change && h("div", { class: "muted" }, fields.change)] : [message, fieldsOf(fields)])));
+
+const ACCESS_COLUMNS = auditColumns(text("Event", ({ message, fields }) =>
+  h("div", { class: "wrap" }, message, fieldsOf(Object.fromEntries(Object.entries(fields).filter(([name]) => !["role", "original", "from", "status"].includes(name)))))));
 
 const VIEW_COLUMNS = auditColumns(
-  text("Topic", ({ fields }) => h("div", { class: "wrap" }, fields.topic || "–")),
-  text("Messages", ({ fields }) => fields.messages ?? (fields.method === "POST" ? "query" : fields.path.startsWith("/ws/") ? "live" : "–")));
+  text("Topic", ({ message, fields }) => h("div", { class: "wrap" }, fields.count ? `${message}: ${fields.count}` : fields.topic || "–")),
+  text("Messages", ({ fields }) => fields.messages ?? (fields.method === "POST" ? "query" : fields.path?.startsWith("/ws/") ? "live" : "–")));
 
 /** @type {Column[]} */
 const LOG_COLUMNS = [
@@ -46,6 +49,7 @@ const LOG_COLUMNS = [
 /** By the value of the parameter `tab`. @type {Record<string, {path: string, columns: Column[], whenEmpty: string}>} */
 const LISTS = {
   "": { path: "audit", columns: CHANGE_COLUMNS, whenEmpty: "Every administrative change appears here, also one that is refused." },
+  access: { path: "audit/access", columns: ACCESS_COLUMNS, whenEmpty: "With authentication, logins and refusals in all protocols appear here." },
   views: { path: "audit/messages", columns: VIEW_COLUMNS, whenEmpty: "Every look at messages through the console or the REST API appears here, also one that is refused." },
   log: { path: "logs", columns: LOG_COLUMNS, whenEmpty: "Nothing was logged at the levels in force." },
 };
@@ -56,7 +60,7 @@ export async function logs(view) {
   const { path, columns, whenEmpty } = LISTS[Object.hasOwn(LISTS, view.param("tab")) ? view.param("tab") : ""];
   const [noun, filters] = isLog ? ["line", ["filter", "level"]] : ["record", ["filter", "result", "role"]];
   const chosen = Object.fromEntries([...filters, "broker"].map((name) => [name, view.param(name)]).filter(([, value]) => value));
-  const broker = view.param("broker", server.broker);
+  const broker = view.param("broker") || (isLog ? server.broker : "");
   /** @type {string[]} */
   const brokers = (await getIfAvailable("brokers")) ?? [];
   const before = view.param("before");
@@ -69,28 +73,36 @@ export async function logs(view) {
     const [page, levels] = await Promise.all([get(`${path}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && broker === server.broker && get("log-filter")]);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
     const nothing = page.kept > 0
-      ? empty(`No ${noun} matches`, `The broker keeps ${plural(page.kept, noun)}.`)
+      ? empty(`No ${noun} matches`, `The ${isLog ? "broker" : "audit trail"} keeps ${plural(page.kept, noun)}.`)
       : empty(`No ${noun}s yet`, whenEmpty);
     const isChanged = levels && levels.secondsLeft !== null;
     return [
       isChanged && notice("warn", `The levels are changed for ${duration(levels.secondsLeft)} more`, h("code", {}, levels.filter)),
+      ...Object.entries(page.unanswered ?? {}).map(([source, why]) => notice("warn", "Records may be missing", `${source}: ${why}`)),
       card(before ? `Older ${noun}s` : `Newest ${noun}s`, [
         table(columns, page.lines, nothing),
-        muted(`The broker keeps the newest ${noun}s since its start in memory. All of them go to its standard error.`),
+        muted(isLog ? "The broker keeps the newest lines since its start in memory. All of them go to its standard error." : retentionOf(page)),
       ], before && go("Newest", ""), page.next !== null && go("Older", String(page.next)),
       isChanged && changeButton("Reset levels", resetLevels), levels && changeButton("Change levels", () => changeLevels(levels.filter)),
       page.lines.length > 0 && button("Download", download)),
     ];
-  }, before ? Infinity : undefined);
+    // A search of the audit trail may read all of it, so it is not repeated.
+  }, before || (!isLog && filters.some((name) => chosen[name])) ? Infinity : undefined);
 
   return [
-    heading("Audit and logs", [], muted(`Of ${broker}`)),
-    tabs(view, { "": "Changes", views: "Message views", log: "Log" }, { before: "" }),
-    linkForm(view, "Show", { before: "" }, brokers.length > 1 && select("Broker", "broker", broker, Object.fromEntries(brokers.map((id) => [id, id]))), input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
+    heading("Audit and logs", [], muted(`Of ${broker || "all brokers"}`)),
+    tabs(view, { "": "Changes", access: "Logins and refusals", views: "Message views", log: "Log" }, { before: "" }),
+    linkForm(view, "Show", { before: "" }, brokers.length > 1 && select("Broker", "broker", broker, Object.fromEntries([...(isLog ? [] : [["", "All"]]), ...brokers.map((id) => [id, id])])), input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
       ? select("Level", "level", view.param("level"), { "": "All", info: "Info and above", warn: "Warnings and errors", error: "Errors" })
       : [select("Result", "result", view.param("result"), { "": "All", ok: "OK", denied: "Denied", failed: "Failed" }), input("Role", "role", { value: view.param("role") })]),
     list,
   ];
+}
+
+/** @param {Json} page */
+function retentionOf({ retentionSeconds, displaced }) {
+  if (!retentionSeconds) return "The newest records are kept in memory until a restart. To store them, set auditTrailRetentionDays.";
+  return `The retention is ${plural(retentionSeconds / 86400, "day")}.${displaced > 0 ? ` ${plural(displaced, "record")} could not be stored in time.` : ""}`;
 }
 
 /** @param {string} current */

@@ -59,7 +59,8 @@ pub(super) fn with_brokers<const COUNT: usize>(
             let monitor = conditions::Monitor::new(&address.to_string());
             broker_checks::add_to(&monitor, &broker, false);
             let network = network::Network::new(broker, Default::default());
-            let console = Console::new(settings.clone(), &network, monitor);
+            let audit_trail = audit_trail::AuditTrail::open(address.to_string(), Arc::new(store.connect()), None);
+            let console = Console::new(settings.clone(), &network, monitor, audit_trail);
             let admin = Admin::new(&network, of_admin.clone(), Vec::new).with_extension(Some(console));
             let listeners =
                 vec![Listener { socket: socket.into(), tls: None, origins: Default::default(), threads: Vec::new() }];

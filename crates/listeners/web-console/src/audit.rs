@@ -1,0 +1,92 @@
+//! Reads the audit trail of all brokers. Pulsar does not have these endpoints.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use admin::reply::{self, Answer, Refusal};
+use admin::{Admin, Routes, get};
+use audit_trail::{Found, Query, Record};
+use authorization::{Caller, Permission};
+use axum::Extension;
+use axum::extract::{self, State};
+use axum::http::StatusCode;
+use broker::BrokerError;
+use network::{Answers, Question};
+use serde_json::json;
+use telemetry::AuditKind;
+
+use crate::{Console, INSPECTOR};
+
+/// The question for the records in a broker's memory. The broker that asks has checked the permission.
+pub(crate) const VERB: &str = "audit";
+const PATIENCE: Duration = Duration::from_secs(3);
+
+const LISTS: [List; 3] = [
+    List { kind: AuditKind::Change, path: "/admin/v2/audit", target: "audit" },
+    List { kind: AuditKind::View, path: "/admin/v2/audit/messages", target: admin::VIEWS_TARGET },
+    List { kind: AuditKind::Access, path: "/admin/v2/audit/access", target: "audit::access" },
+];
+
+/// The records of one kind.
+#[derive(Clone, Copy)]
+struct List {
+    kind: AuditKind,
+    path: &'static str,
+    /// The target of their lines in the log.
+    target: &'static str,
+}
+
+pub(crate) fn routes() -> Routes {
+    LISTS.into_iter().fold(Routes::new(), |routes, list| {
+        let handler = move |State(admin), Extension(caller), extract::Query(query)| read(admin, caller, list, query);
+        routes.route(list.path, get(Permission::SuperUser, handler))
+    })
+}
+
+pub(crate) fn in_memory(console: &Console, question: &Question) -> Result<Found, BrokerError> {
+    let list =
+        LISTS.iter().find(|list| question.text("list") == Some(list.target)).ok_or_else(|| question.unknown())?;
+    let query = serde_json::from_str(question.required("query")?).map_err(|_| Question::invalid("query", "JSON"))?;
+    Ok(console.audit_trail.find_in_memory(list.kind, &query))
+}
+
+/// Answers with what can be read, and names what cannot.
+async fn read(admin: Admin, caller: Caller, list: List, query: Query) -> Answer {
+    if !(1..=Query::MAX_LIMIT).contains(&query.limit()) {
+        return Err(Refusal::new(
+            StatusCode::BAD_REQUEST,
+            format!("`limit` must be between 1 and {}", Query::MAX_LIMIT),
+        ));
+    }
+    let Console { network, audit_trail, .. } = Console::of(&admin);
+    let question = Question::new(INSPECTOR, VERB, &caller).with("list", list.target).with("query", json!(query));
+    let Answers { given, failed } = network.inspect_all::<Found>(&question, PATIENCE).await;
+    let mut unanswered = BTreeMap::from_iter(failed.into_iter().map(|(broker, error)| (broker, error.message)));
+    let mut found = Found::default();
+    for of_broker in given {
+        found.merge(of_broker, &query);
+    }
+    if let Err(error) = audit_trail.find_stored(list.kind, &query, &mut found).await {
+        unanswered.insert("The metadata store".to_owned(), error.to_string());
+    }
+    let line = |(broker, record): &(String, Record)| {
+        json!({
+            "number": record.number,
+            "time": record.time_ms(),
+            "broker": broker,
+            "level": "INFO",
+            "target": list.target,
+            "message": record.message,
+            "fields": record.fields,
+            "result": record.outcome(),
+        })
+    };
+    reply::confidential_json(json!({
+        "lines": Vec::from_iter(found.records.iter().map(line)),
+        "next": found.next,
+        "kept": found.kept(),
+        "displaced": found.displaced,
+        "retentionSeconds": audit_trail.retention().map(|retention| retention.as_secs()),
+        "unanswered": unanswered,
+    }))
+}
