@@ -94,6 +94,12 @@ impl BrokerError {
         Self { is_stopping: true, ..Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping") }
     }
 
+    /// Whether a tenant is at its limit of topics or connections. Unlike an overload, that does not pass by itself, so a
+    /// client is told at once. Pulsar's protocol, which brokers speak to each other, has one code for both.
+    pub fn is_tenant_limit(&self) -> bool {
+        self.kind == BrokerErrorKind::TooManyRequests && self.message.contains(crate::tenant_limits::LIMIT_REACHED)
+    }
+
     /// Whether this is [`Self::stopping`] of this process, and not the reply of another broker.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping

@@ -29,6 +29,9 @@ pub enum LimitedResource {
     Topics,
 }
 
+/// Follows the name of a tenant in its refusal. Brokers recognise it in the errors of each other, so it must not change.
+pub(crate) const LIMIT_REACHED: &str = "` has reached its limit of ";
+
 /// The limits of one tenant in one cluster. Rates are per second.
 pub type TenantLimits = BTreeMap<LimitedResource, u64>;
 
@@ -129,7 +132,7 @@ impl LimitedResource {
             Self::PublishRateInMsgs | Self::DispatchRateInMsgs => ("messages a second", "slow down"),
             Self::PublishRateInBytes | Self::DispatchRateInBytes => ("bytes a second", "slow down"),
         };
-        format!("tenant `{tenant}` has reached its limit of {limit} {unit}: {way_out}, or ask the operator to raise it")
+        format!("tenant `{tenant}{LIMIT_REACHED}{limit} {unit}: {way_out}, or ask the operator to raise it")
     }
 }
 

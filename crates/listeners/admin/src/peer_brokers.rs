@@ -287,7 +287,9 @@ pub(crate) fn parse(url: &str, HttpResponse { status, body, .. }: HttpResponse) 
         StatusCode::UNAUTHORIZED => "authentication with another broker failed: check brokerClientAuthenticationPlugin",
         _ => "another broker refused the request without giving a reason",
     });
-    Err(BrokerError::new(kind(status), reason))
+    let limit = BrokerError::new(Kind::TooManyRequests, reason);
+    let is_limit = status == StatusCode::TOO_MANY_REQUESTS && limit.is_tenant_limit();
+    Err(if is_limit { limit } else { BrokerError::new(kind(status), reason) })
 }
 
 /// Maps an HTTP error status to an error kind, distinguishing only the cases that callers act on.

@@ -238,9 +238,7 @@ async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Top
     if let Err(error) = cx.broker().scalable().check_has_classic_log(&name).await
         && error.kind == broker::BrokerErrorKind::NotAllowed
     {
-        // The response has no field for the reason. After other codes, clients would wait for the topic to appear.
-        tracing::info!(reason = error.message, "a topic is refused to a Kafka client");
-        return Err(Refusal::new(Code::InvalidTopicException, error.message));
+        return Err(refuse_topic(error.message));
     }
     if !may_create {
         return Err(missing);
@@ -255,8 +253,15 @@ async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Top
     match Box::pin(cx.shared.create_topic(&name, partitions, Configs::new())).await {
         // The topic may still be in the middle of its deletion, in which case the client asks again.
         Err(refusal) if refusal.code == Code::TopicAlreadyExists => cx.shared.current_topic(&name).await,
+        Err(refusal) if refusal.code == Code::PolicyViolation => Err(refuse_topic(refusal.message)),
         created => created,
     }
+}
+
+/// The response has no field for the reason. After other codes, clients would wait for the topic to appear.
+fn refuse_topic(reason: String) -> Refusal {
+    tracing::info!(reason, "a topic is refused to a Kafka client");
+    Refusal::new(Code::InvalidTopicException, reason)
 }
 
 async fn describe_partition(

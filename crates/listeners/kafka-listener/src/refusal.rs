@@ -45,6 +45,7 @@ impl Refusal {
 impl From<BrokerError> for Refusal {
     fn from(error: BrokerError) -> Refusal {
         let code = match error.kind {
+            Kind::TooManyRequests if error.is_tenant_limit() => Code::PolicyViolation,
             Kind::Unknown
             | Kind::Metadata
             | Kind::ServiceNotReady

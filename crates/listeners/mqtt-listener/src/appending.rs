@@ -97,7 +97,7 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<Ve
     let mut codes = vec![SKIPPED; request.entries.len()];
     let producer = match session.create_producer(shared_producer(topic.clone(), outbox.0.clone())).await {
         Ok((producer, _)) => producer,
-        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) if reason_of(&error) == Reason::SERVER_BUSY => return Err(error),
         Err(error) => return Ok(vec![reason_of(&error).0; codes.len()]),
     };
     let (mut unanswered, mut bytes) = (0, 0);

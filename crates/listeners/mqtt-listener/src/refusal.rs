@@ -1,5 +1,6 @@
 //! The reason codes for the broker's errors.
 
+use authorization::Caller;
 use broker::api::{BrokerError, BrokerErrorKind};
 use mqtt_proto::Reason;
 
@@ -8,6 +9,7 @@ use mqtt_proto::Reason;
 pub(crate) fn reason_of(error: &BrokerError) -> Reason {
     use BrokerErrorKind as Kind;
     match error.kind {
+        Kind::TooManyRequests if error.is_tenant_limit() => Reason::QUOTA_EXCEEDED,
         Kind::Unknown | Kind::Metadata | Kind::Persistence | Kind::ServiceNotReady | Kind::TooManyRequests => {
             Reason::SERVER_BUSY
         }
@@ -40,8 +42,14 @@ pub(crate) fn filter_reason_of(error: &BrokerError) -> Reason {
     }
 }
 
+/// Whether work that no client waits for, such as a will, is tried again.
 pub(crate) fn is_transient(error: &BrokerError) -> bool {
-    reason_of(error) == Reason::SERVER_BUSY
+    reason_of(error) == Reason::SERVER_BUSY || error.is_tenant_limit()
+}
+
+/// Reports to the audit trail that `mqttAclFile` denies `access` to a name.
+pub(crate) fn audit_acl_refusal(caller: &Caller, access: &str, name: &str) {
+    telemetry::audit_refusal(caller.role(), None, caller.address(), &format_args!("{access} by mqttAclFile"), name);
 }
 
 pub(crate) fn unavailable(message: impl Into<String>) -> BrokerError {

@@ -218,6 +218,7 @@ impl Router {
     /// `is_required`, it may refuse its reader.
     async fn catch_up(&self, topic: &TopicName, audience: Audience, is_required: bool) -> Result<(), BrokerError> {
         let refusal = |link: &Link| match link {
+            Link::Failed(error) if is_required && error.is_tenant_limit() => Some((**error).clone()),
             Link::Failed(error) if !is_transient(error) && error.kind != BrokerErrorKind::ConsumerBusy => {
                 Some((**error).clone())
             }

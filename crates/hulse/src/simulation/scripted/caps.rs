@@ -3,6 +3,7 @@
 mod clusters;
 mod copies;
 mod quotas;
+mod refusals;
 mod tenants;
 
 use client::{Batching, Producer, ProducerOptions};
@@ -18,6 +19,9 @@ const ROCKETMQ_TOPIC: &str = "public|default%RocketMq";
 
 const PROTOCOLS: [Protocol; 5] =
     [Protocol::Pulsar, Protocol::Kafka, Protocol::Mqtt, Protocol::Amqp, Protocol::RocketMq];
+
+/// A reason code of MQTT.
+const QUOTA_EXCEEDED: u8 = 0x97;
 
 const LIMITS: &str = "tenants/public/limits";
 

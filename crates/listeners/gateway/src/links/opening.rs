@@ -52,6 +52,8 @@ pub(super) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
         let mut backoff = Backoff::new(FIRST_DELAY + delay, LONGEST_DELAY);
         loop {
             match attempt().await {
+                // A link that is opened again waits, because its connection had been admitted.
+                Err(error) if error.is_tenant_limit() && delay.is_zero() => return Err(error),
                 Err(error) if is_transient(error.kind) || also.contains(&error.kind) => last = error,
                 outcome => return outcome,
             }

@@ -6,7 +6,6 @@ use super::*;
 
 const RATE: u64 = 12;
 /// A reason code of MQTT.
-const SERVER_BUSY: u8 = 0x89;
 const ACROSS_CLUSTER: &str =
     "resourceUsageTransportClassName=org.apache.pulsar.broker.resourcegroup.ResourceUsageTopicTransportManager";
 
@@ -159,10 +158,11 @@ fn connections_count_across_the_cluster_and_nothing_is_written_to_the_metadata_s
         }
         devices[0].publish("t", "x").await;
         devices[1].publish("t", "x").await;
-        devices[2].send(&mqtt::Message::new("t", "x")).await;
-        assert_eq!(devices[2].expect(mqtt::DISCONNECT).await[0], SERVER_BUSY);
+        assert_eq!(devices[2].try_publish(&mqtt::Message::new("t", "x")).await, QUOTA_EXCEEDED);
         assert_eq!(used(&nodes[2], "connections").await, Some(2));
         devices[0].disconnect().await;
+        // The other nodes learn of the free place with the next report.
+        wait(2 * SECOND).await;
         nodes[2].mqtt(mqtt::Login::clean("2")).await.publish("t", "x").await;
 
         let with_limits = count_writes().await;

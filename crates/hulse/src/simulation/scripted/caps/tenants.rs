@@ -183,7 +183,7 @@ fn the_connections_of_all_protocols_count_also_if_they_were_open_before() {
         let (one, other) = (open("one").await, open("other").await);
 
         let mut late = Protocol::Kafka.publisher(&server).await;
-        assert_eq!(late.send(&["x"]).await, Err("NotLeaderOrFollower".to_owned()));
+        assert_eq!(late.send(&["x"]).await, Err("PolicyViolation".to_owned()));
         let (status, error) =
             server.call("POST", "/topics/persistent/public/default/one", json!({"messages": [{"payload": "x"}]})).await;
         assert!(status == 429 && error.contains("has reached its limit of 6 connections"), "{status} {error}");
