@@ -594,6 +594,7 @@ async fn open_storage(
         max_commit_bytes: budget.commit,
         allow_inline_commits: keys.commit_on_io_threads,
         prefill: keys.prefill_segments,
+        max_group_wait: Duration::from_micros((keys.max_group_wait_ms * 1e3) as u64),
         accept_corruption: repairs.accept_log_loss,
         revives_ledgers: true,
         compaction: settings::compaction(keys, budget, tiers.on_separate_disks),

@@ -317,6 +317,7 @@ impl Storage {
             read_ahead_bytes: 0,
             allow_inline_commits: keys.commit_on_io_threads,
             prefill: keys.prefill_segments,
+            max_group_wait: std::time::Duration::from_micros((keys.max_group_wait_ms * 1e3) as u64),
             // The publish buffer bounds the queues together, and all of it may wait for one disk.
             queue_bytes: disks.len()
                 * (listeners::peak_publish_bytes(budget.publish_buffer, max_message_bytes as usize)
