@@ -16,14 +16,14 @@ use futures_util::future::try_join_all;
 use ledger::directory::RegisteredBookies;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use peers::Peers;
-use runtime::{BackgroundJob, TaskKind, random};
+use runtime::{BackgroundJob, random};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::SERVICE;
 use crate::process::AnyError;
+use crate::questions::answer_each;
 
 /// Has an [`Arrival`] as JSON in `<witness>@<random>`. The node `@<random>` lasts as long as the session of those, which
 /// tells their deletion by a witness from their expiry.
@@ -136,35 +136,9 @@ async fn names_with(store: &dyn MetadataStore, suffix: &str) -> Result<BTreeSet<
 impl Witness {
     /// Runs until the store is closed.
     pub(crate) async fn run(self) {
-        let prefix = format!("{ARRIVALS}/{}@", self.id);
-        let mut changes = self.store.watch(ARRIVALS);
         let own = Arc::new(self);
-        let mut seen = Vec::new();
-        let mut running = JoinSet::new();
-        let mut job = BackgroundJob::new("list the servers that are starting");
-        loop {
-            let Some(names) = job.record(own.store.children(ARRIVALS).await) else {
-                job.wait(RETRY_DELAY).await;
-                continue;
-            };
-            let mut paths = Vec::from_iter(names.iter().map(|name| format!("{ARRIVALS}/{name}")));
-            paths.retain(|path| path.starts_with(&prefix));
-            while running.try_join_next().is_some() {}
-            for path in paths.iter().filter(|path| !seen.contains(*path)) {
-                runtime::spawn_in(
-                    &mut running,
-                    TaskKind::Job("reaching a new server"),
-                    own.clone().confirm(path.clone()),
-                );
-            }
-            seen = paths;
-            loop {
-                let Some(event) = changes.next().await else { return };
-                if event.path().is_none_or(|path| path.starts_with(&prefix)) {
-                    break;
-                }
-            }
-        }
+        let confirm = |name| own.clone().confirm(format!("{ARRIVALS}/{name}"));
+        answer_each(&*own.store, ARRIVALS, &format!("{}@", own.id), confirm).await;
     }
 
     /// Returns when the node is gone.

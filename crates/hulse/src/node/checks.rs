@@ -17,15 +17,15 @@ use futures_util::future::join_all;
 use ledger::directory::RemoteBookies;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use runtime::net::{self, TcpStream};
-use runtime::{TaskKind, clock, random};
+use runtime::{clock, random};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::capacity::DiskForecast;
 use crate::capacity::etcd::{EtcdForecast, Outlook};
 use crate::process::AnyError;
+use crate::questions::answer_each;
 
 /// Each child has a random name, and a list of [`Target`] as JSON.
 const QUESTIONS: &str = "/hulse/nodes-1/questions";
@@ -191,27 +191,9 @@ pub(super) async fn ask(
 impl Answerer {
     /// Runs until the store is closed.
     pub(super) async fn run(self) {
-        let (own, mut seen, mut running) = (Arc::new(self), Vec::new(), JoinSet::new());
-        let mut changes = own.store.watch(QUESTIONS);
-        loop {
-            let Ok(questions) = own.store.children(QUESTIONS).await else {
-                sleep(STEP_TIMEOUT).await;
-                continue;
-            };
-            while running.try_join_next().is_some() {}
-            for question in questions.iter().filter(|question| !seen.contains(*question)) {
-                // After a failure, the node counts as one that does not answer.
-                runtime::spawn_in(
-                    &mut running,
-                    TaskKind::Job("answering a check"),
-                    own.clone().answer(question.clone()),
-                );
-            }
-            seen = questions;
-            if changes.next().await.is_none() {
-                return;
-            }
-        }
+        let own = Arc::new(self);
+        // After a failure, the node counts as one that does not answer.
+        answer_each(&*own.store, QUESTIONS, "", |name| own.clone().answer(name)).await;
     }
 
     async fn answer(self: Arc<Self>, name: String) -> Result<(), MetadataError> {
