@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use broker::{Lifecycle, Stage};
 use bytes::Bytes;
+use conditions::list::TOLERATED_LAG_BYTES;
 use network::{Listener, Network};
 use peers::{Offer, Service};
 
@@ -27,9 +28,6 @@ const SERVICE: Service = Service { name: "lifecycle", ..peers::PULSAR };
 /// Clients need this long to replace the connections that a restart has closed. Until then, kafka-go could miss the
 /// next handover.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-
-/// A busy node always lacks a few entries. This is also the limit of the condition for a lagging replica.
-const MAX_MISSING_BYTES: u64 = 1 << 20;
 
 /// What a node knows about its own replicas.
 #[derive(Clone)]
@@ -52,7 +50,7 @@ fn why_no_substitute(lifecycle: &Lifecycle, replicas: Option<&Replicas>) -> Opti
         return Some(why);
     }
     if replicas
-        .is_some_and(|own| !own.is_caught_up.load(Ordering::Relaxed) || (own.missing_bytes)() > MAX_MISSING_BYTES)
+        .is_some_and(|own| !own.is_caught_up.load(Ordering::Relaxed) || (own.missing_bytes)() > TOLERATED_LAG_BYTES)
     {
         return Some("is copying the entries that it has missed".to_owned());
     }

@@ -4,6 +4,9 @@ use super::*;
 
 const MAKE_ROOM: &str = "Drain backlogs, shorten retention, offload to tiered storage, or add disks or nodes.";
 
+/// How much a node may lack without counting as behind. A busy one always lacks a few entries.
+pub const TOLERATED_LAG_BYTES: u64 = 1 << 20;
+
 conditions! {
     DISK_FULL = Condition {
         name: "HulseDiskFull",
@@ -121,7 +124,7 @@ conditions! {
         name: "HulseReplicaLagging",
         summary: "the node {bookie} lacks {value} of confirmed messages",
         unit: Unit::Bytes,
-        warning: above(1_048_576.0, 10 * MINUTE),
+        warning: above(TOLERATED_LAG_BYTES as f64, 10 * MINUTE),
         effect: "These messages have one replica fewer until the node has copied them.",
         cure: "`hulse node status` shows the time left. If the amount does not fall, give the node a faster disk or \
             network, or set `maxReplicaLagBytes`.",
