@@ -17,6 +17,8 @@ use super::{Access, Attempt, Client, POLL_TIME, Socket, expect, long, read_long,
 use crate::simulation::cluster::NAMESPACE;
 
 const PORT: u16 = 9876;
+const LOCK: u8 = 41;
+const UNLOCK: u8 = 42;
 /// A lock lasts for a minute, and a request may take some of that.
 const LOCKED_FOR: Duration = Duration::from_secs(30);
 /// Where a message has its offset, the time when it was stored, and the length of its body.
@@ -47,11 +49,16 @@ impl RocketMq {
 
     /// Returns whether the client has the lock now.
     async fn lock(&self, socket: &mut Socket, client_id: &str) -> Attempt<bool> {
+        let body = self.change_lock(socket, LOCK, client_id).await?;
+        Ok(serde_json::from_slice::<Value>(&body)?["lockOKMQSet"][0].is_object())
+    }
+
+    async fn change_lock(&self, socket: &mut Socket, code: u8, client_id: &str) -> Attempt<Bytes> {
         let queues = json!([{"topic": self.topic, "brokerName": "b", "queueId": 0}]);
         let request = json!({"consumerGroup": "g", "clientId": client_id, "mqSet": queues});
-        let (header, body) = call(socket, 41, json!({}), request.to_string().as_bytes()).await?;
+        let (header, body) = call(socket, code, json!({}), request.to_string().as_bytes()).await?;
         expect(header["code"] == 0, header)?;
-        Ok(serde_json::from_slice::<Value>(&body)?["lockOKMQSet"][0].is_object())
+        Ok(body)
     }
 }
 
@@ -70,6 +77,9 @@ impl Client for RocketMq {
         let mut socket = take_or_connect(&mut self.socket, broker, PORT).await?;
         if self.locked_at.is_some_and(|at| at.elapsed() < LOCKED_FOR) {
             require(!self.lock(&mut socket, "rival").await?, "two consumers have the lock")?;
+        } else if self.locked_at.is_some() {
+            // A fault can delay a request of the rival until the owner's lock has expired. It is then rightly granted.
+            self.change_lock(&mut socket, UNLOCK, "rival").await?;
         }
         let asked_at = Instant::now();
         expect(self.lock(&mut socket, "owner").await?, "the lock is refused")?;
