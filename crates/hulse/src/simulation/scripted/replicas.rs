@@ -122,5 +122,10 @@ fn searches_that_have_timed_out_in_a_partition_do_not_delay_the_repair() {
         until(async || !lacks_replicas(&all[0]).await).await;
         assert!(healed.elapsed() < 20 * SECOND, "{:?}", healed.elapsed());
         assert_eq!(narrow_ledgers(&all[0]).await, 0);
+        // A node that stayed in quarantine would be left out of new ledgers.
+        for number in 0..6 {
+            all[0].publish(&format!("later-{number}"), ["a"]).await;
+            assert_eq!(narrow_ledgers(&all[0]).await, 0);
+        }
     });
 }
