@@ -3,6 +3,8 @@
 //! A partition that is slow to open or to read does not hold up the others. The request is answered without it, and the
 //! work goes on, so that a later request finds its result.
 //!
+//! After a large answer, the partitions with a backlog are *read ahead*, so that the disk works while the client does.
+//!
 //! A partition that waits for messages *rests*: it is not visited until its log wakes it. In a session, that lasts across
 //! requests, so each costs in proportion to the partitions that it names or that have changed.
 
@@ -36,6 +38,9 @@ const MAX_ANSWER_BYTES: usize = 8 << 20;
 
 /// The reads of one connection that are in progress at the same time.
 const MAX_READING: usize = 16;
+
+/// A smaller answer keeps the client too briefly for reading ahead to gain anything.
+const READ_AHEAD_AFTER_BYTES: usize = 512 << 10;
 
 /// How long an answer that has enough waits for the other partitions that it has begun to read.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
@@ -76,6 +81,8 @@ pub(super) struct Fetching {
     timer: Pin<Box<Sleep>>,
     /// Runs while there may be work that an answer has left out.
     leftovers: Option<Pin<Box<Sleep>>>,
+    /// The reads to begin before the next request, each with the index of its reader.
+    ahead: Vec<(usize, Fetch, ReadOptions)>,
 }
 
 /// One partition of a connection.
@@ -86,6 +93,8 @@ struct Reader {
     offsets: Option<LogOffsets>,
     /// A read that no answer has taken yet.
     finished: Option<(Fetch, Read, Held)>,
+    /// Whether the last read was begun for the next request.
+    is_ahead: bool,
     /// The number and the time of the last request that had a slot for the partition, and the index of that slot.
     named: (u64, Instant),
     slot: usize,
@@ -138,6 +147,8 @@ struct Slot {
     reader: usize,
     /// The offset after what has been read.
     offset: i64,
+    /// The offset that the client has asked for.
+    first_offset: i64,
     /// The leader epoch in which the client has checked its position.
     leader_epoch: i32,
     max_bytes: usize,
@@ -177,18 +188,22 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
-    if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].has_leftover()) {
+    if request.bytes >= READ_AHEAD_AFTER_BYTES && request.is_known_to_read && throttle.is_zero() {
+        fetching.plan_ahead(&request);
+    }
+    let has_leftover = |slot: &Slot| fetching.readers[slot.reader].has_leftover();
+    if fetching.leftovers.is_none() && (!fetching.ahead.is_empty() || fetching.slots.iter().any(has_leftover)) {
         fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
     }
     if let Some(held) = fetching.slots.iter().find_map(|slot| slot.memory.first()) {
         state.outbox.adopt_tenant(held.account());
     }
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
+    state.outbox.charge(bytes);
     fetching.poll_leftovers(&state.outbox, cx);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
     }
-    state.outbox.charge(bytes);
     Poll::Ready(Reply::Now(Body::Charged(parts, bytes)))
 }
 
@@ -210,10 +225,12 @@ impl Fetching {
             has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
             leftovers: None,
+            ahead: Vec::new(),
         }
     }
 
     fn begin(&mut self, cx: Cx, mut request: FetchRequest, outbox: &Outbox, now: Instant) {
+        self.ahead.clear();
         if now >= self.prune_at.0 || self.readers.len() >= self.prune_at.1 {
             self.prune(now);
         }
@@ -265,7 +282,16 @@ impl Fetching {
         self.by_key.insert(key.clone(), index);
         let state = ReaderState::Closed;
         let waker = self.changes.waker_for(index);
-        self.readers.push(Reader { key, state, offsets: None, finished: None, named: (0, now), slot: 0, waker });
+        self.readers.push(Reader {
+            key,
+            state,
+            offsets: None,
+            finished: None,
+            is_ahead: false,
+            named: (0, now),
+            slot: 0,
+            waker,
+        });
         index
     }
 
@@ -283,6 +309,8 @@ impl Fetching {
         self.slots.push(Slot {
             reader: index,
             offset: wanted.offset,
+            first_offset: wanted.offset,
+            is_working: std::mem::take(&mut reader.is_ahead) && matches!(reader.state, ReaderState::Reading(..)),
             leader_epoch: wanted.leader_epoch,
             max_bytes: at_least_one(wanted.max_bytes),
             ..Slot::default()
@@ -308,6 +336,40 @@ impl Fetching {
         self.active.rotate_left(first as usize);
     }
 
+    /// Chooses the partitions that have at least as much left as this answer takes.
+    fn plan_ahead(&mut self, request: &Request) {
+        for slot in self.slots.iter().filter(|slot| slot.bytes > 0) {
+            let reader = &self.readers[slot.reader];
+            let left = reader.offsets.map_or(0, |offsets| offsets.stable as i64 - slot.offset);
+            if !reader.has_leftover() && left >= slot.offset - slot.first_offset {
+                let max_bytes = slot.max_bytes.min(request.read_bytes);
+                let fetch = Fetch { offset: slot.offset as u64, max_bytes, isolation: request.isolation };
+                self.ahead.push((slot.reader, fetch, request.options));
+            }
+        }
+    }
+
+    /// Begins planned reads while few are in progress, and nobody lacks memory.
+    fn read_ahead(&mut self, outbox: &Outbox, cx: &mut Context<'_>) {
+        let is_reading = |reader: &Reader| usize::from(matches!(reader.state, ReaderState::Reading(..)));
+        let mut reading: usize = self.readers.iter().map(is_reading).sum();
+        while reading < MAX_READING
+            && let Some((index, fetch, options)) = self.ahead.pop()
+        {
+            let reader = &mut self.readers[index];
+            let has_memory = |open: &OpenLog| {
+                !outbox.is_budget_contended() && open.partition.read_account.room(true) >= read_estimate(open)
+            };
+            reader.state = match std::mem::replace(&mut reader.state, ReaderState::Closed) {
+                ReaderState::Idle(open) if has_memory(&open) => begin_read(open, fetch, options),
+                state => state,
+            };
+            reader.is_ahead = true;
+            reader.poll_unattended(cx);
+            reading += is_reading(reader);
+        }
+    }
+
     /// Continues the work that answers have left out, because it may hold a turn to read from storage. If others lack
     /// memory, it drops the reads for which the client has not come back.
     #[inline]
@@ -322,6 +384,9 @@ impl Fetching {
         let current = self.request.as_ref().map(|_| self.number);
         for reader in self.readers.iter_mut().filter(|reader| Some(reader.named.0) != current) {
             reader.poll_unattended(cx);
+        }
+        if !self.ahead.is_empty() {
+            self.read_ahead(outbox, cx);
         }
         while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             let (now, lacks_memory) = (Instant::now(), outbox.is_budget_contended());
@@ -535,7 +600,7 @@ impl Reader {
             slot.is_resting = true;
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        let estimate = open.partition.read_bytes.load(Relaxed).max(open.joining_bytes);
+        let estimate = read_estimate(&open);
         let lacks_memory = open.partition.read_account.room_for(request.is_known_to_read, estimate).is_none();
         if lacks_memory || request.reading >= MAX_READING {
             request.pass.has_deferred = true;
@@ -544,15 +609,8 @@ impl Reader {
         }
         (request.reading, slot.is_working) = (request.reading + 1, true);
         let max_bytes = slot.max_bytes.saturating_sub(slot.bytes).min(request.read_bytes);
-        let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
-        // Without this, all connections that look at the budget before their reads end would take the same memory.
-        let reserved = Held::new(&open.partition.read_account, estimate);
-        let reading = Box::pin(async move {
-            let _reserved = reserved;
-            let result = open.read(fetch, options).await;
-            (open, result)
-        });
-        (ReaderState::Reading(fetch, reading), Poll::Ready(()))
+        let fetch = Fetch { offset, max_bytes, isolation: request.isolation };
+        (begin_read(open, fetch, request.options), Poll::Ready(()))
     }
 
     fn on_read(
@@ -613,6 +671,22 @@ impl Slot {
         (self.is_done, request.is_final) = (true, true);
         self.failure = self.batches.is_empty().then(|| Box::new(failure));
     }
+}
+
+/// The memory that the next read is expected to take.
+fn read_estimate(open: &OpenLog) -> usize {
+    open.partition.read_bytes.load(Relaxed).max(open.joining_bytes)
+}
+
+fn begin_read(mut open: Box<OpenLog>, fetch: Fetch, options: ReadOptions) -> ReaderState {
+    // Without this, all connections that look at the budget before their reads end would take the same memory.
+    let reserved = Held::new(&open.partition.read_account, read_estimate(&open));
+    let reading = Box::pin(async move {
+        let _reserved = reserved;
+        let result = open.read(fetch, options).await;
+        (open, result)
+    });
+    ReaderState::Reading(fetch, reading)
 }
 
 pub(super) fn isolation(level: i8) -> IsolationLevel {

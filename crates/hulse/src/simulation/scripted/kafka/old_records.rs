@@ -403,3 +403,38 @@ fn crashes_at_any_stage_of_the_indexes_change_no_outcome() {
         }
     });
 }
+
+#[test]
+fn a_backlog_on_many_partitions_is_read_while_the_client_is_busy() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let server = standalone("--kafka").await;
+        let mut kafka = server.kafka().await;
+        let names = Vec::from_iter((0..20).map(|number| format!("t{number}")));
+        for name in &names {
+            kafka.create(name, "").await;
+            for _ in 0..6 {
+                kafka.produce(name, &[("", vec![b'x'; 40_000])]).await;
+            }
+        }
+        server.crash().await;
+        let mut kafka = server.kafka().await;
+        for name in &names {
+            server.get(&topic(&format!("{name}-partition-0/internalStats"))).await;
+        }
+        let mut converted = Vec::new();
+        // The client goes back once, and must not get what was read ahead.
+        for offset in [0, 1, 2, 0, 5] {
+            let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1);
+            let wanted = FetchTopic::default().with_partitions(vec![partition]);
+            let topics = names.iter().map(|name| wanted.clone().with_topic(TopicName(name.clone().into())));
+            for topic in kafka.call(11, FetchRequest::default().with_topics(topics.collect())).await.responses {
+                let batches = RecordBatchDecoder::decode_all(&mut topic.partitions[0].records.clone().unwrap());
+                assert_eq!(Vec::from_iter(batches.unwrap().iter().map(|batch| batch.records[0].offset)), [offset]);
+            }
+            wait(SECOND / 10).await;
+            converted.push(server.metric_sum("kop_server_CONSUME_MESSAGE_CONVERSIONS", &[]).await);
+        }
+        assert_eq!(converted[..3], [20, 60, 80]);
+    });
+}
