@@ -149,6 +149,7 @@ const BENCHMARKS: Kinds = Kinds { placeholder: "CASE", has_default: true, rows: 
     ("startup", Devtools("startup"), "Measure start-up time, idle memory and the size of the binary"),
     ("node-cost", Script("node_cost"), "Compare the CPU time of three nodes with that of a broker and three bookies; also 500 producers with Key_Shared"),
     ("large-machine", Script("large_machine"), "Measure each thread's share of a full load on 16 shards, and compaction with 64"),
+    ("kafka-codecs", Script("kafka_codecs"), "Measure compressed batches of three Kafka clients, beside Apache Kafka"),
     ("kafka-costs", Script("kafka_costs"), "Measure the disk and memory of compaction, idle partitions, many groups, and CPU per Kafka record"),
     ("registry-import", Script("registry_import"), "Import 20 000 subjects into etcd, and check that their cost is linear"),
     ("waiting", Script("waiting"), "Measure ten million delayed and a million unacknowledged messages"),

@@ -65,14 +65,14 @@ def run(*command: object, stdin: str = "") -> str:
 
 
 @contextlib.contextmanager
-def running(log: pathlib.Path, *command: object) -> Iterator[None]:
-    """Runs a process for the time of the block, and ends it with kill -9."""
+def running(log: pathlib.Path, *command: object) -> Iterator[int]:
+    """Runs a process for the time of the block, and ends it with kill -9. Yields its id."""
     with log.open("ab") as output:
         process = subprocess.Popen(
             [str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent
         )
     try:
-        yield
+        yield process.pid
     except Exception:
         print(log.read_text(errors="replace")[-6000:])
         raise
@@ -101,6 +101,15 @@ def eventually(condition: Callable[[], object], what: str) -> None:
 @contextlib.contextmanager
 def apache_kafka(folder: pathlib.Path, more: dict[str, object], **login: str) -> Iterator[str]:
     """Runs one node of Apache Kafka with further settings, and yields its address."""
+    with apache_kafka_process(folder, java(), more, login) as (address, _):
+        yield address
+
+
+@contextlib.contextmanager
+def apache_kafka_process(
+    folder: pathlib.Path, jvm: list[str], more: dict[str, object], login: dict[str, str]
+) -> Iterator[tuple[str, int]]:
+    """The same with a given command for Java. Yields the process id too."""
     protocol = login.get("security.protocol", "PLAINTEXT")
     source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     settings = properties(
@@ -124,10 +133,10 @@ def apache_kafka(folder: pathlib.Path, more: dict[str, object], **login: str) ->
         | more,
     )
     run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
-    with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
+    with running(folder / "kafka.log", *jvm, "kafka.Kafka", settings) as pid:
         admin = confluent_kafka.admin.AdminClient(client_options(source, **login))
         eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
-        yield source
+        yield source, pid
 
 
 def python_clients(server: KafkaServer, folder: pathlib.Path) -> None:
@@ -161,15 +170,38 @@ def franz_go(server: KafkaServer, folder: pathlib.Path) -> None:
     assert printed.splitlines() == TEN_RECORDS, printed
 
 
-def tools(server: KafkaServer, folder: pathlib.Path) -> None:
-    def check(tool: str, arguments: str, *expected: str, stdin: str = "") -> str:
-        main = tool if tool.startswith("kafka.") else f"org.apache.kafka.tools.{tool}"
-        printed = run(*java(), main, "--bootstrap-server", server.bootstrap, *arguments.split(), stdin=stdin)
-        assert all(part in " ".join(printed.split()) for part in expected), (
-            f"{tool} {arguments}: expected {expected} in\n{printed}"
-        )
-        return printed
+def check_tool(bootstrap: str, tool: str, arguments: str, *expected: str, stdin: str = "") -> str:
+    main = tool if tool.startswith("kafka.") else f"org.apache.kafka.tools.{tool}"
+    printed = run(*java(), main, "--bootstrap-server", bootstrap, *arguments.split(), stdin=stdin)
+    assert all(part in " ".join(printed.split()) for part in expected), (
+        f"{tool} {arguments}: expected {expected} in\n{printed}"
+    )
+    return printed
 
+
+def tools_on_nodes(server: KafkaServer, folder: pathlib.Path) -> None:
+    """Kafka's tools see three healthy nodes, and then that one of them is missing."""
+    with running_nodes(folder) as nodes:
+        addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        for address in addresses:
+            nodes.add(kafkaListeners=f"PLAINTEXT://{address}").start()
+        check = functools.partial(check_tool, addresses[0])
+        admin = confluent_kafka.admin.AdminClient(client_options(addresses[0]))
+        for name, config in ("plain", {}), ("strict", {"min.insync.replicas": "3"}):
+            result(admin.create_topics([confluent_kafka.admin.NewTopic(name, 1, 3, config=config)]))
+        check("kafka.admin.ConfigCommand", "--alter --topic plain --add-config min.insync.replicas=1", "Completed")
+        check("kafka.admin.ConfigCommand", "--describe --topic plain", "min.insync.replicas=1 sensitive")
+        check("TopicCommand", "--describe --topic plain", "ReplicationFactor: 3", "min.insync.replicas=1")
+        check("FeatureCommand", "describe", "metadata.version", "FinalizedVersionLevel: 4.0-IV3")
+        assert check("TopicCommand", "--describe --under-min-isr-partitions --under-replicated-partitions") == ""
+        nodes.announce(AFTER_A_FAULT)
+        nodes.all[2].stop()
+        eventually(lambda: len(admin.list_topics(timeout=5).topics["strict"].partitions[0].isrs) == 2, "the loss")
+        assert "plain" not in check("TopicCommand", "--describe --under-min-isr-partitions", "Topic: strict")
+
+
+def tools(server: KafkaServer, folder: pathlib.Path) -> None:
+    check = functools.partial(check_tool, server.bootstrap)
     check(
         "TopicCommand",
         "--create --topic t --partitions 1 --replication-factor 3 --config retention.ms=600000",
@@ -462,6 +494,7 @@ PARTS = {
     "java": java_clients,
     "franz-go": franz_go,
     "tools": tools,
+    "tools-on-nodes": tools_on_nodes,
     "connect": connect,
     "streams": streams,
     "streams-on-nodes": streams_on_nodes,

@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import os
 import pathlib
-import struct
 import tempfile
 import time
 from collections.abc import Iterable
@@ -22,8 +21,6 @@ from measuring import in_turns, medians, standalone
 from processes import CpuMeter, cpu_seconds, disk_mb, peak_mb
 
 PARTITION = "/admin/v2/persistent/public/default/t-partition-0"
-# Where a batch has its size, and the offset delta of its last record.
-BATCH_HEAD = struct.Struct(">qi11xi")
 
 
 def kafka_standalone(*arguments: str, binary: str = BINARY, under: tuple[str, ...] = ()) -> Any:
@@ -48,16 +45,8 @@ def send_all(server: KafkaServer, batches: Iterable[bytes]) -> None:
 def read_to(server: KafkaServer, end: int) -> None:
     """Reads only the headers of the batches, so that the client keeps up with the server."""
     with contextlib.closing(Wire(server.kafka_port)) as wire:
-        offset = 0
-        while offset < end:
-            wire.send_fetch("t", [offset], wait_ms=500)
-            data = wire.input.read(struct.unpack(">i", wire.input.read(4))[0])
-            layout = ">23xh32x"
-            assert struct.unpack_from(layout, data) == (0,)
-            at = struct.calcsize(layout)
-            while at < len(data):
-                first, size, last_delta = BATCH_HEAD.unpack_from(data, at)
-                offset, at = first + last_delta + 1, at + 12 + size
+        for _ in wire.raw_batches("t", end):
+            pass
 
 
 def updates(keys: int, value: bytes, per_batch: int) -> list[bytes]:

@@ -3,12 +3,15 @@
 import dataclasses
 import socket
 import struct
+from collections.abc import Iterator
 
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
 PRODUCE, FETCH, LIST_OFFSETS, DELETE_RECORDS, INIT_PRODUCER_ID, OFFSET_FOR_LEADER_EPOCH = 0, 1, 2, 21, 22, 23
 LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
+# Where a batch has its base offset, its size, and the offset delta of its last record.
+BATCH_HEAD = struct.Struct(">qi11xi")
 
 
 def batch(*values: bytes, producer: tuple[int, int, int] = (-1, -1, -1), codec: int = 0, time_ms: int = 1) -> bytes:
@@ -146,6 +149,23 @@ class Wire:
     def fetch(self, topic: str, offset: int, **options: int) -> Fetched:
         self.send_fetch(topic, [offset], **options)
         return self.fetched()[0]
+
+    def raw_batches(self, topic: str, end: int) -> Iterator[memoryview]:
+        """Fetches the batches of partition 0 before an offset, with a version that allows zstd, and decodes none."""
+        offset = 0
+        while offset < end:
+            partitions = one_topic(topic, [struct.pack(">iiqqi", 0, -1, offset, -1, 1 << 20)])
+            self.send(FETCH, 10, struct.pack(">iiiibii", -1, 500, 1, 50 << 20, 0, 0, -1) + partitions + bytes(4))
+            data, layout = memoryview(self.answer().data), f">{24 + len(topic)}xh32x"
+            assert struct.unpack_from(layout, data) == (0,)
+            data = data[struct.calcsize(layout) :]
+            while len(data) >= BATCH_HEAD.size:
+                first, size, last_delta = BATCH_HEAD.unpack_from(data)
+                # Apache Kafka cuts off the last batch.
+                if 12 + size <= len(data):
+                    offset = first + last_delta + 1
+                    yield data[: 12 + size]
+                data = data[12 + size :]
 
     def read_all(self, topic: str, offset: int = 0, **options: int) -> list[tuple[int, bytes]]:
         """Reads to the end. Every answer before it must get further."""
