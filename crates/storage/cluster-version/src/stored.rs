@@ -1,16 +1,12 @@
 //! The node that holds the cluster version. Its value is `MAJOR.MINOR` as text.
 
-use std::time::Duration;
-
 use metadata::{Expected, MetadataError, MetadataStore};
-use tokio::time::sleep;
+use runtime::BackgroundJob;
 
 use crate::version::{ClusterVersion, parse_release};
 
 /// Neither its name nor the form of its value may ever change, because every earlier release must find it.
 pub const NODE: &str = "/hulse/cluster-version-1";
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a process must not use a metadata store.
 #[derive(Debug, thiserror::Error)]
@@ -68,12 +64,17 @@ pub async fn initialize(store: &dyn MetadataStore) -> Result<ClusterVersion, Ver
 /// Finalizing cannot see a process that is not registered, such as one that is starting or cut off.
 pub async fn until_unsupported(store: &dyn MetadataStore) -> VersionError {
     let mut changes = store.watch(NODE);
+    let mut job = BackgroundJob::new("check that it supports the cluster version");
     loop {
         match stored(store).await {
             Err(error @ VersionError::TooNew { .. }) => return error,
-            Err(VersionError::Store(_)) => sleep(RETRY_DELAY).await,
+            Err(VersionError::Store(error)) => {
+                job.failed(&error);
+                job.back_off().await;
+            }
             // A corrupt node does not prove that anything new is written, so it must not stop all servers at once.
             Ok(_) | Err(VersionError::Corrupt) => {
+                job.succeeded();
                 if changes.next().await.is_none() {
                     return std::future::pending().await;
                 }

@@ -5,11 +5,11 @@
 //! before the state has been read: a bookie would take every ledger that only Oxia lists for garbage.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use metadata::{CreateMode, MIGRATION_STATE, MetadataError, Migrated};
+use runtime::BackgroundJob;
 use serde_json::Value;
-use tracing::{debug, error};
+use tracing::error;
 
 use super::requests::Request;
 use super::session::ZooKeeperSession;
@@ -18,8 +18,6 @@ const COORDINATOR: &str = "/pulsar/migration-coordinator";
 
 /// Pulsar names the nodes that it has waited for in its error.
 const PARTICIPANT: &str = "/pulsar/migration-coordinator/participants/id-hulse-";
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reads the value of [`MIGRATION_STATE`], and returns whether a migration waits for its participants.
 pub(super) fn is_preparing(state: &[u8]) -> Result<bool, Migrated> {
@@ -41,6 +39,7 @@ pub(super) fn is_preparing(state: &[u8]) -> Result<bool, Migrated> {
 pub(super) async fn hold_up(session: &Arc<ZooKeeperSession>) -> Migrated {
     let mut changes = session.watch(COORDINATOR);
     let (mut own_node, mut was_preparing) = (None, false);
+    let mut job = BackgroundJob::new("take part in migrations of the metadata");
     loop {
         let registered = register(session, &mut own_node).await;
         let state = async { Request::begin(session, 0).await?.get(MIGRATION_STATE).await }.await;
@@ -57,12 +56,9 @@ pub(super) async fn hold_up(session: &Arc<ZooKeeperSession>) -> Migrated {
             }
             was_preparing = is_waiting;
         }
-        if let Err(error) = registered.and(state) {
-            debug!(%error, "cannot take part in metadata migrations, will try again");
-        } else if changes.next().await.is_some() {
-            continue;
+        if job.record(registered.and(state)).is_none() || changes.next().await.is_none() {
+            job.back_off().await;
         }
-        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
