@@ -2,6 +2,7 @@
 
 use broker::SettingOverrides;
 
+use super::security_directory::NODE_ROLE;
 use super::{ConfigError, ServingKeys, Source, Values};
 
 /// The keys that `hulse admin brokers update-dynamic-config` can change without a restart.
@@ -62,6 +63,7 @@ impl ServingKeys {
         }
         let mut changed = self.clone();
         changed.update_from(&values)?;
+        changed.super_user_roles.0.extend(self.super_user_roles.0.get(NODE_ROLE).cloned());
         Ok(changed)
     }
 }

@@ -6,6 +6,9 @@ use super::{ProcessKind, Values};
 
 const KEY: &str = "securityDirectory";
 
+/// The role of the brokers. The operator does not list it as a superuser, and so cannot leave it out.
+pub(crate) const NODE_ROLE: &str = "hulse-node";
+
 type Defaults = &'static [(&'static str, &'static str)];
 
 const PORTS: Defaults = &[
@@ -32,7 +35,7 @@ const STANDALONE: Defaults = &[("kafkaListeners", "")];
 const BROKER: Defaults = &[
     ("brokerClientTlsEnabled", "true"),
     ("brokerClientTrustCertsFilePath", "{dir}/{ca}"),
-    ("brokerClientTokenRole", "hulse-node"),
+    ("brokerClientTokenRole", NODE_ROLE),
     ("bookkeeperTLSClientAuthentication", "true"),
     ("bookkeeperTLSTrustCertsFilePath", "{dir}/{ca}"),
 ];
@@ -76,10 +79,10 @@ impl Values {
                 );
             }
         }
-        if let Some(role) = self.text("brokerClientTokenRole").filter(|role| !role.is_empty())
+        if self.text("brokerClientTokenRole") == Some(NODE_ROLE)
             && let Some(others) = self.text("superUserRoles")
         {
-            let all = format!("{others},{role}");
+            let all = format!("{others},{NODE_ROLE}");
             self.insert("superUserRoles".to_owned(), &all, self.source("superUserRoles"));
         }
     }
@@ -111,5 +114,8 @@ mod tests {
         ] {
             assert_eq!(values.text(key), Some(expected), "{key}");
         }
+        let changes = [("superUserRoles".to_owned(), "new".to_owned())].into();
+        let changed = crate::ServingKeys::parse(&values).unwrap().with_changes(&changes).unwrap();
+        assert_eq!(Vec::from_iter(changed.super_user_roles.0), ["hulse-node", "new"]);
     }
 }
