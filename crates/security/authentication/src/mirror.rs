@@ -11,9 +11,10 @@ use cluster_version::ClusterVersion;
 use metadata::{Expected, MetadataError, MetadataStore, Watch};
 use parking_lot::RwLock;
 use pulsar_proto::topic_name::{decode_form, encode_form};
+use runtime::BackgroundJob;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::UserError;
 
@@ -100,6 +101,7 @@ impl<T: Record> Mirror<T> {
 
     /// Keeps the copy up to date until the store is closed. While the store is away, the copy stays as it is.
     pub(crate) async fn follow(&self, mut watch: Watch) {
+        let mut job = BackgroundJob::new("read users and revocations").about(T::ROOT);
         while let Some(first) = watch.next().await {
             let mut roles = Vec::new();
             let mut has_missed = false;
@@ -113,10 +115,12 @@ impl<T: Record> Mirror<T> {
                 match if has_missed { self.load().await } else { self.refresh(&roles).await } {
                     Ok(()) => break,
                     Err(MetadataError::Closed) => return,
-                    Err(error) => debug!(root = T::ROOT, %error, "cannot read changed credentials; trying again"),
+                    Err(error) => job.failed(&error),
                 }
+                // The job's own delay would take too much of the time in which a revocation must arrive.
                 sleep(RETRY_DELAY).await;
             }
+            job.succeeded();
         }
     }
 
