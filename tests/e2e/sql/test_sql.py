@@ -527,6 +527,10 @@ def test_the_password_is_a_token_and_the_broker_decides(guarded, tmp_path):
                     reader.execute(f'SELECT * FROM "public/other".{name}')
         with running.connect(password=token("writer"), **secure) as writer, pytest.raises(errors.InsufficientPrivilege):
             writer.execute("SELECT * FROM visible")
+        password = json.loads(server.call("PUT", "/admin/v2/users/reader")[1])
+        for login in [{"user": "reader", "password": password}, {"password": f"basic:reader:{password}"}]:
+            with running.connect(**login, **secure) as reader:
+                assert reader.execute("SELECT count(*) FROM visible").fetchall() == [(0,)]
         # The operator's own token in client.conf helps nobody.
         for login in [{"password": "wrong"}, {"password": token("reader", seconds=-60)}, {"user": "anonymous"}]:
             with pytest.raises(psycopg.OperationalError, match="AuthenticationError"):

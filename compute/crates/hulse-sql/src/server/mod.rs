@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use cli_common::connection_args::Cluster;
 use cli_common::sql::ServeArguments;
-use client::{Credentials, RequestError};
+use client::RequestError;
 use datafusion_postgres::pgwire::messages::PgWireBackendMessage as Response;
 use datafusion_postgres::pgwire::messages::startup::{
     Authentication, BackendKeyData, NegotiateProtocolVersion, ParameterStatus, SecretKey,
@@ -50,7 +50,7 @@ use topic_tables::{ErrorKind, Limits, QueryError};
 use tracing::{debug, info, warn};
 
 use self::error::{Ended, Refusal};
-use self::session_process::Login;
+use self::session_process::{Login, credentials};
 use self::supervisor::Supervisor;
 use self::users::{User, Users};
 use self::wire::{Opening, Request, Wire};
@@ -210,9 +210,15 @@ impl Server {
                 return Err(Refusal::protocol("expected a password").into());
             };
             if password.trim().is_empty() {
-                return Err(Refusal::new("28P01", "the password must be a token").into());
+                return Err(Refusal::new("28P01", "give the user's password, or a token").into());
             }
-            token = Some(password);
+            // The header of a JWT is a JSON object in Base64.
+            let is_jwt = password.trim().starts_with("ey") && password.matches('.').count() == 2;
+            token = Some(match password.strip_prefix("basic:") {
+                Some(pair) => pair.to_owned(),
+                None if is_jwt => password.clone(),
+                None => format!("{name}:{password}"),
+            });
         }
         let namespace = parameters.get("database").filter(|name| name.contains('/')).unwrap_or(&self.namespace);
         NamespaceName::parse(namespace).map_err(|error| Refusal::new("3D000", error.to_string()))?;
@@ -228,7 +234,7 @@ impl Server {
     async fn authenticate(&self, token: Option<&str>) -> Result<(), QueryError> {
         let mut cluster = self.cluster.clone();
         if let Some(token) = token {
-            cluster.options.credentials = Credentials::token(token);
+            cluster.options.credentials = credentials(token);
         }
         let client = cluster.client();
         let outcome = client.connect().await;

@@ -30,6 +30,7 @@ pub const SESSION_VARIABLE: &str = "HULSE_SQL_SESSION";
 
 /// The first message on the control socket. Other users of the machine could read a token on a command line.
 pub(super) struct Login {
+    /// A token, or `NAME:PASSWORD`.
     pub(super) token: Option<String>,
     pub(super) namespace: String,
     pub(super) time_zone: Option<String>,
@@ -45,7 +46,7 @@ pub async fn run(mut cluster: Cluster, settings: Settings) -> Result<(), Failure
     let (mut wire, mut control) = (Wire::new(socket(io::stdin())?), socket(io::stdout())?);
     let Login { token, namespace, time_zone, is_console } = Login::read(&mut control).await?;
     if let Some(token) = token {
-        cluster.options.credentials = Credentials::token(token);
+        cluster.options.credentials = credentials(&token);
     }
     let query_bytes = settings.limits.memory_bytes;
     let mut session = Session::new(&Engine::new(settings, variables::functions())?, &cluster, &namespace)?;
@@ -58,6 +59,13 @@ pub async fn run(mut cluster: Cluster, settings: Settings) -> Result<(), Failure
         wire.refuse(&refusal).await;
     }
     Ok(())
+}
+
+/// Returns the credentials for [`Login::token`]. No token has a colon.
+pub(super) fn credentials(token: &str) -> Credentials {
+    let Some((name, password)) = token.split_once(':') else { return Credentials::token(token) };
+    let parameters = serde_json::json!({ "userId": name, "password": password }).to_string();
+    Credentials::from_plugin("basic", &parameters).expect("both parameters are given")
 }
 
 fn socket(stream: impl AsFd) -> io::Result<UnixStream> {

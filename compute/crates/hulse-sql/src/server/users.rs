@@ -13,7 +13,7 @@ use super::error::Refusal;
 /// What tells one user from another.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) enum User {
-    /// The subject of a JWT, which all tokens of a role have in common.
+    /// The role: the subject of a JWT, or the name that goes with a password.
     Subject(String),
     /// A token that has no subject.
     Token(String),
@@ -45,6 +45,9 @@ struct Permits {
 impl User {
     /// The broker must have accepted the token, because its signature is not checked here.
     pub(super) fn of_token(token: &str) -> Self {
+        if let Some((name, _)) = token.split_once(':') {
+            return User::Subject(name.to_owned());
+        }
         let subject = || {
             let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?.trim_end_matches('=')).ok()?;
             Some(serde_json::from_slice::<serde_json::Value>(&claims).ok()?["sub"].as_str()?.to_owned())
