@@ -136,19 +136,19 @@ def nodes_with_one_key(folder):
 @pytest.mark.long
 def test_a_password_is_rotated_and_revoked_on_three_nodes_and_a_proxy(tmp_path):
     with nodes_with_one_key(tmp_path) as (reference, secrets):
-        old = reference.admin("users", "create", "joe", "--namespace", "public/default", role=OWNER).strip()
-        until(lambda: all(admits(node, basic("joe", old)) for node in reference.all))
+        old = reference.admin("users", "create", "public-joe", "--namespace", "public/default", role=OWNER).strip()
+        until(lambda: all(admits(node, basic("public-joe", old)) for node in reference.all))
         proxy = Proxy(tmp_path / "proxy", settings=reference.server.settings | {"securityDirectory": secrets})
         proxy.settings |= {"servicePortTls": 0, "webServicePortTls": 0}
-        with proxy.running(), Application(reference, "joe", old, proxy) as before:
+        with proxy.running(), Application(reference, "public-joe", old, proxy) as before:
             output([BINARY, "admin", "--admin-url", proxy.web, "brokers", "ping"])
             before.send()
-            new = reference.admin("users", "add-password", "joe", role=OWNER).strip()
-            until(lambda: before.send() or all(admits(node, basic("joe", new)) for node in reference.all))
-            with Application(reference, "joe", new, proxy) as after:
+            new = reference.admin("users", "add-password", "public-joe", role=OWNER).strip()
+            until(lambda: before.send() or all(admits(node, basic("public-joe", new)) for node in reference.all))
+            with Application(reference, "public-joe", new, proxy) as after:
                 after.send()
                 before.send()
-                reference.admin("users", "remove-password", "joe", "1", role=OWNER)
+                reference.admin("users", "remove-password", "public-joe", "1", role=OWNER)
                 promised = time.monotonic() + 5
                 until(lambda: after.send() or time.monotonic() > promised)
                 before.expect_closed()
@@ -158,7 +158,7 @@ def test_a_password_is_rotated_and_revoked_on_three_nodes_and_a_proxy(tmp_path):
         until(lambda: not any(admits(node, f"Bearer {token(APP)}") for node in reference.all))
         given = write(tmp_path / "given", "chosen by a person\n")
         assert reference.admin("users", "create", "ann", "-n", "public/default", "--password-file", given) == ""
-        assert not admits(reference.all[0], basic("joe", "a typing error"))
+        assert not admits(reference.all[0], basic("public-joe", "a typing error"))
         until(lambda: "users/ann" in reference.admin("audit", "changes"))
         texts = [output(reference.tool("bug-report", "-")), reference.admin("users", "list")]
         texts += [reference.admin("audit", trail, "--limit", "1000") for trail in ("changes", "access")]
@@ -178,7 +178,7 @@ def test_a_password_is_rotated_and_revoked_on_three_nodes_and_a_proxy(tmp_path):
         for address in reference.addresses:
             Login("basic:ann:chosen by a person", reference.keys.trusted).amqp(address).close()
             with pytest.raises(pika.exceptions.ProbableAuthenticationError):
-                Login(f"basic:joe:{old}", reference.keys.trusted).amqp(address)
+                Login(f"basic:public-joe:{old}", reference.keys.trusted).amqp(address)
 
 
 @pytest.mark.long
@@ -204,33 +204,41 @@ def write(file, content):
 
 
 def test_a_tenants_administrator_gets_no_rights_through_a_user(tmp_path):
-    settings = {"authenticationProviders": f"{CLASSES}Token,{CLASSES}Basic", "proxyRoles": "gate"}
-    with secured_standalone(tmp_path, basicAuthConf="data:,filed:abNANd1rDfiNc", **settings) as reference:
+    settings = {"authenticationProviders": f"{CLASSES}Token,{CLASSES}Basic", "proxyRoles": "bank-gate"}
+    with secured_standalone(tmp_path, basicAuthConf="data:,bank-filed:abNANd1rDfiNc", **settings) as reference:
         (server,) = reference.all
         reference.admin("tenants", "create", "bank", "--admin-roles", "banker")
         banker, owner = (acting(server, f"Bearer {token(role)}") for role in ("banker", OWNER))
-        for name in (ADMIN, OWNER, APP, "gate", "filed"):
+        reference.admin("tenants", "create", "bank-eu", "--admin-roles", "bank-boss")
+        # The last three have no rights yet, but could get some that are meant for somebody else.
+        for name in (ADMIN, OWNER, APP, "bank-gate", "bank-filed", "bank-boss", "ops", "banks", "bank-eu-app"):
             assert banker.call("PUT", f"{USERS}/{name}?tenant=bank")[0] == 401, name
         for query in ("", "?tenant=public", "?tenant=bank&namespace=public/default"):
-            assert banker.call("PUT", f"{USERS}/teller{query}")[0] == 401, query
-        assert banker.call("PUT", f"{USERS}/teller?namespace=bank/missing")[0] == 404
-        teller = basic("teller", json.loads(banker.call("PUT", f"{USERS}/teller?tenant=bank")[1]))
-        assert admits(server, teller) and admits(server, basic("filed", "secret"))
+            assert banker.call("PUT", f"{USERS}/bank-joe{query}")[0] == 401, query
+        assert banker.call("PUT", f"{USERS}/bank-joe?namespace=bank/missing")[0] == 404
+        teller = basic("bank-joe", json.loads(banker.call("PUT", f"{USERS}/bank-joe?tenant=bank")[1]))
+        assert admits(server, teller) and admits(server, basic("bank-filed", "secret"))
 
-        assert owner.call("PUT", f"{USERS}/teller?tenant=public")[0] == 409
-        for request in ("GET ", "GET ?tenant=bank", "DELETE /teller", "POST /teller/passwords", "GET /nobody"):
+        assert banker.call("PUT", f"{USERS}/bank-us-admin?tenant=bank")[0] == 200
+        status, text = server.call("PUT", "/admin/v2/tenants/bank-us", server.get("/admin/v2/tenants/bank"))
+        assert status == 409 and "bank-us-admin" in text
+
+        reference.request("PUT", f"{USERS}/public-taken?tenant=bank")
+        assert owner.call("PUT", f"{USERS}/public-taken?tenant=public")[0] == 409
+        for request in ("GET ", "GET ?tenant=bank", "DELETE /bank-joe", "POST /bank-joe/passwords", "GET /nobody"):
             method, path = request.split(" ")
             assert owner.call(method, USERS + path)[0] == 401, request
-        for name, code in (("teller", "UNACCEPTABLE_CREDENTIAL"), (ADMIN, "CLUSTER_AUTHORIZATION_FAILED")):
+        denied = "CLUSTER_AUTHORIZATION_FAILED"
+        for name, code in (("bank-joe", "UNACCEPTABLE_CREDENTIAL"), (ADMIN, denied), ("ops", denied)):
             with pytest.raises(confluent_kafka.KafkaException, match=code):
                 set_by_kafka(reference, OWNER, name, "pencil")
-        set_by_kafka(reference, OWNER, "own", "pencil")
-        assert [user["name"] for user in owner.get(f"{USERS}?tenant=public")] == ["own"]
+        set_by_kafka(reference, OWNER, "public-own", "pencil")
+        assert [user["name"] for user in owner.get(f"{USERS}?tenant=public")] == ["public-own"]
 
-        reference.request("POST", "/admin/v2/namespaces/public/default/permissions/teller", ["consume"])
-        assert banker.call("POST", f"{USERS}/teller/passwords")[0] == 401
+        reference.request("POST", "/admin/v2/namespaces/public/default/permissions/bank-joe", ["consume"])
+        assert banker.call("POST", f"{USERS}/bank-joe/passwords")[0] == 401
         reference.admin("tenants", "delete", "bank")
-        assert not admits(server, teller) and admits(server, basic("own", "pencil"))
+        assert not admits(server, teller) and admits(server, basic("public-own", "pencil"))
 
 
 def test_connections_end_with_their_key_their_line_or_their_roles_tokens(tmp_path):

@@ -167,11 +167,11 @@ def test_a_new_user_cannot_redirect_the_role_of_another_tenant(guarded):
     for name in "blue-boss", "ops", "staff", "svc-1", "publisher", "guest":
         assert "choose another name" in run(server, f"users create {name} --namespace red/n", "red-boss")[2], name
     # Only its token says that this person has rights elsewhere.
-    must(server, "users create ann --namespace red/n", "red-boss")
-    assert may_send(server, token(["ann", "staff"]))
+    must(server, "users create red-ann --namespace red/n", "red-boss")
+    assert may_send(server, token(["red-ann", "staff"]))
     assert stored(server, "public/default/t") == 1
     grant(server, "* -t t")
-    assert "only a superuser" in run(server, "users create bob --namespace red/n", "red-boss")[2]
+    assert "only a superuser" in run(server, "users create red-bob --namespace red/n", "red-boss")[2]
 
 
 def test_rights_outlive_their_topics_and_hold_in_every_protocol(guarded, closing):

@@ -10,7 +10,7 @@ use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{HomeGiver, NamespaceName};
-use network::UserAdmin;
+use network::{UserAdmin, is_named_after};
 use runtime::clock::unix_ms;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -48,6 +48,21 @@ pub(crate) async fn delete_of_tenant(admin: &Admin, tenant: &str) -> Result<(), 
     for (name, _) in users.list(Some(tenant)).await? {
         let unless_moved = |user: Option<User>| Ok(user.filter(|user| user.tenant.as_deref() != Some(tenant)));
         users.change_user(&name, admin.broker.cluster_version(), unless_moved).await?;
+    }
+    Ok(())
+}
+
+/// Refuses the new tenant `shop-eu` while `shop` has a user `shop-eu-admin`, who would get the rights meant for its own.
+pub(crate) async fn check_names_are_free(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
+    let Some(users) = admin.settings().users.as_ref().filter(|_| authenticator(admin).is_some()) else { return Ok(()) };
+    for (name, user) in users.list(None).await? {
+        if let Some(owner) = user.tenant.as_deref()
+            && is_named_after(tenant, owner)
+            && is_named_after(&name, tenant)
+        {
+            let why = format!("the tenant {owner} has the user `{name}`: delete it, or give the tenant another name");
+            return Err(Refusal::new(StatusCode::CONFLICT, why));
+        }
     }
     Ok(())
 }
@@ -106,8 +121,8 @@ async fn create(
     if let Some(tenant) = tenant {
         admin.broker.tenant(tenant).await?.ok_or_else(|| Refusal::not_found("Tenant does not exist"))?;
     }
-    right.check_room(store(&admin)?)?;
     right.authorize_password(&admin.broker, authenticator(&admin), &name).await?;
+    right.authorize_new(&admin.broker, store(&admin)?, &name).await?;
     let (user, answer) = with_password(User::new(tenant.map(str::to_owned)), body).await?;
     replace(&admin, &name, None, Some(&user)).await?;
     if let Some(home) = &home
@@ -209,7 +224,8 @@ async fn managed(admin: &Admin, caller: &Caller, name: &str) -> Result<User, Ref
 /// Stores `after` if the user is still the one for which the caller was authorized.
 async fn replace(admin: &Admin, name: &str, before: Option<&User>, after: Option<&User>) -> Result<(), Refusal> {
     let change = |found: Option<User>| match before {
-        _ if found.as_ref() == before => Ok(after.cloned()),
+        // A write whose answer was lost is found as a conflict with itself.
+        _ if found.as_ref() == before || found.as_ref() == after => Ok(after.cloned()),
         Some(_) => Err(CHANGED),
         None => Err(EXISTS),
     };

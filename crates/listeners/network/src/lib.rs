@@ -60,4 +60,4 @@ pub use self::listener::{Listener, LocalPort, Port, Protocol};
 pub use self::overdraft::max_overdraft_bytes;
 pub use self::shared::Network;
 pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};
-pub use self::users::UserAdmin;
+pub use self::users::{UserAdmin, is_named_after};

@@ -50,15 +50,30 @@ impl<'a> UserAdmin<'a> {
         broker.roles().check_confined_to(name, tenant).await
     }
 
-    /// Requires that the caller may create one more user.
-    pub fn check_room(self, users: &UserStore) -> Result<(), BrokerError> {
-        match self {
-            Self::OfTenant(tenant) if users.count(tenant) >= MAX_USERS_OF_TENANT => {
-                Err(unauthorized(format!("the tenant has {MAX_USERS_OF_TENANT} users: only a superuser may add more")))
-            }
-            Self::OfTenant(_) | Self::Superuser => Ok(()),
+    /// Requires that the caller may also create a user of this name.
+    ///
+    /// A name that has no rights today may get some later, from somebody who means a token or a user of their own. A
+    /// tenant therefore gets only the names that show whose they are.
+    pub async fn authorize_new(self, broker: &Broker, users: &UserStore, name: &str) -> Result<(), BrokerError> {
+        let Self::OfTenant(tenant) = self else { return Ok(()) };
+        if users.count(tenant) >= MAX_USERS_OF_TENANT {
+            let why = format!("the tenant has {MAX_USERS_OF_TENANT} users: only a superuser may add more");
+            return Err(unauthorized(why));
         }
+        if !is_named_after(name, tenant) {
+            return Err(unauthorized(format!("begin the user's name with `{tenant}-`, or ask a superuser")));
+        }
+        let tenants = broker.tenants().await?;
+        if tenants.iter().any(|other| other.len() > tenant.len() && is_named_after(name, other)) {
+            return Err(unauthorized("the name begins like those of another tenant: ask a superuser".to_owned()));
+        }
+        Ok(())
     }
+}
+
+/// Returns whether a user's name has the form `TENANT-…`.
+pub fn is_named_after(name: &str, tenant: &str) -> bool {
+    name.strip_prefix(tenant).is_some_and(|rest| rest.starts_with('-'))
 }
 
 fn unauthorized(message: String) -> BrokerError {

@@ -142,13 +142,17 @@ async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refus
     }
     let users = store(cx);
     let broker = &cx.shared.broker;
+    let is_new = users.user(name).await?.is_none();
     if !set.is_empty() {
         right.authorize_password(broker, cx.shared.settings.authenticator.as_ref(), name).await.map_err(denied)?;
-        if users.user(name).await?.is_none() {
-            right.check_room(&users).map_err(denied)?;
+        if is_new {
+            right.authorize_new(broker, &users, name).await.map_err(denied)?;
         }
     }
     let apply = |user: Option<User>| {
+        if user.is_none() && !is_new {
+            return Err(UserError::Conflict("the user was deleted at the same time: repeat the request"));
+        }
         let mut user = user.unwrap_or_else(|| User::new(tenant.map(str::to_owned)));
         if !is_managed(&user, tenant) {
             return Err(UserError::Conflict("the name is that of a user outside the tenant"));

@@ -10,7 +10,7 @@ const MAX_ROWS = 200;
 export function users(view, namespace) {
   const tenant = namespace.split("/")[0];
   const create = () => ask("Create user", "Create", [
-    input("Name", "name", { required: true }),
+    input("Name", "name", { required: true, value: `${tenant}-` }),
     checkbox(`Its home is ${namespace}, where it may produce and consume`, "home", true),
   ], async (values) => {
     const owner = "home" in values ? `namespace=${encodeURIComponent(namespace)}` : `tenant=${encodeURIComponent(tenant)}`;
