@@ -126,18 +126,33 @@ const roles = {
     access: "Permissions, Users, Grant, Edit, Revoke, Edit, Revoke",
   }),
 
-  async "a tenant admin creates a user and revokes its password"() {
+  async "a tenant admin creates a user, who signs in, and revokes its password"() {
     await main.getByLabel("Token").fill(values[2]);
     await press("Sign in");
     await page.getByRole("button", { name: "Sign out" }).waitFor();
     await open("access?tab=users");
     await press("Create user");
-    await dialog.getByLabel("Name").fill("joe");
+    await dialog.getByLabel("Name").fill("public-joe");
     await press("Create", dialog);
-    const headers = { authorization: `Basic ${btoa(`joe:${await dialog.locator("pre").textContent()}`)}` };
+    const password = await dialog.locator("pre").textContent();
+    const headers = { authorization: `Basic ${btoa(`public-joe:${password}`)}` };
     const status = async () => (await fetch(new URL("/admin/v2/persistent/public/default", url), { headers })).status;
     assert.equal(await status(), 200);
     await press("Close", dialog);
+    await press("Sign out", page);
+    await main.getByLabel("User name").fill("public-joe");
+    for (const given of ["a wrong one", password]) {
+      await main.getByLabel("Password").fill(given);
+      await press("Sign in");
+      await (given === password ? page.getByRole("button", { name: "Sign out" }) : main.getByText("name or the password is wrong")).waitFor();
+    }
+    await open("topics", { namespace: "public/default" });
+    await main.getByRole("table").first().waitFor();
+    await press("Sign out", page);
+    await main.getByLabel("Token").fill(values[2]);
+    await press("Sign in");
+    await page.getByRole("button", { name: "Sign out" }).waitFor();
+    await open("access?tab=users");
     await press("Revoke password 1");
     await press("Revoke password 1", dialog);
     await page.getByText("The credentials are revoked.").waitFor();

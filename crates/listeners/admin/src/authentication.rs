@@ -111,6 +111,12 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
+/// The `NAME:PASSWORD` that a handler passes on in the caller's name.
+pub fn name_and_password(headers: &HeaderMap) -> Option<String> {
+    let given = credentials_in(headers).filter(|given| given.method == "basic")?;
+    String::from_utf8(given.data.into_owned()).ok().filter(|pair| pair.contains(':') && !pair.contains('\0'))
+}
+
 /// Parses `Authorization: Bearer TOKEN` or `Authorization: Basic BASE64`.
 fn credentials_in(headers: &HeaderMap) -> Option<RawCredentials<'_>> {
     let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim().split_once(' ')?;

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::authentication::bearer_token;
+use crate::authentication::{METHOD, bearer_token};
 use crate::reply::Refusal;
 
 pub(crate) async fn refuse_forms(request: Request, next: Next) -> Response {
@@ -27,6 +27,8 @@ fn is_foreign_form(request: &Request) -> bool {
         && text("sec-fetch-site") != "same-origin"
         && !text("content-type").starts_with("application/json")
         && bearer_token(request.headers()).is_none()
+        // A form cannot set this header, which the console's sessions have.
+        && !request.headers().contains_key(METHOD)
 }
 
 /// Whether the header `Origin` names the host to which the request was sent.

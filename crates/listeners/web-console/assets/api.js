@@ -8,10 +8,11 @@ const RENEWAL = "hulse.renewal";
 /** The page's half of the session. The other is a cookie that scripts cannot read, and neither is of use alone. */
 export const session = {
   csrf: () => localStorage.getItem(SESSION),
-  /** Sends the token once. The page does not keep it. @param {string} token */
-  async start(token) {
-    // Naming the method keeps an invalid token from getting the anonymous role.
-    const response = await request("POST", "console/session", undefined, { Authorization: `Bearer ${token}`, "X-Pulsar-Auth-Method-Name": "token" });
+  /** Sends a token, or the password of a user, once. The page does not keep it. @param {string} secret @param {string} [user] */
+  async start(secret, user) {
+    const Authorization = user ? `Basic ${btoa(String.fromCharCode(...new TextEncoder().encode(`${user}:${secret}`)))}` : `Bearer ${secret}`;
+    // Naming the method keeps invalid credentials from getting the anonymous role.
+    const response = await request("POST", "console/session", undefined, { Authorization, "X-Pulsar-Auth-Method-Name": user ? "basic" : "token" });
     const { csrf } = await response.json();
     session.forget();
     localStorage.setItem(SESSION, csrf);

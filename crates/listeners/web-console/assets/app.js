@@ -216,7 +216,12 @@ function showSignIn(problem) {
   };
   const onsubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
-    const given = valuesOf(form).token.trim();
+    const { token, user, password } = valuesOf(form);
+    const given = token.trim();
+    if (!given && user.trim()) {
+      const refused = (/** @type {unknown} */ error) => fail(is(error, "unauthenticated") ? "The name or the password is wrong." : reasonOf(error));
+      return session.start(password, user.trim()).then(showPageAfresh, refused);
+    }
     if (!/^[!-~]+$/.test(given)) return fail("Paste a token. It is one word of letters, digits and punctuation.");
     await session.start(given).then(showPageAfresh, (error) => fail(reasonOf(error)));
   };
@@ -224,7 +229,9 @@ function showSignIn(problem) {
     h("h1", {}, "Sign in"),
     muted(!provider && "Use the same token as your clients. ", "The console can do only what your role may do, and keeps you signed in for at most 12 hours."),
     provider && [button(`Sign in with ${provider}`, () => goToProvider(hasLeft).catch((error) => fail(reasonOf(error))), "primary"), muted("Or use the same token as your clients.")],
-    input("Token", "token", { type: "password" }), failure, h("button", { class: !provider && "primary" }, "Sign in"));
+    input("Token", "token", { type: "password" }), muted("Or sign in as a user."),
+    input("User name", "user", { autocomplete: "username" }), input("Password", "password", { type: "password", autocomplete: "current-password" }),
+    failure, h("button", { class: !provider && "primary" }, "Sign in"));
   main.replaceChildren(form);
   main.removeAttribute("aria-busy");
   document.title = "Sign in · Hulse";

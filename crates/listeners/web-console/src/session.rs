@@ -13,7 +13,7 @@ pub(crate) mod open_id;
 use std::time::{Duration, UNIX_EPOCH};
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{AUTHENTICATION_METHOD, Routes, bearer_token, post, unauthorized};
+use admin::{AUTHENTICATION_METHOD, Routes, bearer_token, name_and_password, post, unauthorized};
 use authentication::Identity;
 use authorization::Permission;
 use axum::extract::{Query, Request};
@@ -21,7 +21,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use flate2::Crc;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -49,6 +49,7 @@ pub(crate) fn routes() -> Routes {
 
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Session {
+    /// A token, or `NAME:PASSWORD`. No token has a colon.
     token: String,
     /// The origin of the page that signed in. Behind a reverse proxy, the header `Host` does not tell it.
     origin: String,
@@ -128,17 +129,18 @@ fn origin(headers: &HeaderMap) -> Option<&str> {
 
 async fn sign_in(request: Request) -> Answer {
     let headers = request.headers();
-    let token = bearer_token(headers).filter(|token| token.len() <= MAX_TOKEN_BYTES);
+    let token = bearer_token(headers).map(str::to_owned).or_else(|| name_and_password(headers));
+    let token = token.filter(|token| token.len() <= MAX_TOKEN_BYTES);
     let (Some(token), Some(origin)) = (token, origin(headers)) else {
-        let reason = "signing in needs a bearer token of at most 32 KiB, and the header `Origin`, which a reverse proxy \
-                      must pass on";
+        let reason = "signing in needs a password or a bearer token of at most 32 KiB, and the header `Origin`, which a \
+                      reverse proxy must pass on";
         return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
     };
     let now = Duration::from_millis(unix_ms());
     let token_end = request.extensions().get::<Identity>().and_then(|identity| identity.expires);
     let token_lifetime = token_end.map(|end| end.duration_since(UNIX_EPOCH + now).unwrap_or_default());
     let lifetime = token_lifetime.map_or(MAX_LIFETIME, |lifetime| lifetime.min(MAX_LIFETIME));
-    let session = Session { token: token.into(), origin: origin.into(), expires: (now + lifetime).as_millis() as u64 };
+    let session = Session { token, origin: origin.into(), expires: (now + lifetime).as_millis() as u64 };
     let key: Key = random()?;
     let body = reply::confidential_json(json!({ "csrf": session.encrypt(&key), "expires": session.expires }))?;
     Ok((set_cookie(origin, &URL_SAFE_NO_PAD.encode(key), lifetime.as_secs()), body).into_response())
@@ -210,12 +212,17 @@ fn put_token(request: &mut Request, now_ms: u64) -> Result<(), SessionError> {
     if origin(headers).map_or(is_change || is_socket(request), |origin| origin != session.origin) {
         return Err(SessionError::Foreign);
     }
-    let mut bearer = HeaderValue::try_from(format!("Bearer {}", session.token)).map_err(|_| SessionError::Ended)?;
-    bearer.set_sensitive(true);
+    let (method, credentials) = if session.token.contains(':') {
+        ("basic", format!("Basic {}", STANDARD.encode(&session.token)))
+    } else {
+        ("token", format!("Bearer {}", session.token))
+    };
+    let mut credentials = HeaderValue::try_from(credentials).map_err(|_| SessionError::Ended)?;
+    credentials.set_sensitive(true);
     let headers = request.headers_mut();
-    headers.insert(header::AUTHORIZATION, bearer);
+    headers.insert(header::AUTHORIZATION, credentials);
     // Otherwise a token that is no longer valid would get the anonymous role.
-    headers.insert(AUTHENTICATION_METHOD, HeaderValue::from_static("token"));
+    headers.insert(AUTHENTICATION_METHOD, HeaderValue::from_static(method));
     Ok(())
 }
 

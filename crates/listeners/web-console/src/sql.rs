@@ -1,12 +1,12 @@
 //! Runs the statements of the console's query page on `hulse sql serve`. Pulsar does not have this endpoint.
 //!
-//! The broker is a PostgreSQL client here, and logs in with the caller's token. It never uses credentials of its own.
+//! The broker is a PostgreSQL client here, and logs in with the caller's credentials. It never uses its own.
 
 use std::io;
 use std::time::Duration;
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{Admin, Body, Routes, Viewed, bearer_token, get};
+use admin::{Admin, Body, Routes, Viewed, bearer_token, get, name_and_password};
 use authorization::Permission;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -100,7 +100,8 @@ async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answ
     if sql.contains('\0') {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "a statement cannot contain the character NUL"));
     }
-    let token = bearer_token(&headers);
+    let password = name_and_password(&headers).map(|pair| format!("basic:{pair}"));
+    let token = bearer_token(&headers).or(password.as_deref());
     let mut tables = Vec::new();
     let query = async {
         let _permit = RUNNING.acquire().await;
