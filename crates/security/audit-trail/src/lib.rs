@@ -8,8 +8,9 @@
 //!
 //! # Invariants
 //!
-//! - Reporting never waits for the store, and both memory and stored bytes are bounded.
-//! - What a client can cause without a permission has a bounded rate, and displaces no change.
+//! - Reporting never waits for the store. Memory, stored bytes and the rate of writes are bounded.
+//! - Logins and refusals have a bounded rate, and displace no change.
+//! - What a role does beyond its daily allowance displaces only what is beyond an allowance too.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -32,7 +33,7 @@ use tokio::sync::Notify;
 use self::page::Page;
 pub use self::reading::{Found, Query, ReadError};
 pub use self::record::{Outcome, Record};
-use self::sampling::{Sampler, Verdict};
+use self::sampling::{Allowances, Sampler, Verdict};
 pub use self::storing::Writer;
 
 /// The retention of a server with authentication unless one is set, and of the records that are only in memory.
@@ -55,8 +56,11 @@ pub struct AuditTrail {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stream {
     Changes,
+    /// The changes of roles that have used up their allowance.
+    BulkChanges,
     RefusedChanges,
     Views,
+    BulkViews,
     Logins,
     Refusals,
 }
@@ -73,6 +77,7 @@ struct Buffer {
     /// The last page takes new records. The others wait to be stored.
     pages: VecDeque<Page>,
     sampler: Sampler,
+    allowances: Allowances,
     /// The number of records that newer ones have displaced before they were stored.
     displaced: u64,
 }
@@ -119,9 +124,13 @@ impl AuditSink for AuditTrail {
     fn keep(&self, report: &AuditReport<'_>) {
         // With 499 and above, a change may have taken effect.
         let is_refused = (400..499).contains(&report.status);
+        let is_bulk =
+            |usual: Stream| !self.state.lock().buffers[usual as usize].allowances.take(clock::since_start(), report);
         let stream = match (report.kind, is_refused) {
+            (AuditKind::Change, false) if is_bulk(Stream::Changes) => Stream::BulkChanges,
             (AuditKind::Change, false) => Stream::Changes,
             (AuditKind::Change, true) => Stream::RefusedChanges,
+            (AuditKind::View, _) if is_bulk(Stream::Views) => Stream::BulkViews,
             (AuditKind::View, _) => Stream::Views,
             (AuditKind::Access, false) => Stream::Logins,
             (AuditKind::Access, true) => Stream::Refusals,
@@ -148,12 +157,20 @@ impl AuditSink for AuditTrail {
 }
 
 impl Stream {
-    const ALL: [Self; 5] = [Self::Changes, Self::RefusedChanges, Self::Views, Self::Logins, Self::Refusals];
+    const ALL: [Self; 7] = [
+        Self::Changes,
+        Self::BulkChanges,
+        Self::RefusedChanges,
+        Self::Views,
+        Self::BulkViews,
+        Self::Logins,
+        Self::Refusals,
+    ];
 
     fn of(kind: AuditKind) -> &'static [Self] {
         match kind {
-            AuditKind::Change => &[Self::Changes, Self::RefusedChanges],
-            AuditKind::View => &[Self::Views],
+            AuditKind::Change => &[Self::Changes, Self::BulkChanges, Self::RefusedChanges],
+            AuditKind::View => &[Self::Views, Self::BulkViews],
             AuditKind::Access => &[Self::Logins, Self::Refusals],
         }
     }
@@ -175,15 +192,15 @@ mod tests {
         let open = |broker: &str| AuditTrail::open(broker.to_owned(), store.clone(), Some(DEFAULT_RETENTION));
         let trails = [open("a"), open("b")];
         let kind = AuditKind::Change;
-        // Eight records fill a page.
+        // Eight records fill a page, and sixteen the allowance.
         let path = "x".repeat(8000);
         let fields = &[("path", Some(path.as_str()))];
-        for trail in trails.iter().cycle().take(2 * 8 * (MAX_PAGES_IN_MEMORY + 1)) {
+        for trail in trails.iter().cycle().take(2 * (16 + 8 * (MAX_PAGES_IN_MEMORY + 1))) {
             trail.keep(&AuditReport { kind, role: None, original: None, from: None, status: 200, fields });
         }
         let mut query = Query::default();
         for trail in trails {
-            trail.store_all().await.unwrap();
+            trail.store_waiting(u64::MAX).await.unwrap();
             let found = trail.find_in_memory(kind, &query);
             assert_eq!((found.kept(), found.displaced), (0, 8));
         }
@@ -195,6 +212,28 @@ mod tests {
             let Some(next) = found.next else { break };
             query.before = Some(next);
         }
-        assert_eq!(all.len(), 2 * 8 * MAX_PAGES_IN_MEMORY);
+        assert_eq!(all.len(), 2 * (16 + 8 * MAX_PAGES_IN_MEMORY));
+    }
+
+    #[tokio::test]
+    async fn a_busy_role_displaces_no_record_of_another_and_is_stored_at_a_bounded_rate() {
+        for kind in [AuditKind::Change, AuditKind::View] {
+            let trail = AuditTrail::open("a".to_owned(), Arc::new(MemoryStore::new()), Some(DEFAULT_RETENTION));
+            let keep = |role, path: &str| {
+                let fields = &[("path", Some(path))];
+                trail.keep(&AuditReport { kind, role: Some(role), original: None, from: None, status: 200, fields });
+            };
+            let flood = || (0..200).for_each(|_| keep("busy", &"x".repeat(8000)));
+            keep("ann", "before");
+            flood();
+            keep("ann", "between");
+            flood();
+            let of_ann = Query { role: Some("ann".to_owned()), ..Query::default() };
+            assert_eq!(trail.find_in_memory(kind, &of_ann).records.len(), 2);
+
+            trail.store_waiting(1).await.unwrap();
+            // One page of the usual stream, and one of the bulk stream.
+            assert_eq!(page::list(&*trail.store, Stream::of(kind)).await.unwrap().len(), 2);
+        }
     }
 }

@@ -130,8 +130,10 @@ impl PageNode {
 fn parent(stream: Stream) -> String {
     let name = match stream {
         Stream::Changes => "changes",
+        Stream::BulkChanges => "bulk-changes",
         Stream::RefusedChanges => "refused-changes",
         Stream::Views => "views",
+        Stream::BulkViews => "bulk-views",
         Stream::Logins => "logins",
         Stream::Refusals => "refusals",
     };

@@ -1,4 +1,4 @@
-//! Bounds the rate of the records that a client can cause at will.
+//! Bounds the rate of the records that a client can cause at will, and tells which roles have caused very many.
 //!
 //! What is not kept is counted, and a count is recorded when it reaches a power of ten. So no timer is needed.
 
@@ -16,6 +16,17 @@ const MAX_KEPT: u64 = 1000;
 /// The most of them that have the same roles and IP address, so that one client does not hide the others.
 const MAX_KEPT_PER_CLIENT: u64 = 100;
 
+const ALLOWANCE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The text that a role may add to a stream in that period. One role cannot fill the stored changes with it in a month.
+const ALLOWANCE_BYTES: usize = 128 << 10;
+
+/// About the text of a record without the fields of its report.
+const RECORD_BYTES: usize = 150;
+
+/// Further roles have no allowance in a period.
+const MAX_ROLES: usize = 10_000;
+
 /// The reports of the current period.
 #[derive(Default)]
 pub(crate) struct Sampler {
@@ -25,6 +36,13 @@ pub(crate) struct Sampler {
     kept_by_client: BTreeMap<u64, u64>,
     kept: u64,
     left_out: u64,
+}
+
+/// What each role has used of its allowance in the current period.
+#[derive(Default)]
+pub(crate) struct Allowances {
+    ends: Duration,
+    bytes_by_role: BTreeMap<u64, usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +76,23 @@ impl Sampler {
             self.occurrences.insert(identity, 1);
         }
         Verdict::First
+    }
+}
+
+impl Allowances {
+    /// Counts a report, and returns whether it is within the allowance of its role.
+    pub(crate) fn take(&mut self, now: Duration, report: &AuditReport<'_>) -> bool {
+        if now >= self.ends {
+            *self = Allowances { ends: now + ALLOWANCE_PERIOD, ..Allowances::default() };
+        }
+        let role = hash(report.original.or(report.role));
+        if self.bytes_by_role.len() == MAX_ROLES && !self.bytes_by_role.contains_key(&role) {
+            return false;
+        }
+        let bytes = report.fields.iter().filter_map(|(_, value)| *value).map(str::len).sum::<usize>();
+        let used = self.bytes_by_role.entry(role).or_default();
+        *used = used.saturating_add(RECORD_BYTES + bytes);
+        *used <= ALLOWANCE_BYTES
     }
 }
 
@@ -97,5 +132,17 @@ mod tests {
         let of_many = judge(start, (1..5000).map(|host| (host, 0)).collect());
         assert_eq!(of_many, [&[First; 900][..], &[LeftOut(100), LeftOut(1000)]].concat());
         assert_eq!(judge(PERIOD, vec![(0, 0)]), [First]);
+    }
+
+    #[test]
+    fn each_role_has_a_new_allowance_every_day() {
+        let mut allowances = Allowances::default();
+        let mut allowed = |now, role| {
+            let kind = AuditKind::Change;
+            let report = AuditReport { kind, role: Some(role), original: None, from: None, status: 200, fields: &[] };
+            (0..1000).filter(|_| allowances.take(now, &report)).count()
+        };
+        let found = [(Duration::ZERO, "a"), (PERIOD, "a"), (PERIOD, "b"), (ALLOWANCE_PERIOD, "a")];
+        assert_eq!(found.map(|(now, role)| allowed(now, role)), [873, 0, 873, 873]);
     }
 }

@@ -15,6 +15,10 @@ use crate::{AuditTrail, Stream, now_us};
 /// The least time between two runs. It bounds the rate of writes, and what a crash loses.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// A run stores no further page of a stream after this many bytes. etcd keeps every write until its next compaction, so
+/// the limits on the stored bytes alone would let a client fill it.
+const MAX_BYTES_PER_RUN: u64 = 32 << 10;
+
 /// A stream is trimmed when it gets a new page, and otherwise this often.
 const TRIM_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 
@@ -45,7 +49,8 @@ impl Writer {
     /// Stores what is only in memory, unless that takes long.
     pub async fn stop(self) {
         self.task.abort();
-        if (self.may_store)() && !matches!(timeout(STOP_PATIENCE, self.trail.store_all()).await, Ok(Ok(()))) {
+        let storing = self.trail.store_waiting(u64::MAX);
+        if (self.may_store)() && !matches!(timeout(STOP_PATIENCE, storing).await, Ok(Ok(()))) {
             tracing::info!("the newest audit records may not be stored: the metadata store has not taken them in time");
         }
     }
@@ -64,7 +69,7 @@ async fn run(trail: Arc<AuditTrail>, may_store: MayStore) {
             while !may_store() {
                 sleep(10 * PAUSE).await;
             }
-            job.record(trail.store_all().await);
+            job.record(trail.store_waiting(MAX_BYTES_PER_RUN).await);
             sleep(PAUSE).await;
             job.wait_for(trail.appended.notified()).await;
         }
@@ -80,15 +85,23 @@ async fn run(trail: Arc<AuditTrail>, may_store: MayStore) {
 }
 
 impl AuditTrail {
+    /// Stores the oldest waiting pages of each stream, until they have taken `max_bytes`.
+    ///
     /// Cancel-safe: at worst it leaves a superseded node, which the next trim deletes.
-    pub(crate) async fn store_all(&self) -> Result<(), MetadataError> {
+    pub(crate) async fn store_waiting(&self, max_bytes: u64) -> Result<(), MetadataError> {
         for stream in Stream::ALL {
             let waiting = {
                 let state = self.state.lock();
                 Vec::from_iter(state.buffers[stream as usize].pages.iter().filter(|page| page.unstored() > 0).cloned())
             };
+            let mut bytes = 0;
             for page in &waiting {
+                if bytes >= max_bytes {
+                    self.appended.notify_one();
+                    break;
+                }
                 let (node, value) = page.encode(stream);
+                bytes += node.bytes;
                 self.store.put(&node.path, value.into(), Expected::Any).await?;
                 self.note_stored(stream, node);
                 if let Some(superseded) = &page.stored {
@@ -133,8 +146,8 @@ impl AuditTrail {
 /// Returns the limit for all brokers together.
 fn max_stored_bytes(stream: Stream) -> u64 {
     match stream {
-        Stream::Changes | Stream::Logins => 8 << 20,
-        Stream::RefusedChanges | Stream::Views | Stream::Refusals => 2 << 20,
+        Stream::Changes | Stream::BulkChanges | Stream::Logins => 8 << 20,
+        Stream::RefusedChanges | Stream::Views | Stream::BulkViews | Stream::Refusals => 2 << 20,
     }
 }
 
