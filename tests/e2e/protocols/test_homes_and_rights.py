@@ -4,6 +4,7 @@ import contextlib
 import json
 import pathlib
 import re
+import time
 
 import amqp_support as amqp
 import pika
@@ -11,6 +12,7 @@ import pulsar
 import pytest
 import rocketmq_support as rocketmq
 import wire
+from certificates import Authority
 from confluent_kafka.admin import NewTopic, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 from geo import ask
 from hulse import free_port, until
@@ -98,6 +100,22 @@ def test_two_teams_with_scram_use_the_same_topic_group_and_transactional_id(guar
         assert list(producer.list_topics(timeout=SECONDS).topics) == ["orders"]
 
 
+def test_a_home_holds_with_a_certificate_and_with_oauth(guarded, tmp_path):
+    authority = Authority(tmp_path / "certificates")
+    (certificate, key), trusted = authority.sign("server"), str(authority.certificate("authority"))
+    files = {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key, "tlsTrustCertsFilePath": trusted}
+    server = with_teams(guarded(protocol="SSL", **files))
+    certificate, key = map(str, authority.sign("red"))
+    logins = {
+        "red": {"security_protocol": "SSL", "ssl_certificate_location": certificate, "ssl_key_location": key},
+        "blue": {"security_protocol": "SASL_SSL", "sasl_mechanism": "OAUTHBEARER"},
+    }
+    logins["blue"]["oauth_cb"] = lambda _: (token("blue"), time.time() + 3600)
+    for team, login in logins.items():
+        produce(server.producer(ssl_ca_location=trusted, **login), "orders", [b"m"])
+        assert stored(server, f"{team}/n/orders-partition-0") == 1
+
+
 def test_pulsars_short_names_and_patterns_resolve_at_home(guarded, closing):
     server = with_teams(guarded())
     for team, other in TEAMS, TEAMS[::-1]:
@@ -154,6 +172,12 @@ def test_a_tenants_admin_manages_only_the_homes_in_that_tenant(guarded):
     assert "does not exist" in run(server, "roles set-home red -n red/none")[2]
     must(server, "roles set-home red -n red/other", "red-boss")
     assert json.loads(must(server, "roles get-home red")) == {"namespace": "red/other"}
+    # So far the user has a tenant but no home, as after `kafka-configs.sh`.
+    must(server, "users create late --tenant red", "red-boss")
+    assert "ask a superuser" in run(server, "roles set-home late -n blue/n", "blue-boss")[2]
+    must(server, "roles set-home late -n red/n", "red-boss")
+    assert json.loads(must(server, "roles list-homes red", "red-boss")) == {"late": "red/n", "red": "red/other"}
+    assert status(server, "blue-boss", "GET", "/admin/v2/tenants/red/homes") == 401
     for line in "roles remove-home red", "namespaces delete blue/n", "tenants delete blue":
         must(server, line)
     assert [status(server, "admin", "GET", f"/admin/v2/roles/{team}/home") for team in TEAMS] == [404, 404]

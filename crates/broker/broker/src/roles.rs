@@ -3,6 +3,7 @@
 //! A home decides only what a short name means, and gives no permission. A listener asks for it once, after the login. All
 //! homes are in memory, so a login waits for nothing, also while the metadata store is away.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use authorization::stored_acls::{self, Change, ChangeError, MAX_NAME_BYTES};
@@ -26,6 +27,9 @@ use crate::parts::Resources;
 pub const APPLICATION_OPERATIONS: [Operation; 3] = [Operation::Read, Operation::Write, Operation::Create];
 
 const CONCURRENT_READS: usize = 64;
+
+/// Every broker keeps all homes in memory, and a home outlives its user. So only a superuser may give a tenant more.
+const MAX_HOMES_IN_TENANT: usize = 20_000;
 
 /// Knows the home of each role.
 pub struct Roles {
@@ -66,6 +70,13 @@ impl Roles {
         (is_trusted && !self.is_reserved(name)).then_some(home.namespace)
     }
 
+    /// Returns the homes in a tenant by their roles, as this broker knows them.
+    pub fn homes_in(&self, tenant: &str) -> BTreeMap<String, NamespaceName> {
+        let homes = self.homes.read();
+        let in_tenant = homes.iter().filter(|(_, home)| home.namespace.tenant() == tenant);
+        in_tenant.map(|(role, home)| (role.clone(), home.namespace.clone())).collect()
+    }
+
     /// Reads the home of a role from the store.
     pub async fn home(&self, role: &str) -> Result<Option<NamespaceName>, BrokerError> {
         Ok(self.tenancy.home(role).await?.0.map(|home| home.namespace))
@@ -94,6 +105,7 @@ impl Roles {
             (HomeGiver::Superuser, _) => giver,
             (HomeGiver::TenantAdmin, Some(present)) => present.giver,
             (HomeGiver::TenantAdmin, None) => {
+                self.check_room_in(tenant)?;
                 self.check_confined_to(role, tenant).await?;
                 // An application of this name may then be using its short names there, without a grant of its own.
                 if tenant != "public" && self.has_rights_in(&authorization, WILDCARD, "public").await? {
@@ -115,10 +127,8 @@ impl Roles {
 
     /// Removes the homes in a tenant that is being deleted, because a later one of that name may belong to another team.
     pub(crate) async fn remove_homes_in(&self, tenant: &str) -> Result<(), BrokerError> {
-        let mut homes = self.homes.read().clone();
-        homes.retain(|_, home| home.namespace.tenant() == tenant);
-        for role in homes.keys() {
-            self.remove_home(role).await?;
+        for role in self.homes_in(tenant).into_keys() {
+            self.remove_home(&role).await?;
         }
         Ok(())
     }
@@ -184,6 +194,15 @@ impl Roles {
                 .authorization
                 .as_ref()
                 .is_some_and(|settings| settings.super_users.contains(role))
+    }
+
+    fn check_room_in(&self, tenant: &str) -> Result<(), BrokerError> {
+        if self.homes.read().values().filter(|home| home.namespace.tenant() == tenant).count() < MAX_HOMES_IN_TENANT {
+            return Ok(());
+        }
+        let why =
+            format!("the tenant has {MAX_HOMES_IN_TENANT} homes: remove those of deleted users, or ask a superuser");
+        Err(BrokerError::new(BrokerErrorKind::Unauthorized, why))
     }
 
     fn require_0_7(&self, feature: &str) -> Result<(), BrokerError> {

@@ -1,6 +1,9 @@
 //! `/admin/v2/roles`: the home namespaces of roles. Pulsar does not have these endpoints.
 //!
-//! A role belongs to the tenant of its home. Nothing tells whose a role without one is, so a superuser gives the first home.
+//! A role belongs to the tenant of its home, or to that of its stored user. Nothing tells whose any other role is, so a
+//! superuser gives it its first home.
+
+use std::collections::BTreeMap;
 
 use authorization::{Caller, Denied, Permission, TenantOperation};
 use axum::Extension;
@@ -21,7 +24,15 @@ struct Home {
 
 pub(crate) fn routes() -> Routes {
     use Permission::Open;
-    Routes::new().route("/admin/v2/roles/{role}/home", get(Open, read).put(Open, write).delete(Open, remove))
+    Routes::new()
+        .route("/admin/v2/roles/{role}/home", get(Open, read).put(Open, write).delete(Open, remove))
+        .route("/admin/v2/tenants/{tenant}/homes", get(Permission::Tenant(TenantOperation::GetTenant), list))
+}
+
+async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
+    admin.broker.tenant(&tenant).await?.ok_or_else(|| Refusal::not_found("Tenant does not exist"))?;
+    let homes = admin.broker.roles().homes_in(&tenant);
+    reply::json(BTreeMap::from_iter(homes.into_iter().map(|(role, home)| (role, home.to_string()))))
 }
 
 async fn read(State(admin): State<Admin>, Extension(caller): Extension<Caller>, Path(role): Path<String>) -> Answer {
@@ -41,8 +52,8 @@ async fn write(
 ) -> Answer {
     let Home { namespace } = body.required("the namespace")?;
     let namespace = NamespaceName::parse(&namespace).map_err(|error| Refusal::precondition(error.to_string()))?;
-    let present = admin.broker.roles().home(&role).await?.filter(|home| home.tenant() == namespace.tenant());
-    require(&admin, &caller, Permission::TenantAdmin, present.as_ref()).await?;
+    let is_own = tenant_of(&admin, &role).await?.as_deref() == Some(namespace.tenant());
+    require(&admin, &caller, Permission::TenantAdmin, is_own.then_some(&namespace)).await?;
     let is_superuser = admin.broker.session(caller).is_superuser().await;
     let giver = if is_superuser { HomeGiver::Superuser } else { HomeGiver::TenantAdmin };
     admin.broker.roles().set_home(&role, &namespace, giver).await?;
@@ -54,6 +65,14 @@ async fn remove(State(admin): State<Admin>, Extension(caller): Extension<Caller>
     require(&admin, &caller, Permission::TenantAdmin, home.as_ref()).await?;
     admin.broker.roles().remove_home(&role).await?;
     reply::no_content()
+}
+
+async fn tenant_of(admin: &Admin, role: &str) -> Result<Option<String>, Refusal> {
+    if let Some(home) = admin.broker.roles().home(role).await? {
+        return Ok(Some(home.tenant().to_owned()));
+    }
+    let Some(users) = &admin.settings().users else { return Ok(None) };
+    Ok(users.user(role).await?.and_then(|user| user.tenant))
 }
 
 /// Checks a permission on the tenant of a home, or on all tenants if there is none. The refusal does not reveal which.
@@ -70,7 +89,7 @@ async fn require(
         Err(AuthorizationError::Denied(_)) => {
             let denied = Denied::NoPermission { role: caller.role().unwrap_or_default().to_owned() };
             admin.broker.log_denial(caller, permission, resource, &denied);
-            let why = "a tenant's admin manages only the homes that are and stay in that tenant: ask a superuser";
+            let why = "a tenant's admin manages only the homes of its users and those in its tenant: ask a superuser";
             Err(Refusal::new(StatusCode::FORBIDDEN, why))
         }
     }
