@@ -170,7 +170,7 @@ def compare(
 
 def play(case: str, sides: list[Side], clients: list[Client], options: argparse.Namespace) -> None:
     titles = [f"{title}, {side.name}" for title in TITLES[case] for side in sides]
-    print(f"| client | codec | {' | '.join(titles)} |\n|---|---|{'--:|' * len(titles)}")
+    print(f"| client | codec | {' | '.join(titles)} |\n|---|---|{'--:|' * len(titles)}", flush=True)
     for client in clients[:1] if case == "pulsar-consumer" else clients:
         for codec in ["zstd"] if case == "steady" else options.codecs:
             measure, ratios = {
@@ -178,6 +178,9 @@ def play(case: str, sides: list[Side], clients: list[Client], options: argparse.
                 "batches": (functools.partial(produce_and_replay, client, codec, options.records), [1.0, 1.5]),
                 "pulsar-consumer": (functools.partial(followed_by_pulsar, client, codec, options.records), [1.0]),
             }[case]
+            if case == "pulsar-consumer" and not options.baseline:
+                # The same binary with `entryFormat=pulsar` decompresses each batch once instead of twice.
+                ratios = []
             compare(f"{client.name} | {codec}", sides, options.rounds, measure, ratios)
 
 
