@@ -68,3 +68,30 @@ def test_the_admin_api_and_compaction_see_the_messages(clients):
     # Some versions of the client show a removed message as an empty one.
     values = filter(None, iter(lambda: reader.read_next(60_000).data(), None))
     assert [next(values), next(values)] == VALUES[1:3]
+
+
+def test_key_shared_keeps_the_keys_of_batches_from_before_and_after_its_start_apart(clients):
+    topic, wire, client = clients.topic(retention_ms="-1"), clients.wire(), clients.pulsar()
+    records = [(b"key%d" % number, value) for number, value in enumerate(VALUES)]
+    assert wire.produce(topic, keyed(*records, codec=GZIP))[0] == 0
+    options = {"consumer_type": pulsar.ConsumerType.KeyShared, "initial_position": pulsar.InitialPosition.Earliest}
+    consumer = client.subscribe(f"{topic}-partition-0", "keyed", **options)
+    assert wire.produce(topic, keyed(*records, codec=GZIP))[0] == 0
+    messages = [consumer.receive(SECONDS * 1000) for _ in range(20)]
+    assert [(message.partition_key().encode(), message.data()) for message in messages] == 2 * records
+    # The second batch is split by key.
+    assert len({message.message_id().entry_id() for message in messages}) == 1 + 10
+    assert wire.read_all(topic) == list(enumerate(2 * VALUES))
+
+
+def test_a_pulsar_consumer_acknowledges_part_of_a_batch(own):
+    clients = own(acknowledgmentAtBatchIndexLevelEnabled="true")
+    topic, client = clients.topic(), clients.pulsar()
+    options = {"consumer_type": pulsar.ConsumerType.Shared, "batch_index_ack_enabled": True}
+    consumer = client.subscribe(f"{topic}-partition-0", "partly", **options)
+    assert clients.wire().produce(topic, batch(*VALUES, codec=GZIP))[0] == 0
+    for message in [consumer.receive(SECONDS * 1000) for _ in VALUES][::2]:
+        consumer.acknowledge(message)
+    consumer.close()
+    consumer = client.subscribe(f"{topic}-partition-0", "partly", **options)
+    assert [consumer.receive(SECONDS * 1000).data() for _ in range(5)] == VALUES[1::2]
