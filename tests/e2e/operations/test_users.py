@@ -19,6 +19,7 @@ from hulse import ANSWER_SECONDS, BINARY, until
 from kafka_support import produce, result
 from logins import Login
 from nodes import AFTER_A_FAULT
+from protocol_load import wait_for_traffic
 from proxies import Proxy
 from reference import ADMIN, APP, OWNER, output, running_reference, secured_standalone
 from test_authentication import CLASSES, SECRET, token
@@ -116,12 +117,13 @@ class Application(contextlib.ExitStack):
 
 
 @contextlib.contextmanager
-def nodes_with_one_key(folder):
+def nodes_with_one_key(folder, signing_keys=None):
     """The reference deployment, with `securityDirectory` in place of its keys and of the nodes' token."""
     with running_reference(folder, start=False) as reference:
         keys, secrets = reference.keys, folder / "secrets"
         secrets.mkdir()
-        (secrets / "secret.key").write_bytes(SECRET)
+        for name, key in (signing_keys or {"secret.key": SECRET}).items():
+            (secrets / name).write_bytes(key)
         for name, file in {"cert.pem": keys.certificate, "key.pem": keys.key, "ca.pem": keys.trusted}.items():
             shutil.copy(file, secrets / name)
         for node in reference.all:
@@ -179,6 +181,30 @@ def test_a_password_is_rotated_and_revoked_on_three_nodes_and_a_proxy(tmp_path):
             Login("basic:ann:chosen by a person", reference.keys.trusted).amqp(address).close()
             with pytest.raises(pika.exceptions.ProbableAuthenticationError):
                 Login(f"basic:public-joe:{old}", reference.keys.trusted).amqp(address)
+
+
+@pytest.mark.long
+def test_rotating_the_key_of_three_nodes_fails_no_send(tmp_path):
+    # The clients have tokens of the next key from the start, and the nodes sign theirs with the old one.
+    with nodes_with_one_key(tmp_path, {"secret.key": SECRET[::-1], "next.key": SECRET}) as (reference, secrets):
+        old = "Bearer " + output([BINARY, "tokens", "create", "-sk", str(secrets / "secret.key"), "-s", APP]).strip()
+        reference.admin("brokers", "update-dynamic-config", "--config", "superUserRoles", "--value", f"{ADMIN},ops")
+        with reference.load() as streams:
+            errors = [stream.errors.copy() for stream in streams]
+            shutil.copy(secrets / "secret.key", secrets / "previous.key")
+            (secrets / "next.key").rename(secrets / "secret.key")
+            until(lambda: all("reloaded changed token key files" in node.log_text() for node in reference.all))
+            wait_for_traffic(streams)
+            assert all(admits(node, old) for node in reference.all)
+            (secrets / "previous.key").unlink()
+            promised = time.monotonic() + 5
+            until(lambda: time.monotonic() > promised)
+            assert not any(admits(node, old) for node in reference.all)
+            wait_for_traffic(streams)
+            assert [stream.errors for stream in streams] == errors
+        # A node asks the owners of the other partitions with its own token.
+        reference.admin("topics", "create-partitioned-topic", "parts", "--partitions", "12")
+        reference.admin("topics", "create-subscription", "parts", "--subscription", "s")
 
 
 @pytest.mark.long
