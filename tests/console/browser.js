@@ -372,6 +372,28 @@ const guarded = {
   },
 };
 
+const monitor = {
+  async "a read-only role sees the state of the cluster, and is offered no change"() {
+    await open("");
+    await main.getByLabel("Token").fill(values[0]);
+    await page.keyboard.press("Enter");
+    await see("Write p99");
+    for (const [name, params, shown] of [
+      ["topics", { namespace: "public/default" }, "visible"],
+      ["topic", { topic: topic("visible") }, "No subscriptions"],
+      ["tenants", {}, "public/default"],
+      ["namespace", { namespace: "public/default" }, "Placement"],
+      ["replication", {}, "Nothing is replicated"],
+      ["brokers", {}, "0x"],
+      ["bookies", {}, /^running$/],
+    ]) {
+      await open(name, params);
+      await see(shown);
+      assert.deepEqual(await main.getByRole("button", { name: /Create|Delete|Unload|Split|Produce/ }).allTextContents(), [], name);
+    }
+  },
+};
+
 const anonymous = {
   async "after a session has ended, only the pages of the anonymous role are offered"() {
     const tenants = page.locator("header").getByRole("link", { name: "Tenants" });
@@ -466,4 +488,4 @@ const readOnly = {
   },
 };
 
-await run({ everyday, operating, guarded, anonymous, readOnly, traced });
+await run({ everyday, operating, guarded, monitor, anonymous, readOnly, traced });

@@ -130,6 +130,13 @@ def test_the_files_are_compressed_and_revalidated(server):
 
 
 @pytest.mark.long
+def test_a_read_only_role_can_open_the_pages_that_it_is_offered(browse, guarded):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin", readOnlyRoles="ops")
+    assert server.call("PUT", f"{TOPICS}/visible")[0] == 204
+    browse("monitor", server, token("ops"))
+
+
+@pytest.mark.long
 def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin")
     assert server.call("PUT", f"{TOPICS}/visible")[0] == 204

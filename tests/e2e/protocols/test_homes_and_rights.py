@@ -8,6 +8,7 @@ import time
 
 import amqp_support as amqp
 import pika
+import protocol_load
 import pulsar
 import pytest
 import rocketmq_support as rocketmq
@@ -19,7 +20,9 @@ from hulse import free_port, until
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import batch
 from kafka_support import SECONDS, consume, error_code, kafka, produce, result
+from logins import Login
 from mqtt_support import PUBACK, Will, Wire, listener, publish_packet
+from reference import APP, OWNER, running_reference
 from test_admin_cli import admin
 from test_authentication import client, token
 from test_kafka import guarded, plain
@@ -294,7 +297,15 @@ def test_a_read_only_role_sees_the_state_but_no_message_and_changes_nothing(guar
     for path in f"{queue}/examinemessage", "clusters/standalone", "brokers/configuration/runtime", "logs":
         assert status(server, "ops", "GET", f"/admin/v2/{path}") == 401, path
 
+    assert status(server, "ops", "GET", f"/admin/v2/{queue}/partitions") == 200
+    assert status(server, "ops", "GET", f"/admin/v2/{queue}-new/partitions?checkAllowAutoCreation=true") == 401
+    ask(server, "PUT", "/admin/v2/namespaces/public/default/property/password/sesame")
+    shown = ["sesame" in must(server, "namespaces policies public/default", role) for role in ("admin", "ops")]
+    assert shown == [True, False]
+
     ops = server.admin(**plain("ops"))
+    asking = server.producer(**plain("ops"), allow_auto_create_topics=True)
+    assert asking.list_topics("new", SECONDS).topics["new"].error.code() == TOPIC
     assert committed(ops, "g") == {("t", 0): 5}
     assert error_code(ops.create_topics([NewTopic("new", 1)])) == TOPIC
     assert error_code(ops.delete_consumer_groups(["g"])) == GROUP
@@ -312,3 +323,40 @@ def test_a_read_only_role_sees_the_state_but_no_message_and_changes_nothing(guar
         if changes and any(server.get(f"/admin/v2/allowed?{changes}")):
             allowed.append(route.rsplit("/", 1)[1])
     assert allowed == ["backlogSize", "version"]
+
+
+@pytest.mark.long
+def test_short_names_and_rights_hold_on_three_nodes_through_a_restart(tmp_path, monkeypatch, closing):
+    # The usual user name is a tenant's, and would select a namespace.
+    options = Login.kafka_options
+    monkeypatch.setattr(Login, "kafka_options", lambda *given, **more: options(*given, sasl_username="any", **more))
+    with running_reference(tmp_path) as reference:
+        for line in (
+            f"tenants create red -r {OWNER}",
+            "namespaces create red/n",
+            *(f"roles set-home {role} -n red/n" for role in (APP, OWNER, "web")),
+            f"rights grant red/n -r {APP} -t load- --prefix",
+            f"rights grant red/n -r {APP} -e events -o read",
+            "rights grant red/n -r web -e events",
+        ):
+            reference.admin(*line.split())
+        with reference.load() as streams:
+            reference.restart(reference.all[0])
+            protocol_load.wait_for_traffic(streams)
+        for namespace, expected in ("red/n", {stream.topic for stream in streams}), ("public/default", set()):
+            topics = reference.request("GET", f"/admin/v2/persistent/{namespace}")
+            assert set(re.findall("load-[a-z]+", " ".join(topics))) == expected
+
+        # At least two of the publishers are not on the queue's owner.
+        app = amqp.confirming(closing(reference.login().amqp(reference.addresses[0], heartbeat=0)))
+        app.exchange_declare("events", "fanout")
+        app.queue_declare("load-events", durable=True)
+        app.queue_bind("load-events", "events")
+        web = [amqp.confirming(closing(reference.login("web").amqp(one, heartbeat=0))) for one in reference.addresses]
+        for channel in web:
+            amqp.publish(channel, "", b"m", exchange="events")
+            assert until(lambda: amqp.drain(app, "load-events")) == [b"m"]
+        reference.admin(*"rights revoke red/n -r web -e events".split())
+        for channel in web:
+            with amqp.closed_with(403):
+                until(lambda channel=channel: amqp.publish(channel, "", b"m", exchange="events"))

@@ -8,7 +8,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{HOLDING_CURSOR, NamespaceName, Resource, TopicName, TopicsMode};
+use broker::api::{AuthorizationError, HOLDING_CURSOR, NamespaceName, Resource, TopicName, TopicsMode};
 use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -87,8 +87,18 @@ pub(crate) async fn list_in_cluster(State(admin): State<Admin>, Path((tenant, cl
 /// The first two parameters of a path: the tenant, and the namespace or cluster.
 type Names = Path<(String, String)>;
 
-async fn read(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
+async fn read(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Path((tenant, namespace)): Names,
+) -> Answer {
     let mut all = policies::with_defaults(&policies::of(&admin, &tenant, &namespace).await?)?;
+    // Properties may be secrets, so their own routes are closed to read-only roles too.
+    match admin.broker.authorize(&caller, Permission::TenantAdmin, Resource::Tenant(&tenant)).await {
+        Ok(()) => {}
+        Err(AuthorizationError::Denied(_)) => all["properties"] = json!({}),
+        Err(AuthorizationError::Undecided(error)) => return Err(error.into()),
+    }
     all["migrated"] = admin.broker.local_policies(&path::namespace(&tenant, &namespace)?).await?.migrated.into();
     reply::json(all)
 }

@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{Access, NamespaceOperation as Of, Permission, PolicyName, TopicOperation as Do};
+use authorization::{Access, Caller, NamespaceOperation as Of, Permission, PolicyName, TopicOperation as Do};
 use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use broker::api::{Domain, PartitionedTopicMetadata, PropertyChanges, SHADOW_SOURCE, TopicName, TopicsMode};
+use broker::api::{Domain, PartitionedTopicMetadata, PropertyChanges, Resource, SHADOW_SOURCE, TopicName, TopicsMode};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::path::{self, ServedTopic, Topic};
-use crate::permission_checks::{Routes, get, post, put};
+use crate::permission_checks::{Routes, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, OverrideError, Refusal};
 use crate::request::{DeletionReason, QueryParams, flag};
 use crate::scalable::classic::IsScalable;
@@ -39,7 +39,7 @@ pub(crate) fn routes() -> Routes {
         )
         .route(
             "/{tenant}/{namespace}/{topic}/partitions",
-            get(Permission::Topic(Do::Lookup), partitions)
+            get(Permission::Topic(Do::GetMetadata), partitions)
                 .put(creation, create_partitions)
                 .post(more_partitions, update_partitions)
                 .delete(deletion, remove_partitions),
@@ -250,7 +250,16 @@ struct PartitionsQuery {
     check_allow_auto_creation: Option<bool>,
 }
 
-async fn partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<PartitionsQuery>) -> Answer {
+async fn partitions(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Topic(topic): Topic,
+    Query(query): Query<PartitionsQuery>,
+) -> Answer {
+    // A read-only role must not create the topic.
+    if query.check_allow_auto_creation == Some(true) {
+        require(&admin, &caller, Permission::Topic(Do::Lookup), Resource::Topic(&topic)).await?;
+    }
     // Clients that look up over HTTP send this parameter.
     if query.check_allow_auto_creation.is_some() && admin.broker.scalable().is_migrated(&topic).await {
         return reply::json(PartitionedTopicMetadata::default());

@@ -31,5 +31,8 @@ export const allowedPages = () => allowed({
   logs: "GET logs",
 });
 
+/** Whether the user may change what the pages about the whole cluster show. A read-only role may only look. */
+export const mayOperate = async () => (await allowed({ change: "POST brokers/shutdown" })).change;
+
 /** The request that the message browser needs. @param {import("./api.js").Topic} topic */
 export const browsing = (topic) => `GET ${topic.path}/ledger/0/entries/0`;

@@ -57,7 +57,7 @@ export const openIdStep = async (step, headers) =>
   (await request("GET", `/console/openid/${step}`, undefined, { "X-Hulse-CSRF": "none", "X-Hulse-Origin": location.origin, ...headers })).json();
 
 /** What the server offers. The frame asks once, before the first page. */
-export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "", broker: "", protocols: /** @type {string[]} */ ([]), persistence: /** @type {Json} */ ({}) };
+export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "", broker: "", cluster: "", protocols: /** @type {string[]} */ ([]), persistence: /** @type {Json} */ ({}) };
 
 export class ApiError extends Error {
   /**

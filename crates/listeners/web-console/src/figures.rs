@@ -44,6 +44,7 @@ async fn settings(State(admin): State<Admin>) -> Answer {
         "readOnly": settings.is_read_only,
         "protocols": settings.protocols,
         "broker": admin.broker.config().broker_id,
+        "cluster": admin.broker.config().cluster,
         "persistence": admin.broker.bookie_cluster().default_persistence(),
         "sql": settings.sql.is_some(),
         "hidesPayloads": settings.are_payloads_hidden,

@@ -1,6 +1,7 @@
 // The brokers with their load and bundles, and the bookies.
 
-import { get, getIfAvailable, namespacePath, request, segment } from "../api.js";
+import { mayOperate } from "../allowed.js";
+import { get, getIfAvailable, namespacePath, request, segment, server } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, dateTime, duration, plural, rate } from "../format.js";
 import { badge, card, changeButton, changeColumn, empty, h, heading, href, link, muted, notice, number, row, table, text, tiles } from "../ui.js";
@@ -10,7 +11,8 @@ import { BOOKIE_STATES, stateButton } from "./bookie.js";
 
 /** @param {import("../ui.js").View} view */
 export async function brokers(view) {
-  const { clusterName } = await get("brokers/configuration/runtime");
+  const clusterName = server.cluster;
+  const mayChange = await mayOperate();
   /** The id of the broker that serves the console. The others respond with a redirect. @type {string | undefined} */
   let own;
   const ownedBy = (/** @type {string} */ id) => getIfAvailable(`brokers/${segment(clusterName)}/${segment(id)}/ownedNamespaces`);
@@ -59,9 +61,9 @@ export async function brokers(view) {
         text("Namespace", ({ namespace }) => link(namespace, "topics", { namespace })),
         text("Hash range", ({ range }) => h("code", {}, range)),
         ...(report?.lastStats ? [traffic("Topics", "topics", count), traffic("In/s", "msgRateIn", rate), traffic("Out/s", "msgRateOut", rate)] : []),
-        ...changeColumn((bundle) => row(changeButton("Split", () => change(bundle, "Split")), changeButton("Unload", () => change(bundle, "Unload")))),
+        ...(mayChange ? changeColumn((bundle) => row(changeButton("Split", () => change(bundle, "Split")), changeButton("Unload", () => change(bundle, "Unload")))) : []),
       ], Object.keys(owned ?? {}).sort().map(parseBundle), empty("No bundles", "A broker takes a bundle when one of its topics is first used.")),
-      own && ids.length > 1 && changeButton("Drain", () => drain(`brokers/${segment(clusterName)}`, own ?? ""))),
+      mayChange && own && ids.length > 1 && changeButton("Drain", () => drain(`brokers/${segment(clusterName)}`, own ?? ""))),
     ];
   })];
 }
@@ -109,6 +111,7 @@ function drain(cluster, id) {
 
 /** @param {import("../ui.js").View} view */
 export async function bookies(view) {
+  const mayChange = await mayOperate();
   return [heading("Bookies"), await view.live(async () => {
     const [states, groups, figures] = await Promise.all([get("bookie-states"), get("bookies/racks-info"), get("bookie-figures")]);
     const placed = new Map(Object.entries(groups).flatMap(([group, members]) => Object.entries(members).map(([id, info]) => [id, { ...info, group }])));
@@ -126,7 +129,7 @@ export async function bookies(view) {
         "Auto-recovery copies their entries to other bookies. If the number does not fall, check that it runs and that a spare bookie is writable."),
       tiles({ Writable: having("running", "writable"), "Read-only": having("readOnly"), Down: having("down"), "Under-replicated ledgers": count(lacking) }),
       card("Bookies", [table([
-        text("Bookie", (id) => (isInCluster(id) ? link(id, "bookie", { id }) : id)),
+        text("Bookie", (id) => (mayChange && isInCluster(id) ? link(id, "bookie", { id }) : id)),
         text("State", (id) => (Object.hasOwn(states, id) ? badge(...BOOKIE_STATES[states[id]]) : badge("never joined", "warn"))),
         text("Rack", (id) => placed.get(id)?.rack ?? "–"),
         text("Group", (id) => placed.get(id)?.group ?? "–"),
@@ -134,7 +137,7 @@ export async function bookies(view) {
           row(h("meter", { value: percent, max: 100, low: 75, high: 90, optimum: 0, "aria-hidden": "true" }), `${count(percent)} %`)),
         figure("Full in", "diskSecondsLeft", duration),
         figure("Journal fsync p99", "journalSyncP99Ms", (ms) => (ms > 0 ? `${ms.toFixed(ms < 10 ? 2 : 0)} ms` : "idle")),
-        ...(Object.keys(states).some(isInCluster) ? changeColumn((id) => isInCluster(id) &&
+        ...(mayChange && Object.keys(states).some(isInCluster) ? changeColumn((id) => isInCluster(id) &&
           row(stateButton(id, states[id]), changeButton("Decommission…", () => (location.hash = href("bookie", { id }))))) : []),
       ], [...new Set([...Object.keys(states), ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")),
       unanswered.map(([id, { error }]) => muted(`${id} gave no figures: ${error}`))]),

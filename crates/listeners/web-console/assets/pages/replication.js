@@ -28,7 +28,7 @@ export async function replication(view) {
       page.count > TOPICS && muted(`The ${TOPICS} of ${count(page.count)} topics with the largest backlog are shown.`),
     ]);
   });
-  const clusters = await Promise.all((await get("clusters")).map(async (/** @type {string} */ name) => ({ ...(await get(`clusters/${segment(name)}`)), name })));
+  const clusters = await Promise.all((await get("clusters")).map(async (/** @type {string} */ name) => ({ ...(await getIfAvailable(`clusters/${segment(name)}`)), name })));
   return [heading("Replication"), replicators, card("Clusters", table([
     text("Cluster", (one) => one.name),
     text("Broker URL", (one) => one.brokerServiceUrlTls || one.brokerServiceUrl),

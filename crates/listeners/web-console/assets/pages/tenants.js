@@ -1,6 +1,6 @@
 // Tenants with their namespaces, and one namespace with its policies.
 
-import { allowed } from "../allowed.js";
+import { allowed, mayOperate } from "../allowed.js";
 import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { LIMITS, bytes, count, duration, plural } from "../format.js";
@@ -14,11 +14,12 @@ const split = (list) => list.split(",").map((one) => one.trim()).filter(Boolean)
 
 /** @param {import("../ui.js").View} view */
 export async function tenants(view) {
+  const mayChange = await mayOperate();
   const list = await view.live(async () => {
     /** @type {string[]} */
     const names = (await get("tenants")).filter((/** @type {string} */ name) => name.includes(view.param("filter"))).sort();
     if (names.length === 0) return empty("No tenants", "A tenant groups the namespaces of one team or application.");
-    const cards = await Promise.all(names.slice(0, PAGE).map(tenantCard));
+    const cards = await Promise.all(names.slice(0, PAGE).map((name) => tenantCard(name, mayChange)));
     return [columns(cards), names.length > PAGE && muted(`${PAGE} of ${plural(names.length, "tenant")} are shown. Filter to find the others.`)];
   }, Infinity);
   const clusters = await get("clusters");
@@ -31,14 +32,14 @@ export async function tenants(view) {
     return `${values.name} is created.`;
   });
   return [
-    heading("Tenants", [], changeButton("Create tenant", create, "primary")),
+    heading("Tenants", [], mayChange && changeButton("Create tenant", create, "primary")),
     linkForm(view, "Show", {}, input("Name contains", "filter", { type: "search", value: view.param("filter") })),
     list,
   ];
 }
 
-/** @param {string} tenant */
-async function tenantCard(tenant) {
+/** @param {string} tenant @param {boolean} mayChange */
+async function tenantCard(tenant, mayChange) {
   const [info, namespaces, usage] = await Promise.all([
     get(`tenants/${segment(tenant)}`), get(`namespaces/${segment(tenant)}`), getIfAvailable(`tenants/${segment(tenant)}/usage`),
   ]);
@@ -58,7 +59,7 @@ async function tenantCard(tenant) {
       text("Namespace", (name) => link(name, "namespace", { namespace: name })),
       number("Contents", (name) => link("Topics", "topics", { namespace: name })),
     ], namespaces, muted("No namespaces yet.")),
-  ], namespaces.length === 0 && changeButton("Delete", remove, "danger"), changeButton("Create namespace", create));
+  ], mayChange && namespaces.length === 0 && changeButton("Delete", remove, "danger"), mayChange && changeButton("Create namespace", create));
 }
 
 /** @param {{used: number, isReached: boolean, waitedSeconds: number} | undefined} buffer */
@@ -84,7 +85,7 @@ export async function namespace(view) {
   const name = view.param("namespace");
   const path = `namespaces/${namespacePath(name)}`;
   const [stored, list, may] = await Promise.all([
-    get(path), view.param("tab") === "compare" ? comparison(view, name) : policies(view, name), allowed({ listTenants: "GET tenants" }),
+    get(path), view.param("tab") === "compare" ? comparison(view, name) : policies(view, name), allowed({ listTenants: "GET tenants", remove: `DELETE ${path}` }),
   ]);
   const remove = () => askDestructive("Delete namespace", name, "Its policies and permissions will be deleted. It must have no topics.", [], async () => {
     await request("DELETE", path);
@@ -93,7 +94,7 @@ export async function namespace(view) {
   });
   const go = (/** @type {string} */ title, /** @type {string} */ page) => h("a", { class: "button", href: href(page, { namespace: name }) }, title);
   return [
-    heading(name, may.listTenants ? [link("Tenants", "tenants")] : [], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), changeButton("Delete", remove, "danger")),
+    heading(name, may.listTenants ? [link("Tenants", "tenants")] : [], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), may.remove && changeButton("Delete", remove, "danger")),
     card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
     tabs(view, { "": "Policies", compare: "Compare" }),
     list,
