@@ -24,7 +24,7 @@ from logins import Login
 from mqtt_support import PUBACK, Will, Wire, listener, publish_packet
 from reference import APP, OWNER, running_reference
 from test_admin_cli import admin
-from test_authentication import client, token
+from test_authentication import CLASSES, client, token
 from test_kafka import guarded, plain
 from test_kafka_acls import GROUP, TOPIC, acl, add, matching
 from test_kafka_groups import committed
@@ -139,6 +139,27 @@ def test_pulsars_short_names_and_patterns_resolve_at_home(guarded, closing):
     assert watcher.read()[1][3] == b"persistent://public/default/orders"
     must(server, "topics create red/n/ordinals")
     assert watcher.read()[1][2] == b"persistent://public/default/ordinals"
+
+
+def test_the_home_of_a_client_holds_behind_a_proxy_and_moves_no_path_of_http(guarded, proxied, closing):
+    server = with_teams(guarded(proxyRoles="proxy"))
+    for namespace in "red/n", "blue/n":
+        must(server, f"rights grant {namespace} --role proxy")
+    must(server, "roles set-home proxy -n blue/n")
+    keys = {key: server.settings[key] for key in ("authenticationEnabled", "tokenSecretKey")}
+    keys |= {"brokerClientAuthenticationPlugin": "token", "authenticationProviders": f"{CLASSES}Token"}
+    proxy = proxied(server, brokerClientAuthenticationParameters=f"token:{token('proxy')}", **keys)
+    closing(client(proxy, pulsar.AuthenticationToken(token("red")))).create_producer("orders").send(b"m")
+    assert stored(server, "red/n/orders") == 1
+
+    grant(server, "red -t ord --prefix")
+    must(server, "topics create public/default/orders")
+    body = {"messages": [{"payload": "m"}]}
+    assert status(server, "red", "POST", "/topics/persistent/public/default/orders", body) == 200
+    assert [stored(server, f"{namespace}/orders") for namespace in ("red/n", "public/default")] == [1, 1]
+    subjects, schema = "/schema-registry/public/default/subjects", {"schema": '"string"'}
+    codes = [status(server, "red", "POST", f"{subjects}/{name}-value/versions", schema) for name in ("ordinals", "x")]
+    assert codes == [200, 403]
 
 
 def test_the_names_of_mqtt_amqp_and_rocketmq_resolve_at_home(guarded, closing):
@@ -326,11 +347,11 @@ def test_a_read_only_role_sees_the_state_but_no_message_and_changes_nothing(guar
 
 
 @pytest.mark.long
-def test_short_names_and_rights_hold_on_three_nodes_through_a_restart(tmp_path, monkeypatch, closing):
+def test_short_names_and_rights_hold_on_three_nodes_through_a_restart(tmp_path, monkeypatch):
     # The usual user name is a tenant's, and would select a namespace.
     options = Login.kafka_options
     monkeypatch.setattr(Login, "kafka_options", lambda *given, **more: options(*given, sasl_username="any", **more))
-    with running_reference(tmp_path) as reference:
+    with running_reference(tmp_path) as reference, contextlib.ExitStack() as stack:
         for line in (
             f"tenants create red -r {OWNER}",
             "namespaces create red/n",
@@ -347,12 +368,15 @@ def test_short_names_and_rights_hold_on_three_nodes_through_a_restart(tmp_path, 
             topics = reference.request("GET", f"/admin/v2/persistent/{namespace}")
             assert set(re.findall("load-[a-z]+", " ".join(topics))) == expected
 
+        def channel_of(role, address):
+            return amqp.confirming(stack.enter_context(reference.login(role).amqp(address, heartbeat=0)))
+
         # At least two of the publishers are not on the queue's owner.
-        app = amqp.confirming(closing(reference.login().amqp(reference.addresses[0], heartbeat=0)))
+        app = channel_of(APP, reference.addresses[0])
         app.exchange_declare("events", "fanout")
         app.queue_declare("load-events", durable=True)
         app.queue_bind("load-events", "events")
-        web = [amqp.confirming(closing(reference.login("web").amqp(one, heartbeat=0))) for one in reference.addresses]
+        web = [channel_of("web", address) for address in reference.addresses]
         for channel in web:
             amqp.publish(channel, "", b"m", exchange="events")
             assert until(lambda: amqp.drain(app, "load-events")) == [b"m"]
