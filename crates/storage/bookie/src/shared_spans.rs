@@ -5,10 +5,11 @@
 //! cache, where the others find their entries. They drift too far apart for a cache within the memory limit.
 
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::format::SegmentId;
 
@@ -33,19 +34,12 @@ struct Wanted {
     demand: f64,
     /// Whether the segment before this one had enough demand. Its first readers arrive here ahead of the others.
     follows_shared: bool,
-    /// The numbers of the spans that have been read.
-    spans: FxHashSet<u64>,
+    /// The spans that readers have reached, by number.
+    spans: FxHashMap<u64, SpanRead>,
 }
 
-/// How a reader gets its entries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Sharing {
-    Alone,
-    /// It reads the whole span into the page cache first.
-    First,
-    /// Another reader has done so.
-    Cached,
-}
+/// The one read of a span. Whoever arrives during it must wait, or would fetch its own pages from the disk.
+pub(crate) type SpanRead = Arc<OnceLock<()>>;
 
 impl SharedSpans {
     /// Counts the demand of a ledger's reader, once. `previous` is the log segment before `segment`.
@@ -66,7 +60,7 @@ impl SharedSpans {
                 ledgers: FxHashSet::default(),
                 demand: 0.0,
                 follows_shared,
-                spans: FxHashSet::default(),
+                spans: FxHashMap::default(),
             });
             self.0.len() - 1
         });
@@ -77,18 +71,12 @@ impl SharedSpans {
         }
     }
 
-    /// Decides about a read that begins at `offset`.
-    pub(crate) fn on_read(&mut self, now: Duration, segment: SegmentId, offset: u64) -> Sharing {
+    /// Returns the read of the span around `offset`, if that is shared.
+    pub(crate) fn on_read(&mut self, now: Duration, segment: SegmentId, offset: u64) -> Option<SpanRead> {
         self.expire(now);
-        let wanted = self.0.iter_mut().rfind(|one| one.segment == segment);
-        match wanted
-            .filter(|one| one.demand >= 1.0 || one.follows_shared)
-            .map(|one| one.spans.insert(offset / SPAN_BYTES))
-        {
-            None => Sharing::Alone,
-            Some(true) => Sharing::First,
-            Some(false) => Sharing::Cached,
-        }
+        let wanted = self.0.iter_mut().rfind(|one| one.segment == segment)?;
+        let is_shared = wanted.demand >= 1.0 || wanted.follows_shared;
+        is_shared.then(|| wanted.spans.entry(offset / SPAN_BYTES).or_default().clone())
     }
 
     fn expire(&mut self, now: Duration) {
@@ -100,26 +88,27 @@ impl SharedSpans {
 
 #[cfg(test)]
 mod tests {
-    use super::Sharing::*;
     use super::*;
 
     #[test]
     fn a_span_is_read_whole_and_once_while_its_readers_want_enough() {
         let mut spans = SharedSpans::default();
+        let [alone, first, cached] = [None, Some(true), Some(false)];
         for (second, segment, ledger, demand, span, expected, why) in [
-            (0, 1, 1, 4.0, 0, Alone, "one reader"),
-            (0, 1, 1, 4.0, 0, Alone, "the same again"),
-            (0, 1, 2, 0.3, 0, Alone, "too little"),
-            (0, 1, 3, 0.3, 0, First, "enough"),
-            (0, 1, 1, 0.3, 0, Cached, "the same span"),
-            (0, 1, 1, 0.3, 1, First, "the next span"),
-            (0, 2, 1, 0.3, 0, First, "ahead of the others"),
-            (0, 3, 1, 0.3, 0, Alone, "nobody has followed"),
-            (30, 1, 1, 0.3, 0, Alone, "the others have gone"),
+            (0, 1, 1, 4.0, 0, alone, "one reader"),
+            (0, 1, 1, 4.0, 0, alone, "the same again"),
+            (0, 1, 2, 0.3, 0, alone, "too little"),
+            (0, 1, 3, 0.3, 0, first, "enough"),
+            (0, 1, 1, 0.3, 0, cached, "the same span"),
+            (0, 1, 1, 0.3, 1, first, "the next span"),
+            (0, 2, 1, 0.3, 0, first, "ahead of the others"),
+            (0, 3, 1, 0.3, 0, alone, "nobody has followed"),
+            (30, 1, 1, 0.3, 0, alone, "the others have gone"),
         ] {
             let now = Duration::from_secs(second);
             spans.want(now, SegmentId(segment), Some(SegmentId(segment - 1)), LedgerId(ledger), demand);
-            assert_eq!(spans.on_read(now, SegmentId(segment), span * SPAN_BYTES + 5), expected, "{why}");
+            let read = spans.on_read(now, SegmentId(segment), span * SPAN_BYTES + 5);
+            assert_eq!(read.map(|read| read.set(()).is_ok()), expected, "{why}");
         }
         (0..1000).for_each(|id| spans.want(LIFETIME, SegmentId(id), None, LedgerId(1), 0.1));
         assert_eq!(spans.0.len(), MAX_SEGMENTS + 1);

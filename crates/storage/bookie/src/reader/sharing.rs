@@ -8,7 +8,7 @@ use super::{BookieReader, EntrySource};
 use crate::block::Block;
 use crate::index::Location;
 use crate::segment_file::SegmentHandle;
-use crate::shared_spans::{READ_COST_BYTES, SPAN_BYTES, Sharing};
+use crate::shared_spans::{READ_COST_BYTES, SPAN_BYTES};
 use crate::state::Tier;
 
 /// Bounds the search for the previous log segment, because both tiers take their ids from one sequence.
@@ -56,19 +56,20 @@ impl BookieReader {
         );
     }
 
-    /// Returns whether the span around `offset` is shared. It is then in the page cache, or on its way there.
+    /// Returns whether the span around `offset` is shared. It has then been read into the page cache.
     pub(super) fn share_span(&self, segment: &SegmentHandle, offset: u64) -> bool {
         if segment.tier == Tier::Sorted {
             return false;
         }
-        let sharing = self.shared.spans.lock().on_read(clock::since_start(), segment.id(), offset);
-        if sharing == Sharing::First {
+        let read = self.shared.spans.lock().on_read(clock::since_start(), segment.id(), offset);
+        let Some(read) = read else { return false };
+        read.get_or_init(|| {
             let from = offset / SPAN_BYTES * SPAN_BYTES;
             let len = self.shared.state.read().segment(segment).end.saturating_sub(from).min(SPAN_BYTES);
             let mut block = Block::to_fill(len as usize, &self.shared.blocks);
             // An error may concern only other ledgers. The read of an entry reports its own.
             let _ = self.file(segment, OpenMode::Read).and_then(|file| file.read_at(block.as_mut(), from));
-        }
-        sharing != Sharing::Alone
+        });
+        true
     }
 }
