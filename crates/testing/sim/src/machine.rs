@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookie::{
-    BookieConfig, BookieReader, BookieStateMachine, CompactionConfig, CompactionNow, CompactionRate, Compactor,
-    LogCopy, PeriodicCompaction, Priority, Request,
+    BookieConfig, BookieReader, BookieStateMachine, CompactionConfig, CompactionNow, CompactionRate, CompactionStatus,
+    Compactor, LogCopy, PeriodicCompaction, Priority, Request,
 };
 use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryId, Fenced, LedgerId, MasterKey,
@@ -136,6 +136,7 @@ fn bookie_config(sort_at_once: bool) -> BookieConfig {
         rate: CompactionRate::Unlimited,
         sort_immediately: sort_at_once,
         sort_after: Some(Duration::from_millis(500)),
+        min_part_entries: 2,
         memory_bytes: 32 << 10,
         stretch_bytes: 1,
         ..CompactionConfig::default()
@@ -178,9 +179,9 @@ impl InlineBookie {
         self.reader.copy()
     }
 
-    /// Returns the number of compaction merges since the start.
-    pub(crate) fn merges(&self) -> u64 {
-        self.reader.compaction_status().merges
+    /// Returns what compaction has done since the start.
+    pub(crate) fn compaction_status(&self) -> CompactionStatus {
+        self.reader.compaction_status()
     }
 
     pub(crate) fn has_waiting(&self) -> bool {

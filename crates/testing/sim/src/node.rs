@@ -132,8 +132,12 @@ impl NodeHistory {
         if disk.ops().iter().any(reused) {
             node.count("segment reused");
         }
-        if node.machine.bookie.merges() > 0 {
+        let compaction = node.machine.bookie.compaction_status();
+        if compaction.merges > 0 {
             node.count("merged");
+        }
+        if compaction.partial_sources > 0 {
+            node.count("partly sorted");
         }
         // Crash now, because dropping the metadata store would close it cleanly.
         disk.crash_now();

@@ -11,7 +11,7 @@ use sim::{
 };
 
 /// The events that must all happen in the histories for the test to be meaningful.
-const INTERESTING: [&str; 16] = [
+const INTERESTING: [&str; 17] = [
     "acked",
     "add refused",
     "add unknown",
@@ -20,6 +20,7 @@ const INTERESTING: [&str; 16] = [
     "cursor created",
     "cursor deleted",
     "merged",
+    "partly sorted",
     "read",
     "reopened",
     "rolled over",

@@ -23,6 +23,9 @@ pub struct CompactionConfig {
     /// A log segment whose ledgers are interleaved is sorted when it has not grown for this long. With `None`, or while
     /// minor and major compaction are both disabled or suspended, no live segment is rewritten.
     pub sort_after: Option<Duration>,
+    /// Some ledgers move out of a segment without the others only if they have this many entries there. Fewer cost their
+    /// readers less than a merge costs.
+    pub min_part_entries: u64,
     /// Whether compaction continues while the disk is full, using the space that is [kept
     /// free](crate::BookieConfig::reserve_bytes) for it (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any
     /// case.
@@ -96,6 +99,7 @@ impl Default for CompactionConfig {
             rate: CompactionRate::Adaptive,
             sort_immediately: false,
             sort_after: Some(Duration::from_secs(30)),
+            min_part_entries: 32,
             when_full: true,
             batch_bytes: 1 << 30,
             memory_bytes: 128 << 20,

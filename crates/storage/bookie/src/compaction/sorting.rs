@@ -29,8 +29,6 @@ const SAMPLES: u64 = 32;
 /// A whole segment is rewritten if this fraction of its live bytes is scattered. A smaller part leaves too few dead bytes
 /// behind for a major compaction to rewrite the rest.
 const MIN_SCATTERED_SHARE: f64 = 0.125;
-/// Fewer scattered entries cost their readers less than a merge costs.
-const MIN_PART_ENTRIES: u64 = 32;
 /// A merge keeps a descriptor for each source, and small parts of any number of segments would fit into one.
 const MAX_SOURCES: usize = 64;
 /// The number of segments that one step judges.
@@ -209,7 +207,7 @@ fn judge(reader: &BookieReader, id: SegmentId) -> io::Result<Scattered> {
             entries += table.len() as u64;
         }
     }
-    if entries < MIN_PART_ENTRIES {
+    if entries == 0 || entries < reader.shared.config.compaction.min_part_entries {
         return Ok(Scattered::Nothing);
     }
     Ok(Scattered::Part { ledgers: ledgers.into(), bytes, entries })

@@ -28,6 +28,8 @@ pub struct CompactionStatus {
     /// The size of the segments that were freed without a merge, because all their ledgers were deleted.
     pub reclaimed_by_deletion_bytes: u64,
     pub merges: u64,
+    /// The number of segments out of which merges have moved only some ledgers.
+    pub partial_sources: u64,
     /// The number of entries moved by merges.
     pub entries: u64,
     /// Bytes written by merges, index and padding included.
@@ -68,6 +70,7 @@ impl CompactionStatus {
             reclaimed_by_compaction_bytes,
             reclaimed_by_deletion_bytes,
             merges,
+            partial_sources,
             entries,
             written_bytes,
             quarantined_segments,
@@ -83,6 +86,7 @@ impl CompactionStatus {
         self.reclaimed_by_compaction_bytes += reclaimed_by_compaction_bytes;
         self.reclaimed_by_deletion_bytes += reclaimed_by_deletion_bytes;
         self.merges += merges;
+        self.partial_sources += partial_sources;
         self.entries += entries;
         self.written_bytes += written_bytes;
         self.quarantined_segments += quarantined_segments;

@@ -218,6 +218,7 @@ impl BookieStateMachine {
                 drop(state);
                 self.shared.compaction.note(|status| {
                     status.merges += 1;
+                    status.partial_sources += sources.values().filter(|source| source.only.is_some()).count() as u64;
                     status.entries += entries;
                     status.written_bytes += new_bytes;
                     status.reclaimed_by_compaction_bytes += old_bytes.saturating_sub(new_bytes);
