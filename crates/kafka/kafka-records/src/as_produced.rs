@@ -22,7 +22,7 @@ use pulsar_proto::proto::CompressionType;
 
 use crate::fields::entry;
 use crate::to_entry::{Protobuf as _, message_bytes, put_message};
-use crate::{Batch, buffers};
+use crate::{Batch, buffers, stored};
 
 /// The first two fields. They have a fixed place, so that delivering any other entry costs only a comparison.
 pub(crate) const MARK: &[u8] = b"\xf0\x3e\x01\x22\x15\x0a\x0centry.format\x12\x05kafka";
@@ -48,6 +48,15 @@ pub struct PlainEntry<'a> {
 #[inline]
 pub fn is_as_produced(entry: &[u8]) -> bool {
     entry.get(prefix_len(entry).unwrap_or(0) + BLOCK_HEAD_BYTES..).is_some_and(|metadata| metadata.starts_with(MARK))
+}
+
+/// For an entry that is stored as produced, returns about how many bytes [`to_pulsar`] decompresses and compresses.
+pub fn conversion_bytes(entry: &Bytes) -> Option<usize> {
+    if !is_as_produced(entry) {
+        return None;
+    }
+    let peek = MetadataPeek::parse(stored::split(entry)?.0).ok()?;
+    Some(entry.len().max(peek.uncompressed_size_bytes as usize))
 }
 
 /// Converts a payload block that is stored as produced to a Pulsar batch with the same codec. Returns any other as it is.

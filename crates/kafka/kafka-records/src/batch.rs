@@ -22,7 +22,7 @@ use std::borrow::Cow;
 
 use bytes::{Buf as _, BufMut as _};
 
-use crate::varint::{take_nullable, take_signed};
+use crate::varint::{take_int, take_nullable, take_signed};
 use crate::{BatchError, Codec};
 
 /// The size of a batch without its records.
@@ -236,9 +236,9 @@ impl<'a> Records<'a> {
         let mut fields = take_nullable(&mut self.rest)??;
         fields.split_off_first()?;
         let created_ms = self.header.base_timestamp_ms.wrapping_add(take_signed(&mut fields)?);
-        let offset_delta = i32::try_from(take_signed(&mut fields)?).ok()?;
+        let offset_delta = i32::try_from(take_int(&mut fields)?).ok()?;
         let (key, value) = (take_nullable(&mut fields)?, take_nullable(&mut fields)?);
-        let count = u32::try_from(take_signed(&mut fields)?).ok()?;
+        let count = u32::try_from(take_int(&mut fields)?).ok()?;
         let headers = Headers { rest: fields };
         for _ in 0..count {
             take_nullable(&mut fields)??;

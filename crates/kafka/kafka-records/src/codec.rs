@@ -9,8 +9,7 @@ use std::str::FromStr;
 use pulsar_proto::compression::contexts::{self, Deflate, ZstdError};
 use pulsar_proto::proto::CompressionType;
 
-use crate::lz4_header::smaller_headers;
-use crate::{BatchError, buffers};
+use crate::{BatchError, buffers, lz4};
 
 /// The compression of a record batch. The numbers are those of the batch's attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +21,13 @@ pub enum Codec {
     Zstd = 4,
 }
 
+/// The records of a batch.
+pub(crate) struct Decompressed<'a> {
+    pub(crate) records: Cow<'a, [u8]>,
+    /// Whether every Kafka client reads their compressed form, and this crate does so under any limit that they fit.
+    pub(crate) is_portable: bool,
+}
+
 /// The head of snappy-java's stream format: magic, version and oldest compatible version. Blocks follow, each after its
 /// size in four bytes. Other clients send one raw block.
 const XERIAL_HEAD: &[u8; 16] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
@@ -30,6 +36,10 @@ const XERIAL_BLOCK_BYTES: usize = 64 * 1024;
 
 /// The head of a gzip member: magic, deflate, no flags, no time, the fastest level and an unknown system.
 const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 0xff];
+
+/// The descriptor of a zstd window of 8 MiB. A larger window is read only under a limit that is as large.
+const ZSTD_PORTABLE_WINDOW: u8 = 13 << 3;
+const ZSTD_SINGLE_SEGMENT: u8 = 0x20;
 
 const IN_MEMORY: &str = "writing to memory cannot fail";
 
@@ -62,20 +72,30 @@ impl Codec {
     }
 
     /// Decompresses the records of a batch into at most `limit_bytes`.
-    pub(crate) fn decompress(self, mut input: &[u8], limit_bytes: usize) -> Result<Cow<'_, [u8]>, BatchError> {
+    pub(crate) fn decompress(self, input: &[u8], limit_bytes: usize) -> Result<Cow<'_, [u8]>, BatchError> {
+        self.inspect(input, limit_bytes).map(|decompressed| decompressed.records)
+    }
+
+    /// Like [`Self::decompress`], for a batch that may be stored as it is.
+    pub(crate) fn inspect(self, mut input: &[u8], limit_bytes: usize) -> Result<Decompressed<'_>, BatchError> {
         let expansion = match self {
             Codec::None => 0,
-            Codec::Snappy | Codec::Lz4 => 5,
+            Codec::Snappy => 5,
+            Codec::Lz4 => lz4::EXPANSION,
             Codec::Gzip | Codec::Zstd => 8,
         };
         let bytes = buffers::take(input.len().saturating_mul(expansion).min(limit_bytes));
         let mut out = Output { codec: self, bytes, limit_bytes };
+        let mut is_portable = true;
         match self {
-            Codec::None => return Ok(Cow::Borrowed(input)),
+            Codec::None => return Ok(Decompressed { records: Cow::Borrowed(input), is_portable }),
             Codec::Gzip => out.read(flate2::bufread::MultiGzDecoder::new(input))?,
-            Codec::Lz4 => out.lz4_frame(input)?,
+            Codec::Lz4 => is_portable = lz4::read_frame(input, &mut out.bytes, limit_bytes)?,
             Codec::Zstd => {
                 while !input.is_empty() {
+                    if let [_, _, _, _, flags, window, ..] = *input {
+                        is_portable &= flags & ZSTD_SINGLE_SEGMENT != 0 || window <= ZSTD_PORTABLE_WINDOW;
+                    }
                     contexts::read_zstd_frame(&mut input, &mut out.bytes, limit_bytes).map_err(
                         |error| match error {
                             ZstdError::TooLarge => BatchError::TooLarge { limit_bytes },
@@ -85,6 +105,7 @@ impl Codec {
                 }
             }
             Codec::Snappy if input.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES]) => {
+                is_portable = input.starts_with(XERIAL_HEAD);
                 let cut_off = "the stream ends within a block";
                 input.split_off(..XERIAL_HEAD.len()).ok_or_else(|| out.corrupt(cut_off))?;
                 while !input.is_empty() {
@@ -97,7 +118,7 @@ impl Codec {
             }
             Codec::Snappy => out.snappy_block(input)?,
         }
-        Ok(Cow::Owned(out.bytes))
+        Ok(Decompressed { records: Cow::Owned(out.bytes), is_portable })
     }
 
     /// Whether these records are one raw block of Snappy. Their producer may not be able to read the framing.
@@ -185,17 +206,6 @@ impl Output {
         let room = (self.limit_bytes - self.bytes.len()) as u64;
         decoder.take(room.saturating_add(1)).read_to_end(&mut self.bytes).map_err(|error| self.corrupt(error))?;
         self.check(self.bytes.len())
-    }
-
-    fn lz4_frame(&mut self, frame: &[u8]) -> Result<(), BatchError> {
-        for header in smaller_headers(frame).into_iter().flatten() {
-            match self.read(lz4_flex::frame::FrameDecoder::new(header.as_slice().chain(&frame[header.len()..]))) {
-                // A block may be larger than this header says.
-                Err(BatchError::Compression { .. }) => self.bytes.clear(),
-                outcome => return outcome,
-            }
-        }
-        self.read(lz4_flex::frame::FrameDecoder::new(frame))
     }
 
     fn snappy_block(&mut self, block: &[u8]) -> Result<(), BatchError> {

@@ -25,7 +25,7 @@ mod error;
 mod fields;
 #[doc(hidden)]
 pub mod fuzz;
-mod lz4_header;
+mod lz4;
 mod original;
 mod stored;
 mod timestamps;
@@ -35,7 +35,7 @@ mod value_prefix;
 mod varint;
 mod writer;
 
-pub use as_produced::{PlainEntry, is_as_produced, to_pulsar};
+pub use as_produced::{PlainEntry, conversion_bytes, is_as_produced, to_pulsar};
 pub use batch::{Batch, HEADER_BYTES, Header, Headers, Producer, Record, Records};
 pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};

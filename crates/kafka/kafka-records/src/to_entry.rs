@@ -10,11 +10,12 @@ use bytes::Bytes;
 use pulsar_proto::frame::CHECKSUM_MAGIC;
 use pulsar_proto::{PayloadBlock, TxnId};
 
+use crate::codec::Decompressed;
 use crate::fields::{
     APPEND_TIME, BASE64, BASE64_ENCODED, ENCODING_PREFIX, KAFKA_FORMAT, NULL_ENCODED, TEXT_ENCODED, entry, property,
     single,
 };
-use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, as_produced, buffers, lz4_header, varint};
+use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, as_produced, buffers, varint};
 
 /// How batches are stored: Kafka-on-Pulsar's key `entryFormat`. Readers understand all, whatever the key says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,17 +82,18 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
 /// Like [`to_entry`]. Also returns the smallest and the largest timestamp that readers will see, because not every
 /// producer fills in the header correctly.
 pub fn to_timed_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
-    let records = batch.decompress(options.limit_bytes)?;
-    let entry = build(batch, &records, options);
-    buffers::recycle(records);
+    let decompressed = batch.header.codec.inspect(batch.body, options.limit_bytes)?;
+    let entry = build(batch, &decompressed, options);
+    buffers::recycle(decompressed.records);
     entry
 }
 
 fn build(
     batch: &Batch<'_>,
-    records: &[u8],
+    decompressed: &Decompressed<'_>,
     options: &EntryOptions<'_>,
 ) -> Result<(PayloadBlock, [i64; 2]), BatchError> {
+    let records = &decompressed.records[..];
     let (header, mut times_ms) = (&batch.header, [i64::MAX, i64::MIN]);
     let mut plain_bytes = 0;
     let (mut first_key, mut all_have_keys) = (None, true);
@@ -146,8 +148,9 @@ fn build(
         block = start(&[], codec, plain_bytes);
         put_messages(header, records, &mut block);
     } else if codec == header.codec
+        && decompressed.is_portable
         && records.len() <= as_produced::MAX_RECORDS_RATIO * plain_bytes
-        && may_keep(batch, plain_bytes + key_bytes, options.format)
+        && may_keep(batch, plain_bytes.max(records.len()) + key_bytes, options.format)
     {
         block = start(as_produced::MARK, Codec::None, HEADER_BYTES + batch.body.len());
         let batch_at = block.len();
@@ -206,9 +209,7 @@ fn may_keep(batch: &Batch<'_>, plain_bytes: usize, format: EntryFormat) -> bool 
     let EntryFormat::AsProduced { max_message_bytes } = format else { return false };
     // Snappy has the worst case of all codecs.
     let largest_bytes = (plain_bytes + plain_bytes / 6).max(batch.body.len()) + METADATA_BYTES;
-    largest_bytes <= max_message_bytes.min(as_produced::MAX_PLAIN_BYTES)
-        && !batch.header.has_append_time
-        && (batch.header.codec != Codec::Lz4 || lz4_header::has_independent_blocks(batch.body))
+    largest_bytes <= max_message_bytes.min(as_produced::MAX_PLAIN_BYTES) && !batch.header.has_append_time
 }
 
 /// Builds an entry in the format [`EntryFormat::Kafka`].

@@ -36,21 +36,21 @@ pub(crate) fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
-/// Removes a plain varint from the front of `bytes`.
+/// Removes a plain varint of at most `max_len` bytes from the front of `bytes`.
 #[inline(always)]
-fn take(bytes: &mut &[u8]) -> Option<u64> {
+fn take(bytes: &mut &[u8], max_len: usize) -> Option<u64> {
     let value;
     (value, *bytes) = match *bytes {
         [only @ ..0x80, rest @ ..] => (u64::from(*only), rest),
         [low, high @ ..0x80, rest @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, rest),
-        long => split_long(long)?,
+        long => split_long(long, max_len)?,
     };
     Some(value)
 }
 
 #[inline(never)]
-fn split_long(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (varint, rest) = bytes.split_at(bytes.iter().take(10).position(|byte| *byte < 0x80)? + 1);
+fn split_long(bytes: &[u8], max_len: usize) -> Option<(u64, &[u8])> {
+    let (varint, rest) = bytes.split_at(bytes.iter().take(max_len).position(|byte| *byte < 0x80)? + 1);
     Some((value_of(varint), rest))
 }
 
@@ -63,13 +63,19 @@ pub(crate) fn value_of(varint: &[u8]) -> u64 {
 /// Removes a zigzag varint from the front of `bytes`.
 #[inline(always)]
 pub(crate) fn take_signed(bytes: &mut &[u8]) -> Option<i64> {
-    take(bytes).map(unzigzag)
+    take(bytes, 10).map(unzigzag)
+}
+
+/// The same for a number of 32 bits. Kafka's Java client fails at one with more than five bytes.
+#[inline(always)]
+pub(crate) fn take_int(bytes: &mut &[u8]) -> Option<i64> {
+    take(bytes, 5).map(unzigzag)
 }
 
 /// Removes a length and that many bytes from the front of `bytes`. The inner `None` is null, whose length is -1.
 #[inline(always)]
 pub(crate) fn take_nullable<'a>(bytes: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
-    match take_signed(bytes)? {
+    match take_int(bytes)? {
         -1 => Some(None),
         len => bytes.split_off(..usize::try_from(len).ok()?).map(Some),
     }

@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use kafka_records::{
-    Codec, EntryFormat, EntryOptions, HEADER_BYTES, PlainEntry, is_as_produced, largest_timestamp, to_pulsar,
+    Codec, EntryFormat, EntryOptions, HEADER_BYTES, PlainEntry, conversion_bytes, is_as_produced, largest_timestamp,
+    to_pulsar,
 };
 use prost::Message as _;
 use pulsar_proto::message_metadata::MetadataPeek;
@@ -13,7 +14,8 @@ use pulsar_proto::wire::Reader;
 use pulsar_proto::{HulseField, PayloadBlock, TxnId};
 
 use crate::golden::{golden, records};
-use crate::support::{LIMIT, fetch, options, read, store, write};
+use crate::hostile::patched;
+use crate::support::{LIMIT, Owned, fetch, options, read, store, write};
 
 fn keeping() -> EntryOptions<'static> {
     EntryOptions { format: EntryFormat::AsProduced { max_message_bytes: LIMIT }, ..options() }
@@ -60,6 +62,38 @@ fn a_batch_is_converted_first_if_it_is_plain_or_has_the_wrong_codec_or_might_not
     for format in [EntryFormat::Kafka, EntryFormat::AsProduced { max_message_bytes: 1400 }] {
         assert!(!is_kept(Codec::Zstd, EntryOptions { format, ..options() }));
     }
+}
+
+#[test]
+fn a_batch_is_converted_first_if_some_reader_could_not_decompress_it() {
+    let uncompressed = write(Codec::None, &records());
+    let body = &uncompressed[HEADER_BYTES..];
+    // One raw block in a frame that declares this window.
+    let zstd = |window: u8| {
+        let block = ((body.len() as u32) << 3 | 1).to_le_bytes();
+        let frame = [&[0x28, 0xb5, 0x2f, 0xfd, 0, window][..], &block[..3], body].concat();
+        patched(&patched(&uncompressed, 22, &[Codec::Zstd as u8]), HEADER_BYTES, &frame)
+    };
+    let lz4 = write(Codec::Lz4, &records());
+    for (case, sent, is_kept) in [
+        ("a window of 8 MiB", zstd(13 << 3), true),
+        ("a window of 16 MiB", zstd(14 << 3), false),
+        ("a byte after the frame", patched(&lz4, lz4.len(), &[0]), false),
+        ("version 0 of Snappy's framing", patched(&write(Codec::Snappy, &records()), HEADER_BYTES + 11, &[0]), false),
+    ] {
+        let entry = store(&sent, &EntryOptions { limit_bytes: 20 << 20, ..keeping() }).unwrap();
+        assert_eq!(is_as_produced(entry.bytes()), is_kept, "{case}");
+        assert!(!is_as_produced(&to_pulsar(entry.bytes().clone())), "{case}");
+        assert_eq!(read(&fetch(&entry, 3)).2, records(), "{case}");
+    }
+}
+
+#[test]
+fn the_work_of_a_conversion_follows_the_decompressed_size() {
+    let sent = write(Codec::Zstd, &[Owned { value: Some(vec![0; 100_000]), ..Owned::default() }]);
+    let kept = store(&sent, &keeping()).unwrap();
+    assert_eq!(conversion_bytes(kept.bytes()), Some(plain(&kept).1.len()));
+    assert_eq!(conversion_bytes(store(&sent, &options()).unwrap().bytes()), None);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::support::{LIMIT, Owned, options, some, store, write};
 
 /// Overwrites bytes of a batch, and corrects its size and checksum.
-fn patched(batch: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn patched(batch: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
     let mut batch = batch.to_vec();
     batch.resize(batch.len().max(at + bytes.len()), 0);
     batch[at..at + bytes.len()].copy_from_slice(bytes);
@@ -37,6 +37,7 @@ fn lying_batches_are_refused_with_the_reason() {
         (with_count(i32::MAX), "record 2 of the batch: it is missing"),
         (patched(&good, 64, &[2]), "must count up from 0"),
         (patched(&good, 66, &[100]), "record 0 of the batch"),
+        (patched(&good, 61, &[&[good[61] | 0x80, 0x80, 0x80, 0x80, 0x80, 0], &good[62..]].concat()), "record 0 of"),
         ([&good[..], &good].concat(), "one batch for each partition"),
         (bad_name.finish().to_vec(), "must be UTF-8"),
     ] {

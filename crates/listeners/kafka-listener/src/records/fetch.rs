@@ -571,7 +571,7 @@ impl Reader {
     }
 
     /// Takes a finished read, begins one, or waits for messages.
-    fn read(&mut self, mut open: Box<OpenLog>, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
+    fn read(&mut self, open: Box<OpenLog>, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
         // A partition that was closed may be open here again, and if not, opening it finds its owner.
         let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
         self.offsets = Some(offsets);

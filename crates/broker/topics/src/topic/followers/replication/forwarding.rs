@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use broker_types::iso;
-use kafka_records::{is_as_produced, to_pulsar};
+use kafka_records::{conversion_bytes, to_pulsar};
 use ledger::ErrorChain;
 use managed_ledger::{Ack, CursorId, Entry, ManagedLedger, Now, Position, Read, ReadError, ReadLimit};
 use pulsar_proto::TopicName;
@@ -27,9 +27,12 @@ use crate::topic::{Rates, ShardContext};
 const READ_ENTRIES: usize = 1000;
 const UNCONNECTED_READ: ReadLimit = ReadLimit { max_entries: 64, max_bytes: 256 << 10 };
 
-/// The stored bytes of Kafka batches that are converted before the shard does its other work, which takes a few
+/// The decompressed bytes of Kafka batches that are converted before the shard does its other work, which takes a few
 /// milliseconds. The remote cluster may be Pulsar, or have an earlier cluster version.
-const CONVERTED_BYTES: usize = 64 << 10;
+const CONVERTED_BYTES: usize = 512 << 10;
+
+/// The stored bytes that usually decompress to as much.
+const CONVERTED_READ_BYTES: usize = CONVERTED_BYTES / 8;
 
 /// The usual size of a SEND command and of the fields that a copy adds.
 const FRAME_BYTES: usize = 64;
@@ -433,7 +436,7 @@ impl Forwarder {
         let mut limit =
             ReadLimit { max_entries: window.max_entries.min(READ_ENTRIES), max_bytes: window.max_bytes.min(room) };
         if self.converted_bytes > 0 {
-            limit.max_bytes = limit.max_bytes.min(CONVERTED_BYTES);
+            limit.max_bytes = limit.max_bytes.min(CONVERTED_READ_BYTES);
         }
         if let Some((_, throttle)) = &self.throttle {
             let messages = usize::try_from(throttle.capacity(ctx.time()).0).unwrap_or(usize::MAX);
@@ -492,8 +495,8 @@ impl Forwarder {
             self.machine.hold(entry);
             return Offer::Later;
         }
-        let converted = (self.machine.is_connected() && is_as_produced(&entry.data)).then(|| {
-            self.converted_bytes += entry.data.len();
+        let converted = conversion_bytes(&entry.data).filter(|_| self.machine.is_connected()).map(|bytes| {
+            self.converted_bytes += bytes;
             Entry::new(entry.position, to_pulsar(entry.payload()))
         });
         let offered = converted.as_ref().unwrap_or(entry);
