@@ -4,16 +4,20 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import random
 import resource
 import struct
 import time
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
+from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
+from hulse import until
 from nodes import host
-from reference import secured_standalone
+from reference import ADMIN, secured_standalone
 
 DEVICES = int(os.environ.get("HULSE_TEST_DEVICES", "500"))
+HALF_OPEN = DEVICES // 2
 ACCEPTED, BAD_CREDENTIALS = 0, 4
 
 
@@ -22,11 +26,17 @@ def connect_all(address, logins):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
     async def connect(name, password):
-        reader, writer = await asyncio.open_connection(address, 1883)
         texts = b"".join(struct.pack(">H", len(text)) + text.encode() for text in (name, name, password))
         body = b"\0\4MQTT\4\xc2\0\0" + texts
-        writer.write(bytes([0x10, len(body)]) + body)
-        return (await reader.readexactly(4))[3], writer
+        while True:
+            reader, writer = await asyncio.open_connection(address, 1883)
+            writer.write(bytes([0x10, len(body)]) + body)
+            try:
+                return (await reader.readexactly(4))[3], writer
+            except (asyncio.IncompleteReadError, ConnectionError):
+                # It was evicted, because too many connections were half-open.
+                writer.close()
+                await asyncio.sleep(random.uniform(1, 2) * DEVICES / 1000)
 
     async def all_at_once():
         answers = await asyncio.wait_for(asyncio.gather(*(connect(*login) for login in logins.items())), 240)
@@ -37,12 +47,28 @@ def connect_all(address, logins):
     return asyncio.run(all_at_once())
 
 
+def create(reference, fleet):
+    admin = AdminClient(reference.login(ADMIN).kafka_options(reference.addresses))
+    info = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
+    users = [UserScramCredentialUpsertion(name, info, password.encode()) for name, password in fleet.items()]
+    for start in range(0, len(users), 100):
+        for done in admin.alter_user_scram_credentials(users[start : start + 100]).values():
+            done.result()
+
+
 @pytest.mark.long
 def test_logins_delay_no_message_by_a_second(tmp_path):
     address = host(0).address
-    with secured_standalone(tmp_path, mqttListeners=f"mqtt://{address}:1883") as reference:
-        fleet = {f"d{number}": reference.request("PUT", f"/admin/v2/users/d{number}") for number in range(DEVICES)}
-        reference.restart(reference.all[0])
+    settings = {"mqttListeners": f"mqtt://{address}:1883", "brokerMaxHalfOpenConnections": HALF_OPEN}
+    with secured_standalone(tmp_path, **settings) as reference:
+        (server,) = reference.all
+        fleet = {f"d{number}": os.urandom(8).hex() for number in range(DEVICES)}
+        create(reference, fleet)
+        reference.restart(server)
+
+        def open_files():
+            return len(os.listdir(f"/proc/{server.process.pid}/fd"))
+
         storms = [
             ("first logins", fleet, ACCEPTED),
             ("later logins", fleet, ACCEPTED),
@@ -51,14 +77,20 @@ def test_logins_delay_no_message_by_a_second(tmp_path):
         pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
         with pool, contextlib.closing(reference.login().pulsar(reference.url)) as client:
             consumer, producer = client.subscribe("t", "s"), client.create_producer("t")
+            at_rest = open_files()
             for name, logins, expected in storms:
+                until(lambda: open_files() < at_rest + HALF_OPEN / 10, 120, "the end of the last storm")
+                peak = 0
                 storm, began, delays = pool.submit(connect_all, address, logins), time.monotonic(), []
                 while not storm.done():
                     sent = time.monotonic()
                     producer.send(b"x")
                     consumer.acknowledge(consumer.receive())
                     delays.append(time.monotonic() - sent)
+                    peak = max(peak, open_files() - at_rest)
                     time.sleep(0.02)
                 print(f"{DEVICES} {name} in {time.monotonic() - began:.1f} s; slowest message {max(delays):.3f} s")
                 assert storm.result() == [expected] * DEVICES
                 assert max(delays) < 1
+                # Connections that wait for a password check must not take the files that storage needs.
+                assert expected == ACCEPTED or peak < 1.5 * HALF_OPEN

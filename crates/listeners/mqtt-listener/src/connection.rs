@@ -476,6 +476,7 @@ impl Connection {
                 self.refuse(Reason::NOT_AUTHORIZED, "the credentials have been revoked");
                 return true;
             }
+            Poll::Ready(Closed::Evicted) if self.ending.is_none() => self.end(Cause::Lost),
             Poll::Ready(_) | Poll::Pending => {}
         }
         if !self.transport.is_congested() {

@@ -121,7 +121,10 @@ pub(crate) async fn accept(shared: Arc<Shared>, mut transport: Transport<Packets
         }
         Err(violation) => return info!(%peer, why = violation.why, "MQTT connection closed"),
     };
-    match Box::pin(log_in(&shared, first, certificate, peer)).await {
+    let Ok(login) = transport.unless_evicted(Box::pin(log_in(&shared, first, certificate, peer))).await else {
+        return debug!(%peer, "MQTT connection closed: evicted during its login");
+    };
+    match login {
         Ok((client, key, keep_alive_s, validity)) => {
             transport.close_on_revocation(&validity);
             Box::pin(go_home(&shared, transport, version, client, key, keep_alive_s)).await

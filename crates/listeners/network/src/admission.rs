@@ -54,7 +54,8 @@ pub(crate) struct AdmissionPermit {
 struct HalfOpen {
     permit: ConnectionPermit,
     /// One of them resolves when the listener's limits or the limit on half-open connections evict the connection.
-    evicted: [Evicted; 2],
+    /// `None` from then on, because a resolved future must not be polled again.
+    evicted: Option<[Evicted; 2]>,
 }
 
 impl HalfOpenLimit {
@@ -76,7 +77,7 @@ impl Admission {
         };
         let (permit, by_listener) = self.listener.acquire(ip).map_err(exceeded)?;
         let (half_open, by_count) = self.half_open.0.acquire(ip).map_err(exceeded)?;
-        let half_open = HalfOpen { permit: half_open, evicted: [by_listener, by_count] };
+        let half_open = HalfOpen { permit: half_open, evicted: Some([by_listener, by_count]) };
         Ok(AdmissionPermit { permit, half_open: Some(Box::new(half_open)) })
     }
 }
@@ -92,8 +93,8 @@ impl AdmissionPermit {
     #[inline]
     pub(crate) fn poll_evicted(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(half_open) = &mut self.half_open else { return Poll::Pending };
-        let is_evicted = half_open.evicted.iter_mut().any(|evicted| Pin::new(evicted).poll(cx).is_ready());
-        if is_evicted { Poll::Ready(()) } else { Poll::Pending }
+        half_open.evicted.take_if(|both| both.iter_mut().any(|evicted| Pin::new(evicted).poll(cx).is_ready()));
+        if half_open.evicted.is_none() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -136,6 +137,7 @@ mod tests {
         let is_replaced =
             |permit: &mut AdmissionPermit| std::future::poll_fn(|cx| permit.poll_evicted(cx)).now_or_never().is_some();
         let replaced: Vec<bool> = permits.iter_mut().map(is_replaced).collect();
+        assert_eq!(Vec::from_iter(permits.iter_mut().map(is_replaced)), replaced, "it can be asked again");
         assert_eq!(replaced, [false, true, true, false, false]);
     }
 }

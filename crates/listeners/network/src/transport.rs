@@ -10,6 +10,7 @@ mod writing;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -140,6 +141,17 @@ impl<F: Framing> Transport<F> {
         if let Some(permit) = &mut self.permit {
             permit.mark_established();
         }
+    }
+
+    /// Runs a login. A password may wait long for its check, and an evicted connection must not keep its socket that long.
+    pub async fn unless_evicted<T>(&mut self, mut login: impl Future<Output = T> + Unpin) -> Result<T, Closed> {
+        poll_fn(|cx| {
+            if self.permit.as_mut().is_some_and(|permit| permit.poll_evicted(cx).is_ready()) {
+                return Poll::Ready(Err(Closed::Evicted));
+            }
+            Pin::new(&mut login).poll(cx).map(Ok)
+        })
+        .await
     }
 
     /// Ends the connection with [`Closed::Revoked`] when this login is revoked. A renewed login replaces the last one.

@@ -357,7 +357,9 @@ impl Connection {
     /// Makes the sender of a request the connection's client, or renews that client's credentials.
     async fn authenticate(&mut self, request: &Command) -> Result<(), CloseReason> {
         let (shared, address) = (&self.port.shared, self.transport.remote());
-        let login = Login::of(request, &shared.settings, self.transport.certificate(), address).await.ok();
+        let certificate = self.transport.certificate().map(<[u8]>::to_vec);
+        let login = Box::pin(Login::of(request, &shared.settings, certificate.as_deref(), address));
+        let login = self.transport.unless_evicted(login).await?.ok();
         if let Some(login) = &login {
             self.transport.close_on_revocation(&login.principal.validity);
         }

@@ -1,5 +1,6 @@
 //! The opening of a connection: protocol header, authentication, tuning, and the choice of the virtual host.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use amq_protocol::protocol::AMQPClass;
@@ -45,7 +46,9 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
     send(transport, Method::Start(start(shared, transport.certificate().is_some())));
     let Method::StartOk(start_ok) = receive(transport).await? else { return Err(expected("start-ok")) };
     let client = &start_ok.client_properties;
-    let Some((user, principal)) = log_in(shared, transport, &start_ok).await else {
+    let certificate = transport.certificate().map(<[u8]>::to_vec);
+    let login = Box::pin(log_in(shared, &start_ok, certificate, transport.remote()));
+    let Some((user, principal)) = transport.unless_evicted(login).await? else {
         let text = format!("Login was refused using authentication mechanism {}", start_ok.mechanism);
         let takes_close = has_capability(client, "authentication_failure_close");
         return Err(if takes_close {
@@ -116,7 +119,12 @@ fn start(shared: &Shared, has_certificate: bool) -> Start {
     }
 }
 
-async fn log_in(shared: &Shared, transport: &Transport<Frames>, start_ok: &StartOk) -> Option<(String, Principal)> {
+async fn log_in(
+    shared: &Shared,
+    start_ok: &StartOk,
+    certificate: Option<Vec<u8>>,
+    peer: SocketAddr,
+) -> Option<(String, Principal)> {
     let (response, fields) = (start_ok.response.as_bytes(), std::cell::OnceCell::new());
     let (user, password) = match start_ok.mechanism.as_str() {
         "PLAIN" => {
@@ -133,11 +141,9 @@ async fn log_in(shared: &Shared, transport: &Transport<Frames>, start_ok: &Start
         "EXTERNAL" => (None, None),
         _ => return None,
     };
-    let credentials = Credentials { user, password, certificate: transport.certificate() };
-    let principal =
-        gateway::authenticate("AMQP", shared.settings.authenticator.as_ref(), credentials, transport.remote())
-            .await
-            .ok()?;
+    let credentials = Credentials { user, password, certificate: certificate.as_deref() };
+    let authenticator = shared.settings.authenticator.as_ref();
+    let principal = gateway::authenticate("AMQP", authenticator, credentials, peer).await.ok()?;
     Some((principal.role.as_deref().or(user).unwrap_or_default().to_owned(), principal))
 }
 
