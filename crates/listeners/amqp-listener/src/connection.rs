@@ -34,7 +34,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use self::blocking::Blocking;
 use self::channels::{Channel, Commit};
 pub(crate) use self::consuming::reply_topic;
-use self::delivering::Consumer;
+use self::delivering::{Consumer, Unwritten};
 use self::handshake::Terms;
 use self::memory::Memory;
 use self::pacing::Pacing;
@@ -126,6 +126,8 @@ struct Connection {
     consumers: FxHashMap<ConsumerId, Box<Consumer>>,
     /// The consumers that have something to do, in the order of their turns.
     due: VecDeque<ConsumerId>,
+    /// The deliveries without acknowledgement that the socket has not accepted yet, in their order.
+    unwritten: VecDeque<Unwritten>,
     /// The consumer that a method is opening, and then its outcome.
     opening: Option<(ConsumerId, Option<Result<(), BrokerError>>)>,
     /// The queues that have lost a consumer, and may have to be deleted for it.
@@ -268,6 +270,7 @@ impl Connection {
             commit: None,
             consumers: FxHashMap::default(),
             due: VecDeque::new(),
+            unwritten: VecDeque::new(),
             opening: None,
             abandoned: Vec::new(),
             exclusive_queues: Vec::new(),
@@ -359,8 +362,10 @@ impl Connection {
         let may_block = self.has_published || was_blocked;
         let io = poll_fn(|cx| {
             let outcome = self.transport.poll_io(intake, cx);
+            let may_settle = self.unwritten.front().is_some_and(|one| one.is_written_to(&self.transport));
             match self.blocking.poll_change(may_block && self.transport.is_paused(), cx) {
                 Poll::Ready(()) if outcome.is_pending() => Poll::Ready(Ok(())),
+                Poll::Pending if outcome.is_pending() && may_settle => Poll::Ready(Ok(())),
                 Poll::Ready(()) | Poll::Pending => outcome,
             }
         });
@@ -374,6 +379,8 @@ impl Connection {
             () = self.memory.room_for_deliveries() => {}
             Some(()) = async { sleep_until(until?).await; Some(()) } => {}
         }
+        // The next frame may ask for the length of a queue.
+        self.settle_written();
         if self.blocking.is_blocked() != was_blocked {
             self.announce_blocking();
         }
@@ -450,6 +457,7 @@ impl Connection {
         if self.transport.is_output_lost() {
             self.cancel_queue_consumers();
         }
+        self.settle_written();
         self.cancel_consumers_of_deleted_queues();
         while let Some(event) = self.links.next_event() {
             match event {

@@ -380,8 +380,12 @@ impl Outbox {
     /// Whether this connection holds memory while topics or fetches are waiting for the budget, or while its tenant has
     /// more than the largest share.
     pub fn holds_contended_memory(&self) -> bool {
-        let is_excessive = |tenant: &Arc<AtomicUsize>| self.budget.is_excessive(tenant.load(Ordering::SeqCst));
-        self.bytes() > 0 && (self.budget.is_contended() || self.tenant.get().is_some_and(is_excessive))
+        self.bytes() > 0 && (self.budget.is_contended() || self.is_tenant_excessive())
+    }
+
+    /// Whether the tenant has more than the largest share, which comes on top of the memory limit.
+    pub fn is_tenant_excessive(&self) -> bool {
+        self.tenant.get().is_some_and(|tenant| self.budget.is_excessive(tenant.load(Ordering::SeqCst)))
     }
 
     /// Marks the connection as gone. Queued items and all later items are dropped.

@@ -304,6 +304,7 @@ impl Connection {
         })
         .await?;
         self.await_rejoining(|other| other == number).await;
+        self.settle_unwritten_of(number);
         self.release_channel(number);
         self.delete_abandoned_queues().await;
         Ok(())

@@ -381,7 +381,11 @@ impl Connection {
             self.fail_channel(number, error.into());
         } else if let Some(number) = self.consumers.get(&id).map(|consumer| consumer.channel) {
             // Its unacknowledged messages are back in the queue, so the client must not go on to acknowledge them.
-            let has_messages = self.consumers.get(&id).is_some_and(|one| one.feed.out() > 0 && !one.queue.is_deleted());
+            let has_messages = self.consumers.get(&id).is_some_and(|one| {
+                one.feed.out() > 0
+                    && !one.queue.is_deleted()
+                    && !matches!(one.role, Role::Consuming { no_ack: true, .. })
+            });
             if has_messages || error.kind == BrokerErrorKind::Unauthorized {
                 self.fail_channel(number, error.into());
             }

@@ -10,13 +10,13 @@ use broker::api::work_queue::Notice;
 use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
 use bytes::Bytes;
 use gateway::{ConsumerId, Message, now_ms};
-use network::OUTPUT_HIGH_WATERMARK;
+use network::{OUTPUT_HIGH_WATERMARK, Transport};
 
 use super::Connection;
 use super::channels::Mode;
 use super::memory::MAX_KEPT_BYTES;
 use super::publishing::Origin;
-use crate::codec::short;
+use crate::codec::{Frames, short};
 use crate::content::Content;
 use crate::dead_letters::Reason;
 use crate::exception::{Code, Exception};
@@ -70,6 +70,21 @@ pub(super) struct Unacked {
     is_last_attempt: bool,
     /// When the queue's consumer timeout ends.
     deadline_ms: Option<u64>,
+}
+
+/// A delivery without acknowledgement. It leaves its queue when the socket has accepted all of it, so it is not lost
+/// with a connection that ends before.
+pub(super) struct Unwritten {
+    consumer: ConsumerId,
+    id: MessageId,
+    /// The offset of its end in the connection's output.
+    end: u64,
+}
+
+impl Unwritten {
+    pub(super) fn is_written_to(&self, transport: &Transport<Frames>) -> bool {
+        transport.is_written(self.end)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -283,7 +298,8 @@ impl Connection {
         self.shared.delivered.fetch_add(1, Relaxed);
         if no_ack {
             self.links.outbox().mark_reading();
-            return consumer.feed.settle(item.id);
+            let end = self.transport.mark_at_most_once();
+            return self.unwritten.push_back(Unwritten { consumer: id, id: item.id, end });
         }
         let is_needed = item.is_batched && !is_stream || queue.current().arguments.dead_letter_exchange.is_some();
         let lacks_body = is_needed
@@ -305,6 +321,22 @@ impl Connection {
             Unacked { consumer: id, id: item.id, kept, lacks_body, is_prefetched, is_last_attempt, deadline_ms };
         channel.unacked.insert(tag, unacked);
         self.next_timeout_ms = self.next_timeout_ms.min(deadline_ms.unwrap_or(u64::MAX));
+    }
+
+    pub(super) fn settle_written(&mut self) {
+        while let Some(written) = self.unwritten.pop_front_if(|one| one.is_written_to(&self.transport)) {
+            if let Some(consumer) = self.wake(written.consumer) {
+                consumer.feed.settle(written.id);
+            }
+        }
+    }
+
+    /// Settles what a closing channel has left in the output, which its connection goes on to write.
+    pub(super) fn settle_unwritten_of(&mut self, number: u16) {
+        self.unwritten.retain(|unwritten| {
+            let consumer = self.consumers.get_mut(&unwritten.consumer).filter(|one| one.channel == number);
+            consumer.map(|consumer| consumer.feed.settle(unwritten.id)).is_none()
+        });
     }
 
     /// Closes the channels that have held a message for longer than its queue allows.

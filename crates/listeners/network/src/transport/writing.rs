@@ -38,6 +38,8 @@ pub(super) struct Writing {
     unwritten: VecDeque<(u64, usize)>,
     /// Total bytes that the socket has accepted.
     written_bytes: u64,
+    /// The end of the last message that the peer will not acknowledge.
+    at_most_once_end: u64,
     slow_reader: SlowReaderDetector,
     /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
     next_slow_check: Option<Pin<Box<Sleep>>>,
@@ -52,6 +54,7 @@ impl Writing {
             output: Output::default(),
             unwritten: VecDeque::new(),
             written_bytes: 0,
+            at_most_once_end: 0,
             slow_reader: SlowReaderDetector::default(),
             next_slow_check: None,
             last_input_timer: None,
@@ -100,6 +103,23 @@ impl<F: Framing> Transport<F> {
             // Some items encode to nothing, so the batch may already count as written.
             self.report_written();
         }
+    }
+
+    /// Says that the output ends with a message that counts as consumed once it [is written](Self::is_written), and
+    /// returns the offset of that end.
+    ///
+    /// A close can destroy such messages in the socket's buffer. So a peer that stops reading them is disconnected only
+    /// if the memory limit is at stake, and not because others wait.
+    #[inline]
+    pub fn mark_at_most_once(&mut self) -> u64 {
+        self.writing.at_most_once_end = self.writing.encoded_bytes();
+        self.writing.at_most_once_end
+    }
+
+    /// Whether the socket has accepted the output up to this offset, and has not failed since.
+    #[inline]
+    pub fn is_written(&self, end: u64) -> bool {
+        end <= self.writing.written_bytes && !self.is_output_lost()
     }
 
     /// Writes as much as the socket accepts. The task is woken when it accepts more.
@@ -176,7 +196,10 @@ impl<F: Framing> Transport<F> {
             if stalled_ms >= SUSPECT_AFTER_MS {
                 self.outbox.mark_not_reading();
             }
-            if stalled_ms >= STOPPED_AFTER_MS && self.outbox.holds_contended_memory() {
+            if stalled_ms >= STOPPED_AFTER_MS
+                && self.outbox.holds_contended_memory()
+                && (writing.at_most_once_end <= writing.written_bytes || self.outbox.is_tenant_excessive())
+            {
                 return Poll::Ready(Err(Closed::NotReading));
             }
             let is_slow = writing.slow_reader.is_slow();
