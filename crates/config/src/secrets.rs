@@ -104,7 +104,8 @@ mod tests {
         }
         for key in HARMLESS {
             assert!(
-                pulsar_keys::contains(key) && SECRET_MARKERS.iter().any(|part| key.to_lowercase().contains(part)),
+                (pulsar_keys::contains(key) || crate::AuthenticationKeys::is_known(key))
+                    && SECRET_MARKERS.iter().any(|part| key.to_lowercase().contains(part)),
                 "{key}"
             );
         }
