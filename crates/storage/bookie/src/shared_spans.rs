@@ -19,8 +19,8 @@ pub(crate) const SPAN_BYTES: u64 = 1 << 20;
 /// A segment is forgotten after this time, because its readers may have gone, and its spans may have been evicted.
 const LIFETIME: Duration = Duration::from_secs(30);
 const MAX_SEGMENTS: usize = 64;
-/// A reader that is alone has nobody to share with.
-const MAX_DEMAND: f64 = 0.5;
+/// Sharing takes three readers. Two gain little, and often read one after the other, as a coordinator and its topic do.
+const MAX_DEMAND: f64 = 0.45;
 
 /// The segments that are being read, in the order of their first reads.
 #[derive(Default)]
@@ -103,7 +103,8 @@ mod tests {
             (0, 1, 1, 0.3, 1, first, "the next span"),
             (0, 2, 1, 0.3, 0, first, "ahead of the others"),
             (0, 3, 1, 0.3, 0, alone, "nobody has followed"),
-            (30, 1, 1, 0.3, 0, alone, "the others have gone"),
+            (30, 1, 1, 4.0, 0, alone, "the others have gone"),
+            (30, 1, 2, 4.0, 0, alone, "two readers"),
         ] {
             let now = Duration::from_secs(second);
             spans.want(now, SegmentId(segment), Some(SegmentId(segment - 1)), LedgerId(ledger), demand);
