@@ -197,10 +197,10 @@ def test_a_tenants_admin_manages_only_the_homes_in_that_tenant(guarded):
     must(server, "roles set-home red -n red/other", "red-boss")
     assert json.loads(must(server, "roles get-home red")) == {"namespace": "red/other"}
     # So far the user has a tenant but no home, as after `kafka-configs.sh`.
-    must(server, "users create late --tenant red", "red-boss")
-    assert "ask a superuser" in run(server, "roles set-home late -n blue/n", "blue-boss")[2]
-    must(server, "roles set-home late -n red/n", "red-boss")
-    assert json.loads(must(server, "roles list-homes red", "red-boss")) == {"late": "red/n", "red": "red/other"}
+    must(server, "users create red-late --tenant red", "red-boss")
+    assert "ask a superuser" in run(server, "roles set-home red-late -n blue/n", "blue-boss")[2]
+    must(server, "roles set-home red-late -n red/n", "red-boss")
+    assert json.loads(must(server, "roles list-homes red", "red-boss")) == {"red-late": "red/n", "red": "red/other"}
     assert status(server, "blue-boss", "GET", "/admin/v2/tenants/red/homes") == 401
     for line in "roles remove-home red", "namespaces delete blue/n", "tenants delete blue":
         must(server, line)
