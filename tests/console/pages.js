@@ -130,7 +130,7 @@ const roles = {
     await main.getByLabel("Token").fill(values[2]);
     await press("Sign in");
     await page.getByRole("button", { name: "Sign out" }).waitFor();
-    await open("access?tab=users");
+    await open("access", { tab: "users" });
     await press("Create user");
     await dialog.getByLabel("Name").fill("public-joe");
     await press("Create", dialog);
@@ -152,7 +152,7 @@ const roles = {
     await main.getByLabel("Token").fill(values[2]);
     await press("Sign in");
     await page.getByRole("button", { name: "Sign out" }).waitFor();
-    await open("access?tab=users");
+    await open("access", { tab: "users" });
     await press("Revoke password 1");
     await press("Revoke password 1", dialog);
     await page.getByText("The credentials are revoked.").waitFor();
