@@ -106,7 +106,7 @@ async fn serve(
         None => None,
     };
     if settings.authentication.is_some() && store.is_none() {
-        ready += "\n  note      this proxy knows no stored users and no revoked tokens: set metadataStoreUrl";
+        info!("this proxy knows no stored users and no revoked tokens: set metadataStoreUrl if clients use them");
     }
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
     crate::monitoring::start_for_process("the proxy");
