@@ -70,6 +70,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tiered-storage", &["aws-credentials", "bookkeeper-proto", "ledger", "managed-ledger"]),
     ("policies", &["avro", "pulsar-proto"]),
     ("authorization", &["pulsar-proto", "policies"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
     ("compaction", &["pulsar-proto", "kafka-records"]),
     ("delayed-delivery", &["bookkeeper-proto", "managed-ledger"]),
     ("transactions", &["pulsar-proto"]),
@@ -82,7 +83,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["pulsar-proto", "metadata", "cluster-version", "managed-ledger", "policies", "rate-limit", "broker-types"],
     ),
     ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
-    ("kafka-records", &["checksum", "pulsar-proto"]),
     (
         "schemas",
         &[
