@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import copy
+import functools
 import json
 import os
 import shutil
@@ -66,7 +67,7 @@ class Application(contextlib.ExitStack):
         for url in [server.url, *([proxy.url] if proxy else [])]:
             client = pulsar.Client(url, pulsar.AuthenticationBasic(name, password), **options)
             self.callback(client.shutdown)
-            self.senders[url] = lambda producer=client.create_producer("t"): self.send_pulsar(producer)
+            self.senders[url] = functools.partial(self.send_pulsar, client.create_producer("t"))
         self.kafka_errors = []
         self.kafka = confluent_kafka.Producer(scram(reference, name, password, error_cb=self.kafka_errors.append))
         self.callback(self.kafka.purge)
