@@ -1,4 +1,4 @@
-"""The code blocks of the guides on security, functions, delayed messages and deleting run on a standalone server."""
+"""The code blocks of the guides on security, functions, delays, disks and deleting run on a standalone server."""
 
 import pytest
 from pages import blocks, follow, secured, sh
@@ -32,6 +32,16 @@ def test_two_teams_use_the_same_names_in_every_protocol(tmp_path):
 def test_granting_permissions(tmp_path):
     none_left = [*sh('echo "left: [$(hulse admin topics permissions acme/shop/orders 2>&1)]"'), ("text", "left: []")]
     follow(secured() + blocks("docs/security/authorization.md") + none_left, tmp_path)
+
+
+def test_the_audit_trail(tmp_path):
+    follow(secured() + blocks("docs/security/audit.md"), tmp_path)
+
+
+def test_disks_and_logs(tmp_path):
+    backlog = sh("hulse admin topics create-subscription orders -s billing; echo tea | hulse publish orders")
+    cleared = [*sh("hulse admin topics stats orders"), ("text", '"msgBacklog" : 0')]
+    follow(SERVER + backlog + blocks("docs/operating/operations.md", "## Disks") + cleared, tmp_path)
 
 
 @pytest.mark.long

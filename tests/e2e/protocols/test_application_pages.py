@@ -1,4 +1,4 @@
-"""Every code block of the first programs in Java and Go runs, and so does every one of the guides on messaging."""
+"""Every code block of the first programs in Java, Python and Go runs, as do those of the guides on messaging."""
 
 import subprocess
 
@@ -26,6 +26,10 @@ def test_a_first_program_in_java_and_a_transaction(tmp_path):
     languages.need("mvn")
     get_the_client(JAVA, tmp_path)
     follow(blocks(JAVA, RUN) + on_a_server("transactions"), tmp_path, JDK_JAVA_OPTIONS="-XX:TieredStopAtLevel=1")
+
+
+def test_a_first_program_in_python(tmp_path):
+    follow(blocks("docs/start/python-client.md"), tmp_path)
 
 
 @pytest.mark.long
