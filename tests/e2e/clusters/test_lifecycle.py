@@ -15,6 +15,12 @@ def can_stop(server, *options):
     return subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_SECONDS)
 
 
+def test_the_stop_check_needs_the_address_of_one_server():
+    command = [BINARY, "node", "can-stop", "--admin-url=http://127.0.0.1:1,127.0.0.1:2"]
+    refused = subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_SECONDS)
+    assert refused.returncode == 1 and "lists several servers" in refused.stderr
+
+
 def test_a_bookie_is_ready_when_the_brokers_have_reached_it(start_cluster):
     running = start_cluster(bookies=3)
     broker = running.broker(metadataStoreSessionTimeoutMillis=600_000)

@@ -32,6 +32,10 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), AnyError> {
     let mut conf = args.access.conf(None, &["PULSAR_CLIENT_CONF"])?;
     conf.set("webServiceUrl", args.admin_url.clone());
+    // The client would ask the first that answers, which need not be the one that is about to be stopped.
+    if conf.value("webServiceUrl").or(conf.value("serviceUrl")).is_some_and(|url| url.contains(',')) {
+        return Err("the admin URL lists several servers: name the one to stop with --admin-url".into());
+    }
     let mut server = ReadOnlyClient::new(&conf, REQUEST_TIMEOUT)?;
     let mut shown = String::new();
     let answer = loop {
