@@ -114,6 +114,7 @@ def test_the_guide(tmp_path):
         ("publish --context bare orders", "has no brokerServiceUrl"),
     ]:
         steps += [*sh(f"if hulse {command} 2>&1; then exit 1; fi"), ("text", reason)]
+    steps += sh("hulse replay orders billing --from 1h --yes")
     steps += [*sh("hulse lag orders -o json"), ("text", '"messages":3,')]
     follow(steps, tmp_path, XDG_CONFIG_HOME=str(tmp_path))
 
