@@ -42,7 +42,7 @@ const MAX_READING: usize = 16;
 /// A smaller answer keeps the client too briefly for reading ahead to gain anything.
 const READ_AHEAD_AFTER_BYTES: usize = 512 << 10;
 
-/// How long an answer that has enough waits for the other partitions that it has begun to read.
+/// How long an answer that has enough, and room for more, waits for the other partitions that it has begun to read.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
 /// How long an empty answer waits for the partitions that it has begun to read, even if the client asked for less.
@@ -124,6 +124,8 @@ struct Request {
     bytes: usize,
     /// A partition has failed or a limit is reached, so waiting gains nothing.
     is_final: bool,
+    /// A finished read has not fitted into the answer.
+    is_overflowing: bool,
     is_known_to_read: bool,
     opening: usize,
     reading: usize,
@@ -257,6 +259,7 @@ impl Fetching {
             satisfied: None,
             bytes: 0,
             is_final: count == 0,
+            is_overflowing: false,
             is_known_to_read: self.is_known_to_read,
             opening: 0,
             reading: 0,
@@ -476,6 +479,10 @@ impl Request {
 
     /// Returns when the request is answered if nothing more happens.
     fn due(&mut self, now: Instant) -> Instant {
+        // The reads that cannot join a full answer go on while it is sent. A partition that opens may have an error to tell.
+        if (self.is_overflowing || self.bytes >= self.max_bytes) && self.opening == 0 {
+            return now;
+        }
         match (self.has_enough(), self.pass.is_working) {
             (true, true) => *self.satisfied.get_or_insert(now) + STRAGGLER_WAIT,
             (true, false) => now,
@@ -585,7 +592,9 @@ impl Reader {
         };
         if let Some((fetch, read, memory)) = self.finished.take().filter(|(fetch, ..)| slot.wants(fetch, request)) {
             let fits_slot = slot.bytes == 0 || slot.bytes + read.bytes <= slot.max_bytes;
-            if fits_slot && (request.bytes == 0 || request.bytes + read.bytes <= request.max_bytes) {
+            let fits_answer = request.bytes == 0 || request.bytes + read.bytes <= request.max_bytes;
+            request.is_overflowing |= !fits_answer;
+            if fits_slot && fits_answer {
                 slot.take(read, memory, &open, request);
             } else {
                 (self.finished, slot.is_done, request.is_final) = (Some((fetch, read, memory)), true, true);
