@@ -16,7 +16,8 @@ use super::memory::Held;
 /// How long a batch is kept.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// What a partition with one consumer keeps, in case others follow. More would only displace the processor's cache.
+/// What the partitions with one consumer keep together, in case others follow. More would only displace the processor's
+/// cache, and make each conversion write to fresh memory.
 const SINGLE_READER_BYTES: usize = 1 << 20;
 
 /// The most bytes of originals that wait for a partition's consumers. Those that are further behind convert.
@@ -124,8 +125,8 @@ impl Cache {
         if !std::mem::replace(&mut self.is_user, true) {
             self.budget.users.fetch_add(1, Relaxed);
         }
-        let share = limit_bytes / self.budget.users.load(Relaxed);
-        let share = if readers > 1 { share } else { share.min(SINGLE_READER_BYTES) };
+        let shared_bytes = if readers > 1 { limit_bytes } else { limit_bytes.min(SINGLE_READER_BYTES) };
+        let share = shared_bytes / self.budget.users.load(Relaxed);
         if weight > share || self.batches.contains_key(&key) {
             return;
         }
@@ -211,5 +212,17 @@ mod tests {
         assert_eq!(fill(&mut second, 20, 2), [28, 29]);
         drop((first, second));
         assert_eq!(outbound.used_bytes(), 0);
+    }
+
+    #[test]
+    fn many_partitions_with_one_consumer_keep_little_together() {
+        let outbound = Arc::new(OutboundBudget::new(1024 * WEIGHT, Arc::new([])));
+        let budget = Arc::new(CacheBudget::new(Arc::new(Outbox::new(0, Arc::clone(&outbound))), 256 * WEIGHT));
+        let mut caches = Vec::from_iter((0..16).map(|_| Cache::new(Arc::clone(&budget))));
+        let batch = Bytes::from(vec![0; SINGLE_READER_BYTES / 64 - OVERHEAD_BYTES]);
+        for number in 0..100 {
+            caches.iter_mut().for_each(|cache| cache.insert(key(number), &batch, 1, Duration::ZERO));
+        }
+        assert_eq!(outbound.used_bytes(), SINGLE_READER_BYTES);
     }
 }
