@@ -438,3 +438,36 @@ fn a_backlog_on_many_partitions_is_read_while_the_client_is_busy() {
         assert_eq!(converted[..3], [20, 60, 80]);
     });
 }
+
+#[test]
+fn a_full_answer_waits_for_no_other_read() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let server = standalone("--kafka journalCommitOnIoThreads=false").await;
+        let mut kafka = server.kafka().await;
+        kafka.create("cold", "").await;
+        kafka.produce("cold", &[("", vec![b'x'; 200_000])]).await;
+        server.crash().await;
+        let mut kafka = server.kafka().await;
+        kafka.create("hot", "").await;
+        kafka.produce("hot", &[("", "x")]).await;
+        // Returns whether the answer, which has room for one batch, has that of `hot`.
+        let mut fetch = async |cold_offset: i64| {
+            let topics = [("hot", 0), ("cold", cold_offset)].map(|(name, offset)| {
+                let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1);
+                FetchTopic::default().with_topic(TopicName(name.into())).with_partitions(vec![partition])
+            });
+            let answer = kafka.call(11, FetchRequest::default().with_max_bytes(1).with_topics(topics.into())).await;
+            answer.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty())
+        };
+        for _ in 0..2 {
+            assert!(fetch(1).await);
+            wait(SECOND).await;
+        }
+        server.disk().set_speed(Speed::CLOUD_VOLUME, |_| runtime::simulation::Device::idle().occupy(SECOND / 10));
+        let asked = Instant::now();
+        assert!(fetch(0).await);
+        assert!(asked.elapsed() < SECOND / 50, "{:?}", asked.elapsed());
+        server.set_disk_speed(Speed::CLOUD_VOLUME);
+    });
+}
