@@ -14,6 +14,8 @@ metadata:
     app.kubernetes.io/name: hulse
   annotations:
     checksum/config: {{ .config | toJson | sha256sum | quote }}
+    # Without this, each `kubectl exec` prints a line about the init containers.
+    kubectl.kubernetes.io/default-container: {{ .component }}
 spec:
   {{- include "hulse.pod" (dict "root" .root "user" 10000) | nindent 2 }}
   {{- include "hulse.scheduling" . | trim | nindent 2 }}

@@ -134,6 +134,13 @@ class Release(engines.Namespace):
         assert self.admin("bookies", "list-bookies").count('"bookieId"') == count
         if self.mode == "nodes":
             assert f"{count} of {count} nodes are up" in (status := self.node("status", "--wait")), status
+        self.verify()
+
+    def verify(self) -> None:
+        """The consumers have read most messages at once, so they would not notice that a replica is gone."""
+        # The exit code 3 stands for orphans, which a crash may leave.
+        found = self.inside(f"demo-{self.server}-0", "sh", "-c", "hulse verify --replicas public/default || [ $? = 3 ]")
+        assert " 0 damaged, 0 unchecked" in found, found
 
     def retire(self, number: int) -> None:
         if self.mode == "nodes":
@@ -273,6 +280,7 @@ class Release(engines.Namespace):
         self.inside(pod, "hulse", "metadata", "restore", conf, "/tmp/backup", "--yes")
         stop_servers()
         self.deploy()
+        self.verify()
 
     def play(self, step: str) -> None:
         began = time.monotonic()
@@ -292,6 +300,8 @@ class Release(engines.Namespace):
     def remove(self) -> None:
         with contextlib.suppress(Failed):
             self.helm("uninstall", "demo")
+            # Without their metadata store, the servers would take a minute to stop.
+            self.kubectl("delete", "pods", "--all", "--grace-period=1")
         self.kubectl("delete", "namespace", self.name)
 
 
