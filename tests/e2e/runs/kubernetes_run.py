@@ -300,8 +300,6 @@ class Release(engines.Namespace):
     def remove(self) -> None:
         with contextlib.suppress(Failed):
             self.helm("uninstall", "demo")
-            # Without their metadata store, the servers would take a minute to stop.
-            self.kubectl("delete", "pods", "--all", "--grace-period=1")
         self.kubectl("delete", "namespace", self.name)
 
 
