@@ -65,9 +65,8 @@ pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks, HomeGiver, move_to_rack};
-pub use tenant_budget::{
-    Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget, TenantPermits,
-};
+pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Pool, Purpose, Share, ShareExceeded, TenantBudget};
+pub use tenant_budget::{Grant as PoolGrant, Request as PoolRequest};
 pub use topics::closed::{LogEnds, policies_keep_offsets};
 pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};

@@ -7,7 +7,7 @@ use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log};
 use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
-use tenant_budget::TenantPermits;
+use tenant_budget::Pool;
 use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, Sequencing, SubscriptionRequest,
     TopicRequest, unpinned,
@@ -58,7 +58,7 @@ impl Session {
 
 impl Broker {
     /// Returns the permits for [`LogHandle::find_published`], which limit the memory of the reads for its indexes.
-    pub fn indexing_permits(&self) -> &TenantPermits {
+    pub fn indexing_permits(&self) -> &Pool {
         &self.inner().indexing
     }
 

@@ -27,7 +27,7 @@ use runtime::TaskKind;
 use tenancy::{
     ClusterUrls, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits, metadata_error, version_error,
 };
-use tenant_budget::{TenantBudget, TenantPermits};
+use tenant_budget::{Pool, TenantBudget};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::{
     Command, ConsumerHandle, Env, Mailbox, Moved, NewConsumer, NewProducer, OutboundBudget, Outbox, ProducerCreated,
@@ -167,6 +167,7 @@ pub(crate) struct Inner {
     pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
     memory: TenantBudget,
     session_memory: Option<TenantBudget>,
+    publish_buffer: Pool,
     topic_memory: Arc<topics::TopicMemory>,
     discards: Arc<DiscardCounts>,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
@@ -177,7 +178,7 @@ pub(crate) struct Inner {
     /// Limits the number of concurrent lookups.
     lookups: Semaphore,
     /// See [`Broker::indexing_permits`].
-    pub(crate) indexing: TenantPermits,
+    pub(crate) indexing: Pool,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) followed: Arc<FollowedNamespaces>,
     pub(crate) placement: Arc<Placement>,
@@ -348,11 +349,12 @@ impl Broker {
         };
         let inner = Inner {
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
-            indexing: TenantPermits::new(2),
+            indexing: Pool::new(3),
             long_search: Arc::default(),
             settings: resources.settings,
             memory: resources.memory,
             session_memory: config.max_session_bytes.map(|bytes| TenantBudget::new("the memory for sessions", bytes)),
+            publish_buffer: Pool::new(config.max_publish_buffer_bytes),
             topic_memory,
             discards,
             dynamic_settings: OnceLock::new(),
@@ -608,6 +610,11 @@ impl Broker {
     /// Returns the budget for sessions and retained messages. It is [`Broker::memory`] if `--memory-limit` is given.
     pub fn session_memory(&self) -> &TenantBudget {
         self.inner.session_memory.as_ref().unwrap_or(self.memory())
+    }
+
+    /// Returns the memory for the messages that clients have published and that are not answered yet.
+    pub fn publish_buffer(&self) -> &Pool {
+        &self.inner.publish_buffer
     }
 
     /// Returns the memory of the open topics, and the records of the evicted ones.

@@ -146,7 +146,6 @@ impl Broker {
 
         let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
         let consumer = self.subscribe(reader(topic, &inbox.outbox)).await?;
-        inbox.outbox.mark_reading();
         consumer.flow(PERMITS);
         loop {
             match inbox.next().await {
@@ -184,7 +183,6 @@ impl Broker {
         let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
         let request = NewConsumer { start_at: Some(after.next_entry()), ..reader(topic, &inbox.outbox) };
         let (consumer, mut found) = (self.subscribe(request).await?, None);
-        inbox.outbox.mark_reading();
         consumer.flow(1);
         loop {
             match inbox.next().await {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use replication::Event;
 use runtime::HashMap;
-use tenant_budget::{BufferShare, TenantBuffer};
+use tenant_budget::{Pool, Share};
 use tokio::sync::mpsc;
 
 use crate::mailbox::{Command, Mailbox};
@@ -24,12 +24,8 @@ const MAX_UNWRITTEN_BYTES: usize = 1 << 20;
 /// The links to one remote cluster together may queue this fraction of the broker's outbound memory.
 const CLUSTER_SHARE: usize = 8;
 
-/// What a tenant may queue for a cluster even if others have left nothing. A read can exceed it by one entry.
-const FLOOR_BYTES: usize = 32 << 10;
-
-/// The floor is no longer granted once this many tenants have reached it and twice the cluster's limit is queued. That
-/// bounds the memory for a cluster that reads nothing.
-const MAX_FLOORS: usize = 16;
+/// What a link asks the pool for if its tenant has no room. A read can exceed it by one entry.
+const MIN_READ_BYTES: usize = 32 << 10;
 
 /// Passes the topics' requests concerning remote clusters to the broker. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +34,7 @@ pub struct Remotes {
     tasks: mpsc::UnboundedSender<RemoteTask>,
     /// The bytes queued for the sockets of each remote cluster, so that a cluster or a tenant that stalls leaves the
     /// others their memory.
-    unwritten: Arc<Mutex<HashMap<String, TenantBuffer>>>,
+    unwritten: Arc<Mutex<HashMap<String, Pool>>>,
     /// Each topic adds to these a few times per snapshot interval.
     pub(crate) snapshots: Arc<Mutex<crate::stats::SnapshotStats>>,
 }
@@ -95,8 +91,7 @@ struct Shared {
     events: Mutex<Vec<Event>>,
     connection: OnceLock<String>,
     unwritten: AtomicUsize,
-    cluster_unwritten: TenantBuffer,
-    tenant_unwritten: Arc<BufferShare>,
+    tenant_unwritten: Share,
     /// The topic is to be woken when frames have been written.
     wants_room: AtomicBool,
 }
@@ -146,7 +141,7 @@ impl Link {
     /// Starts opening a link for the topic with this key and name.
     pub(crate) fn open(key: u64, topic: &TopicName, target: LinkTarget, env: &Env) -> Self {
         let LinkTarget { cluster, remote_topic, producer_name, may_create } = target;
-        let empty = || TenantBuffer::new(FLOOR_BYTES);
+        let empty = || Pool::new(env.config.max_outbound_bytes / CLUSTER_SHARE);
         let cluster_unwritten = env.remotes.unwritten.lock().entry(cluster.clone()).or_insert_with(empty).clone();
         let shared = Arc::new(Shared {
             mailbox: env.mailbox.clone(),
@@ -155,7 +150,6 @@ impl Link {
             connection: OnceLock::new(),
             unwritten: AtomicUsize::new(0),
             tenant_unwritten: cluster_unwritten.share(topic.tenant()),
-            cluster_unwritten,
             wants_room: AtomicBool::new(false),
         });
         let (sender, commands) = mpsc::unbounded_channel();
@@ -176,13 +170,11 @@ impl Link {
         self.shared.connection.get()
     }
 
-    pub(crate) fn room(&self, env: &Env) -> Room {
+    pub(crate) fn room(&self) -> Room {
         let shared = &self.shared;
         let free = || {
-            let (level, limit) = (shared.tenant_unwritten.level(), env.config.max_outbound_bytes / CLUSTER_SHARE);
-            let has_floor = level.total() / 2 < limit || shared.cluster_unwritten.tenants_above_floor() < MAX_FLOORS;
-            let floor = if has_floor { FLOOR_BYTES } else { 0 };
-            let of_tenant = level.share(limit).max(floor).saturating_sub(level.own);
+            let share = &shared.tenant_unwritten;
+            let of_tenant = share.room().max(if share.would_grant(MIN_READ_BYTES) { MIN_READ_BYTES } else { 0 });
             MAX_UNWRITTEN_BYTES.saturating_sub(shared.unwritten.load(SeqCst)).min(of_tenant)
         };
         if let bytes @ 1.. = free() {

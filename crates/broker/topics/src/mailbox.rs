@@ -171,8 +171,6 @@ pub enum Command {
     Dispatch {
         topic: u64,
     },
-    /// Connections have freed outbound memory that topics of this shard are waiting for.
-    BudgetAvailable,
     Spawn(TaskKind, Spawn),
     /// Closes all topics and stops opening new ones. Replies when all producers and consumers are disconnected, which
     /// may be before the topics are closed.

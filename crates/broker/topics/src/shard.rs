@@ -37,7 +37,7 @@ use managed_ledger::{
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
-use tenant_budget::TenantPermits;
+use tenant_budget::Pool;
 use tokio::sync::oneshot;
 use traces::{Recorder, Tracer};
 
@@ -207,9 +207,9 @@ struct Shard<G> {
     last_config: Option<Arc<ManagedLedgerConfig>>,
     background_tasks: Vec<BackgroundTask>,
     /// Limits the compactions of this shard to one per tenant. Their memory comes from the broker's [`CompactionPool`].
-    compacting: Rc<TenantPermits>,
+    compacting: Rc<Pool>,
     /// Limits the topics whose expired records are being read.
-    expiring: Rc<TenantPermits>,
+    expiring: Rc<Pool>,
     /// The number of shards in the broker.
     shard_count: usize,
     /// The least recently used topics without clients are closed beyond this number.
@@ -265,8 +265,8 @@ impl<G: ShardRuntime> Shard<G> {
             effects: Effects::new(),
             performing: Effects::new(),
             background_tasks: Vec::new(),
-            compacting: Rc::new(TenantPermits::new(1)),
-            expiring: Rc::new(TenantPermits::new(2)),
+            compacting: Rc::new(Pool::new(2)),
+            expiring: Rc::new(Pool::new(3)),
             shard_count,
             session_left_ms,
             term: 0,
@@ -594,6 +594,7 @@ impl<G: ShardRuntime> Shard<G> {
         for topic in self.out.flush() {
             self.mark_dirty(topic);
         }
+        self.out.release_grants(|key| self.topics.get(&key).is_some_and(|topic| topic.is_reading()));
         if !self.closed_pins.is_empty() {
             self.closed_pins = Vec::new();
         }
@@ -622,15 +623,9 @@ impl<G: ShardRuntime> Shard<G> {
         }
     }
 
-    fn retry_starved(&mut self) {
-        for topic in self.out.starved() {
-            self.mark_dirty(topic);
-        }
-    }
-
     fn tick(&mut self, now: Now) {
-        // Small releases of memory send no notification, but may be enough for a small message.
-        self.retry_starved();
+        // A read that hangs must not keep memory from others.
+        self.out.release_grants(|_| false);
         self.resumed_reading.clear();
         NamespaceLatencies::flush_all();
         self.env.placement.measure(Duration::from_millis(now.monotonic_ms));
@@ -687,7 +682,7 @@ async fn run(
     task: BackgroundTask,
     context: Context,
     pool: Arc<CompactionPool>,
-    turns: &TenantPermits,
+    turns: &Pool,
     tenant: &str,
 ) -> BackgroundTaskResult {
     let (name, failed): (_, fn(CompactingError) -> BackgroundTaskResult) = match task {
@@ -695,7 +690,7 @@ async fn run(
         BackgroundTask::Expire(_) => ("expiry of records", |error| BackgroundTaskResult::Expired(Err(error))),
         _ => return task.run(&context, &pool).await,
     };
-    let _permit = turns.acquire(tenant).await;
+    let _permit = turns.acquire(tenant, 1).await;
     // These are CPU-heavy, so they must not run on the thread that serves the other topics. That thread keeps driving
     // the sockets and timers for both.
     let done = ::runtime::blocking_future(name, async move { task.run(&context, &pool).await });

@@ -55,7 +55,7 @@ use metadata::MetadataStore;
 use pulsar_proto::{NamespaceName, TopicName};
 use regex::Regex;
 use runtime::{BackgroundJob, TaskKind, clock};
-use tenant_budget::TenantPermits;
+use tenant_budget::Pool;
 use tokio::sync::OnceCell;
 
 use crate::member::Member;
@@ -119,9 +119,9 @@ pub struct Worker {
     key: OnceCell<authentication::InternalKey>,
     member: OnceCell<Arc<Member>>,
     /// Bounds the packages that are downloaded or examined at once.
-    package_permits: TenantPermits,
+    package_permits: Pool,
     /// Bounds the packages that are being sent to callers. A slow caller must not hold up the start of instances.
-    download_permits: TenantPermits,
+    download_permits: Pool,
     /// The task that keeps trying to join, if [`Worker::start`] was called.
     joining: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
@@ -137,8 +137,8 @@ impl Worker {
             state,
             key: OnceCell::new(),
             member: OnceCell::new(),
-            package_permits: TenantPermits::new(4),
-            download_permits: TenantPermits::new(4),
+            package_permits: Pool::new(5),
+            download_permits: Pool::new(5),
             joining: Default::default(),
         })
     }

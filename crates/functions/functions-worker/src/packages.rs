@@ -177,7 +177,7 @@ impl Worker {
                 "the package is in Pulsar's DistributedLog, which cannot be read: update the function with its file",
             )
         })?;
-        let _permit = self.package_permits.acquire(tenant).await;
+        let _permit = self.package_permits.acquire(tenant, 1).await;
         self.write_file(&self.fetch(kind, &url).await?).await
     }
 

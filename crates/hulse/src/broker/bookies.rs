@@ -48,7 +48,7 @@ pub(super) enum BookiesError {
 /// Returns how much a broker with a publish buffer of this size may have on its way to one bookie.
 pub(crate) fn peak_add_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
     crate::listeners::peak_publish_bytes(buffer_bytes, max_message_bytes)
-        + network::max_overdraft_bytes(buffer_bytes, max_message_bytes)
+        + network::max_forwarded_bytes(buffer_bytes, max_message_bytes)
 }
 
 pub(crate) fn max_lag_bytes(keys: &Keys) -> Option<usize> {

@@ -42,7 +42,7 @@ mod transactional;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use broker::api::TenantPermits;
+use broker::api::Pool;
 use kafka_protocol::messages::ApiKey;
 use kafka_records::{Codec, EntryFormat};
 
@@ -65,7 +65,7 @@ pub(crate) struct Records {
     pub(crate) producer_ids: ProducerIds,
     partitions: Partitions,
     /// Limits the reads for time indexes that are in memory at once.
-    indexing: Arc<TenantPermits>,
+    indexing: Arc<Pool>,
     /// `None` leaves the choice to the broker.
     entry_format: Option<EntryFormat>,
     /// The codec of all batches that consumers get. `None` keeps the codec of each entry.
@@ -102,7 +102,7 @@ impl Area for Records {
         Records {
             producer_ids: ProducerIds::default(),
             partitions: Partitions::default(),
-            indexing: Arc::new(TenantPermits::new(2)),
+            indexing: Arc::new(Pool::new(3)),
             entry_format: format.map(|name| name.parse().expect("the configuration has checked the format")),
             fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
         }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use authentication::Authenticator;
 use authorization::Caller;
 use broker::api::{
-    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Session, TenantBudget, TenantPermits,
-    TopicName,
+    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Pool, Session, TenantBudget, TopicName,
 };
 use gateway::Gateway;
 use metadata::MetadataStore;
@@ -106,7 +105,7 @@ pub(crate) struct Shared {
     pub(crate) index: TopicIndex,
     pub(crate) router: Arc<Router>,
     pub(crate) rule_store: RuleStore,
-    pub(crate) reroutings: TenantPermits,
+    pub(crate) reroutings: Pool,
     pub(crate) retaining: Retaining,
     /// `None` on a standalone.
     pub(crate) peers: Option<Peers>,
@@ -164,7 +163,7 @@ impl MqttListener {
             index: TopicIndex::new(&router),
             router,
             rule_store: RuleStore::new(store, settings.rules.clone()),
-            reroutings: TenantPermits::new(CONCURRENT_REROUTINGS),
+            reroutings: Pool::new(CONCURRENT_REROUTINGS),
             broker,
             settings,
             partitions: Partitions::new(&log, partitions),
@@ -188,7 +187,7 @@ impl MqttListener {
         let answer = move |request| calls::serve(Arc::clone(&for_calls), request);
         // A relayed session needs no overdraft, because the broker that passes its bytes on does not charge them.
         listeners.extend(Listener::serve_streams(network, &calls::SESSIONS, offer.clone(), relay));
-        listeners.extend(Listener::serve_calls(&network.with_overdraft(), &calls::CALLS, offer, answer));
+        listeners.extend(Listener::serve_calls(&network.with_own_buffer(), &calls::CALLS, offer, answer));
         network.add_inspector(crate::inspection::INSPECTOR, &shared);
         let supervised = Arc::clone(&shared);
         let supervise = runtime::restarting(move || partition::supervise(Arc::clone(&supervised)));

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::budget::PublishBudget;
+use crate::shared::PublishBuffers;
 use crate::{Inspector, Network, Question, json_answer};
 
 pub(crate) const INSPECTOR: &str = "publish-buffer";
@@ -47,13 +47,13 @@ impl Network {
     }
 }
 
-impl Inspector for PublishBudget {
+impl Inspector for PublishBuffers {
     fn answer(self: Arc<Self>, question: Question) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
-        let mut usage = self.buffer.usage();
+        let mut usage = self.usage();
         usage.retain(|of| question.text("tenant").is_none_or(|tenant| *tenant == *of.tenant));
         let rows = usage.iter().map(|of| {
             let waited_seconds = of.waited.as_secs_f64();
-            (&*of.tenant, BufferWaits { used: of.bytes, is_reached: of.is_waiting, waited_seconds })
+            (&*of.tenant, BufferWaits { used: of.held, is_reached: of.is_waiting, waited_seconds })
         });
         Box::pin(std::future::ready(json_answer(&Vec::from_iter(rows))))
     }

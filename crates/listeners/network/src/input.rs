@@ -8,7 +8,7 @@ use bytes::BytesMut;
 use crate::framing::Framing;
 
 /// Block size of a connection with little traffic. Such a connection holds no block while it is idle.
-const SMALL_BLOCK: usize = 16 * 1024;
+pub(crate) const SMALL_BLOCK: usize = 16 * 1024;
 
 /// Block size of a busy connection, if its share of memory allows. Larger blocks gain nothing: at 256 KiB, a GB takes
 /// 4096 reads.

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - The memory for a frame follows the bytes that the peer has sent, not the size that it has announced.
-//! - Every byte of the publish buffer is charged to a tenant, and one that waits keeps nothing beyond its share.
+//! - Every byte of the publish buffer is charged to a tenant.
 //! - Only a connection that has not completed its handshake is evicted to make space for a new one.
 //! - A function that every message passes through is generic or `#[inline]`.
 //!
@@ -18,9 +18,9 @@
 //! | how established connections are protected from connection storms | `accept_throttle` |
 //! | how other brokers are recognized and served | `brokers` |
 //! | which thread serves a connection | `shard_affinity` |
-//! | when a connection stops reading for lack of memory | `budget`, `overdraft`, `transport::reading`, `transport::frame_checks` |
+//! | when a connection stops reading for lack of memory | `budget`, `transport::reading`, `transport::frame_checks` |
 //! | what operators see of the waits for memory | `buffer_waits` |
-//! | how slow readers are detected and disconnected | `slow_reader`, `transport::writing` |
+//! | what becomes of the output of a slow reader | `slow_reader`, `spill`, `transport::writing` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -38,10 +38,10 @@ mod input;
 mod inspection;
 mod listener;
 mod output;
-mod overdraft;
 mod shard_affinity;
 mod shared;
 mod slow_reader;
+mod spill;
 mod stream;
 mod transport;
 mod users;
@@ -57,7 +57,6 @@ pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
-pub use self::overdraft::max_overdraft_bytes;
-pub use self::shared::Network;
+pub use self::shared::{Network, max_forwarded_bytes};
 pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};
 pub use self::users::{UserAdmin, is_named_after};

@@ -100,6 +100,15 @@ impl Output {
         }
     }
 
+    /// Returns all bytes in their order. Only the commands are copied.
+    pub(crate) fn pieces(&self) -> Vec<Bytes> {
+        let mut head = Bytes::copy_from_slice(&self.head);
+        let mut pieces =
+            Vec::from_iter(self.parts.iter().flat_map(|part| [head.split_to(part.head), part.payload.clone()]));
+        pieces.push(head);
+        pieces
+    }
+
     /// Discards the first `written` bytes, which the socket has accepted.
     #[inline]
     pub(crate) fn advance(&mut self, mut written: usize) {
@@ -157,6 +166,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(output.len(), expected.len());
+            prop_assert_eq!(&output.pieces().concat(), &expected);
             let mut got = Vec::new();
             for portion in portions.iter().cycle() {
                 if output.is_empty() {

@@ -1,5 +1,6 @@
 //! The state that all listeners of a process share.
 
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
@@ -9,24 +10,37 @@ use parking_lot::Mutex;
 use peers::Peers;
 use runtime::clock::since_start;
 use telemetry::Sample;
-use tenant_budget::{BufferUsage, NO_TENANT};
+use tenant_budget::{NO_TENANT, Pool, PoolUsage};
 
 use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
-use crate::budget::{PublishAccount, PublishBudget};
+use crate::budget::PublishAccount;
 use crate::buffer_waits;
 use crate::inspection::Inspectors;
-use crate::overdraft::Overdraft;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
+use crate::spill::SpillFolder;
+
+/// The services that store messages for other brokers: those of Pulsar, MQTT and RocketMQ.
+const SERVICES: usize = 3;
+
+/// The buffer of each of them is this fraction of the publish buffer.
+const SERVICE_DIVISOR: usize = 8;
+
+/// Above this fraction of the buffer, a long message is read only when its topic admits producers.
+const SCARCE_DIVISOR: usize = 16;
 
 /// The memory budget, the limit on half-open connections and the shard threads of all listeners. Cheap to clone.
 #[derive(Clone)]
-pub struct Network(Arc<Inner>, Option<Arc<Overdraft>>);
+pub struct Network(Arc<Inner>, Pool);
+
+/// The publish buffer, and the buffers of the services.
+pub(crate) struct PublishBuffers(Mutex<Vec<Pool>>);
 
 struct Inner {
     broker: Broker,
-    budget: Arc<PublishBudget>,
+    buffers: Arc<PublishBuffers>,
+    spill_folder: OnceLock<Arc<SpillFolder>>,
     limits: ConnectionLimits,
     half_open: HalfOpenLimit,
     has_proxy_protocol: AtomicBool,
@@ -46,8 +60,10 @@ struct Inner {
 impl Network {
     /// Creates the network layer of a broker. The size of the budget is the broker's publish buffer.
     pub fn new(broker: Broker, limits: ConnectionLimits) -> Self {
+        let buffer = broker.publish_buffer().clone();
         let inner = Inner {
-            budget: Arc::new(PublishBudget::new(broker.config().max_publish_buffer_bytes, largest_frame(&broker))),
+            buffers: Arc::new(PublishBuffers(Mutex::new(vec![buffer.clone()]))),
+            spill_folder: OnceLock::new(),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
             has_proxy_protocol: AtomicBool::new(false),
@@ -59,17 +75,37 @@ impl Network {
             accept_throttles: (0..broker.shards()).map(|_| AcceptThrottle::new()).collect(),
             broker,
         };
-        let network = Self(Arc::new(inner), None);
-        network.add_inspector(buffer_waits::INSPECTOR, &network.0.budget);
+        let network = Self(Arc::new(inner), buffer);
+        network.add_inspector(buffer_waits::INSPECTOR, &network.0.buffers);
         network
     }
 
-    /// Returns the handle for one service that stores what other brokers forward. Its connections go on reading while
-    /// others have used up the budget. [`max_overdraft_bytes`](crate::max_overdraft_bytes) must count the service.
+    /// Returns the handle for one service that stores what other brokers forward. [`max_forwarded_bytes`] must count it.
+    ///
+    /// A forwarded message stays charged to its sender until it is answered, so two brokers whose buffers are full of
+    /// messages for each other would never read again. Each service has a buffer of its own, because what one has received
+    /// may be forwarded again to another.
     #[must_use]
-    pub fn with_overdraft(&self) -> Self {
-        let overdraft = Overdraft::new(self.0.broker.config().max_publish_buffer_bytes);
-        Self(Arc::clone(&self.0), Some(Arc::new(overdraft)))
+    pub fn with_own_buffer(&self) -> Self {
+        let buffer = Pool::new(self.0.broker.publish_buffer().limit() / SERVICE_DIVISOR);
+        self.0.buffers.0.lock().push(buffer.clone());
+        Self(Arc::clone(&self.0), buffer)
+    }
+
+    /// Names the folder for the output of consumers that do not read. By default it is that for temporary files. Call it
+    /// before any listener starts.
+    pub fn spill_to(&self, folder: PathBuf) {
+        self.0.spill_folder.get_or_init(|| Arc::new(SpillFolder::new(folder)));
+    }
+
+    pub(crate) fn spill_folder(&self) -> &Arc<SpillFolder> {
+        self.0.spill_folder.get_or_init(|| Arc::new(SpillFolder::new(std::env::temp_dir())))
+    }
+
+    /// The buffer to which the publishes of this handle's connections are charged.
+    #[inline]
+    pub fn publish_buffer(&self) -> &Pool {
+        &self.1
     }
 
     #[inline]
@@ -106,41 +142,41 @@ impl Network {
         largest_frame(&self.0.broker)
     }
 
-    /// The limit of [`Transport::next_huge_frame`](crate::Transport::next_huge_frame).
+    /// The limit of [`Transport::next_huge_frame`](crate::Transport::next_huge_frame). It leaves a third of the buffer beside
+    /// such a frame and an ordinary one.
     pub fn largest_huge_frame(&self) -> usize {
-        self.0.budget.largest_huge_frame().max(self.largest_frame())
+        let (limit, largest) = (self.0.broker.publish_buffer().limit(), self.largest_frame());
+        ((limit - largest.min(limit / 2)) / 3 * 2).max(largest)
     }
 
     /// Bytes that are charged to the budget: unanswered publishes and partly read large frames.
     pub fn used_bytes(&self) -> usize {
-        self.0.budget.buffer.used()
+        self.1.used()
     }
 
     /// Whether so much would be in use with `more` bytes that a long message must first wait for its topic; see
     /// [`Transport::poll_frame_topic`](crate::Transport::poll_frame_topic).
     pub fn is_buffer_scarce(&self, more: usize) -> bool {
-        self.0.budget.is_scarce(more)
+        self.1.used() + more > self.1.limit() / SCARCE_DIVISOR
     }
 
     /// Opens an account in a tenant's share of the budget, for one connection or task.
     pub fn account(&self, tenant: &str) -> PublishAccount {
-        self.0.budget.account(tenant, self.1.as_deref())
+        PublishAccount::new(&self.1, tenant)
     }
 
-    /// Returns what each tenant with a publisher holds of the budget, and how long it has waited for room.
-    pub fn buffer_usage(&self) -> Vec<BufferUsage> {
-        self.0.budget.buffer.usage()
-    }
-
-    /// Returns [`Self::buffer_usage`] as metrics. The series without a tenant are always there.
+    /// Returns as metrics what each tenant with a publisher holds of the buffers, how long it has waited for room, and
+    /// the spilled output. The series without a tenant are always there.
     pub fn buffer_samples(&self) -> Vec<Sample> {
-        let (_listed, usage) = (self.account(NO_TENANT), self.buffer_usage());
-        let family = |name, kind, value: fn(&BufferUsage) -> f64| {
-            let labels = |of: &BufferUsage| vec![("tenant", of.tenant.to_string())];
+        let (_listed, usage) = (self.account(NO_TENANT), self.0.buffers.usage());
+        let spilled = self.spill_folder().used_bytes() as f64;
+        let family = |name, kind, value: fn(&PoolUsage) -> f64| {
+            let labels = |of: &PoolUsage| vec![("tenant", of.tenant.to_string())];
             usage.iter().map(move |of| Sample { name, kind, labels: labels(of), value: value(of) })
         };
-        family("hulse_publish_buffer_bytes", "gauge", |of| of.bytes as f64)
+        family("hulse_publish_buffer_bytes", "gauge", |of| of.held as f64)
             .chain(family("hulse_publish_buffer_wait_seconds_total", "counter", |of| of.waited.as_secs_f64()))
+            .chain([Sample { name: "hulse_spilled_bytes", kind: "gauge", labels: Vec::new(), value: spilled }])
             .collect()
     }
 
@@ -155,11 +191,6 @@ impl Network {
     /// connections of `shard` that do go first.
     pub async fn run_throttled<T>(&self, shard: usize, work: impl Future<Output = T>) -> T {
         self.accept_throttle(shard).run_throttled(AcceptCost::Plain, work).await
-    }
-
-    /// Whether any connection or task waits for room in the budget.
-    pub(crate) fn is_budget_contended(&self) -> bool {
-        self.0.budget.buffer.has_waiters()
     }
 
     pub(crate) fn accept_throttle(&self, shard: usize) -> &AcceptThrottle {
@@ -200,6 +231,29 @@ impl Network {
     pub(crate) fn on_connection_closed(&self) {
         self.0.connections.fetch_sub(1, Relaxed);
     }
+}
+
+impl PublishBuffers {
+    /// Returns the figures of each tenant in all buffers together, ordered by name.
+    pub(crate) fn usage(&self) -> Vec<PoolUsage> {
+        let mut usage = Vec::from_iter(self.0.lock().iter().flat_map(Pool::usage));
+        usage.sort_by(|one, other| one.tenant.cmp(&other.tenant));
+        usage.dedup_by(|next, sum| {
+            let is_same = next.tenant == sum.tenant;
+            if is_same {
+                sum.held += next.held;
+                sum.waited += next.waited;
+                sum.is_waiting |= next.is_waiting;
+            }
+            is_same
+        });
+        usage
+    }
+}
+
+/// Returns what the messages from other brokers may take on top of a publish buffer of this size.
+pub fn max_forwarded_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
+    SERVICES * Pool::peak(buffer_bytes / SERVICE_DIVISOR, max_message_bytes + crate::SMALL_FRAME)
 }
 
 /// A Kafka request holds the batches of many partitions. It must also be read if a batch is too large, because otherwise

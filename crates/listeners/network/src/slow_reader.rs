@@ -1,7 +1,7 @@
 //! Detects a peer that reads its output slowly or has stopped reading.
 //!
 //! Queued messages are slices of larger shared memory blocks, which such a peer would keep allocated. So the connection
-//! copies the messages of a slow peer, and may disconnect a peer that has stopped.
+//! copies the messages of a slow peer, and spills them when their memory is needed.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ const SLOW_AFTER: Duration = Duration::from_millis(25);
 /// Interval between checks of a connection that is already known to be slow.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A peer that reads nothing for this long may be disconnected when other connections need the memory.
-pub(crate) const STOPPED_AFTER_MS: u64 = 5000;
+/// A peer that reads nothing for this long keeps its output in memory only while that is plentiful.
+pub(crate) const STALLED_AFTER_MS: u64 = 1000;
 
-/// A peer that reads nothing for this long is no longer trusted to be reading, whatever it has acknowledged before.
-pub(crate) const SUSPECT_AFTER_MS: u64 = 500;
+/// A peer that reads nothing for this long may be disconnected if its output cannot be spilled.
+pub(crate) const STOPPED_AFTER_MS: u64 = 5000;
 
 /// A snapshot of a connection's output counters. All of them increase monotonically.
 #[derive(Clone, Copy, Debug, Default)]

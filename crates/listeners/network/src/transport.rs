@@ -65,8 +65,10 @@ pub enum Closed {
     Lost(#[source] io::Error),
     #[error("the broker is stopping")]
     Stopping,
-    /// The peer's unread messages hold memory that other consumers need. They are redelivered when it reconnects.
-    #[error("the peer has stopped reading, and other consumers are waiting for the memory that its messages hold")]
+    /// The peer's unread messages hold memory that a smaller tenant needs. They are redelivered when it reconnects.
+    #[error(
+        "the peer has stopped reading, another tenant waits for the memory of its messages, and the disk has no room for them"
+    )]
     NotReading,
     /// The peer stalled in the middle of a large frame. It may resend the frame when it reconnects.
     #[error(
@@ -188,13 +190,13 @@ impl<F: Framing> Transport<F> {
         self.validity.poll_revoked(cx).map(|()| Closed::Revoked)
     }
 
-    /// Writes the output and reads once. Ready when input has arrived, when the output has drained to less than
-    /// half of [`OUTPUT_HIGH_WATERMARK`], or when [`Self::is_output_lost`] has become true.
+    /// Writes the output and reads once. Ready when input has arrived, when the output, or its part in memory,
+    /// has drained to less than half of [`OUTPUT_HIGH_WATERMARK`], or when [`Self::is_output_lost`] has become true.
     ///
     /// A client that awaits no answer may close its socket right after its last message. A failed write therefore
     /// ends the connection only after the input that has arrived.
     pub fn poll_io(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
-        let was_congested = self.is_congested();
+        let was_full = self.fullness();
         if self.poll_write_or_discard(cx)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
@@ -203,7 +205,7 @@ impl<F: Framing> Transport<F> {
             return Poll::Ready(Err(closed));
         }
         match self.poll_read(intake, cx) {
-            Poll::Pending if was_congested && !self.is_congested() => Poll::Ready(Ok(())),
+            Poll::Pending if self.fullness() < was_full => Poll::Ready(Ok(())),
             // A connection that has nothing left to read need not wait for memory to find that out.
             Poll::Pending if intake == Intake::Publishes && self.is_output_lost() => {
                 match self.stream.poll_first_byte(cx) {
@@ -213,6 +215,12 @@ impl<F: Framing> Transport<F> {
             }
             read => read,
         }
+    }
+
+    /// Counts how many of the output and its part in memory are congested.
+    #[inline]
+    fn fullness(&self) -> u8 {
+        u8::from(self.output_len() >= OUTPUT_HIGH_WATERMARK / 2) + u8::from(self.is_congested())
     }
 
     /// Waits for [`Self::poll_io`]. This is cancel-safe.

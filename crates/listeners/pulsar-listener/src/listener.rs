@@ -40,7 +40,7 @@ impl PulsarListener {
         let serve = move |opening| serve_broker(Arc::clone(&for_streams), opening);
         Some(Self {
             listener: Listener::serve_streams(
-                &network.with_overdraft(),
+                &network.with_own_buffer(),
                 &peers::PULSAR,
                 peers::Offer::default(),
                 serve,

@@ -111,7 +111,7 @@ impl RocketMqListener {
             )
         };
         let mut listeners = endpoints.into_iter().map(serve).collect::<io::Result<Vec<_>>>()?;
-        listeners.extend(Listener::serve_streams(&network.with_overdraft(), &RELAYS, offer, relay));
+        listeners.extend(Listener::serve_streams(&network.with_own_buffer(), &RELAYS, offer, relay));
         let ((stop, mut stopped), for_task) = (watch::channel(()), Arc::clone(&shared));
         shared.broker.spawn(TaskKind::Duty("RocketMQ schedule and transactions"), move || async move {
             let shared = &*for_task;

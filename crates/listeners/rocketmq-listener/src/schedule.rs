@@ -118,7 +118,6 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
                 LinkEvent::Published { .. } | LinkEvent::Acked { .. } => {}
             }
         }
-        links.outbox().mark_reading();
         while let Some((stored, weight)) = arrived.pop_front_if(|_| releaser.has_room()) {
             links.outbox().written(weight);
             links.flow(consumer, 1);

@@ -240,10 +240,7 @@ impl<'a> Driver<'a> {
 
     async fn on_link_event(&mut self, event: LinkEvent<()>) -> Result<(), BrokerError> {
         match event {
-            LinkEvent::Subscribed { is_again: false, .. } => {
-                self.links.outbox().mark_reading();
-                self.links.flow(self.consumer, PERMITS);
-            }
+            LinkEvent::Subscribed { is_again: false, .. } => self.links.flow(self.consumer, PERMITS),
             LinkEvent::Subscribed { is_again: true, .. } => return Err(held::moved()),
             LinkEvent::ConsumerFailed { error, .. } => return Err(error),
             LinkEvent::Acked { .. } | LinkEvent::Published { .. } => {}

@@ -1,23 +1,21 @@
-//! Shares a limit between tenants: the memory that clients can make a broker hold, or a count such as that of MQTT's
-//! sessions.
+//! Shares limits between tenants. This crate knows no protocol.
 //!
-//! A tenant may take nine tenths of what the other tenants leave. So a lone tenant gets nearly everything, and the next
-//! one still finds room. Within that share, each [`Purpose`] may take three quarters of what the others leave, so that
-//! a tenant whose stored state is at its limit can still connect and delete some of it.
+//! A [`Pool`] shares what is held only for a while, and lets its users wait: the memory of messages on their way, or the
+//! permits of jobs. Its rules are at the top of `pool.rs`.
 //!
-//! This crate knows no protocol. Read [`TenantBudget`], [`Account`] and [`Charge`]. The tests are in `tests.rs`.
-//! [`TenantBuffer`] has the same shares for bytes that change with every message, and is tested with its user in `network`.
-//! [`TenantPermits`] limits the jobs that run at once, and never gives all permits to one tenant.
+//! A [`TenantBudget`] shares what clients make a broker keep, or a count such as that of MQTT's sessions, and refuses what
+//! does not fit. In both, a tenant may take nine tenths of what the other tenants leave. Within its share of a budget, each
+//! [`Purpose`] may take three quarters of what the others leave, so that a tenant whose stored state is at its limit can
+//! still connect and delete some of it. Read [`Account`] and [`Charge`] next. The tests are in `tests.rs` and `pool/tests.rs`.
 //!
-//! # Invariants
+//! # Invariants of a budget
 //!
 //! - The amount in use is the sum of the charges that exist.
 //! - Only a forced charge exceeds a share. Nothing is ever taken back: an account over its share just cannot grow.
 //! - Other accounts lose no more room to a forced charge than a regular one could have taken from them, except in a count.
 
-mod buffer;
 mod coarse;
-mod permits;
+mod pool;
 #[cfg(test)]
 mod tests;
 
@@ -27,9 +25,8 @@ use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::sync::Notify;
 
-pub use self::buffer::{BufferShare, BufferUsage, BufferWait, Level, TenantBuffer};
 pub use self::coarse::CoarseCharge;
-pub use self::permits::{TenantPermit, TenantPermits};
+pub use self::pool::{Grant, Pool, PoolUsage, Request, Share, Wait};
 
 /// The tenant of everything that belongs to none. It all has one share, because a share for each role or address would
 /// let a few of them lock out every tenant.

@@ -68,18 +68,3 @@ fn a_coarse_charge_takes_half_of_what_is_left_and_always_gets_one_step() {
     assert_eq!(budget.used(), 460);
     assert!(holders[1].1.update(230));
 }
-
-#[test]
-fn a_tenant_whose_jobs_hang_leaves_a_permit_for_the_others() {
-    let (permits, mut cx) = (TenantPermits::new(2), Context::from_waker(Waker::noop()));
-    let try_acquire = |tenant: &str| pin!(permits.acquire(tenant)).poll(&mut Context::from_waker(Waker::noop()));
-    let (first, second) = (try_acquire("a"), try_acquire("a"));
-    assert!(first.is_ready() && second.is_ready());
-    let mut third = pin!(permits.acquire("a"));
-    assert!(third.as_mut().poll(&mut cx).is_pending());
-    let other = try_acquire("b");
-    assert!(other.is_ready());
-    assert!(try_acquire("c").is_pending(), "the total is limited too");
-    drop(first);
-    assert!(third.poll(&mut cx).is_ready());
-}

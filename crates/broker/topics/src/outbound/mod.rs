@@ -4,6 +4,8 @@ mod ack_receipt;
 mod budget;
 mod outbox;
 mod slots;
+#[cfg(test)]
+mod tests;
 
 pub use self::ack_receipt::AckReceipt;
 pub use self::budget::OutboundBudget;

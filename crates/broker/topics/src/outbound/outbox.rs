@@ -15,10 +15,10 @@ use managed_ledger::Position;
 use parking_lot::Mutex;
 use policies::ClusterUrl;
 use rate_limit::Limit;
+use tenant_budget::Share;
 use tokio::sync::oneshot;
 
 use crate::formats::wire::Redeliveries;
-use crate::mailbox::Command;
 use crate::moves::Moved;
 use crate::outbound::OutboundBudget;
 use crate::signal::Signal;
@@ -136,6 +136,12 @@ impl Outgoing {
 /// The fixed overhead of an item in bytes, in the queue and when encoded.
 const ITEM_OVERHEAD_BYTES: usize = 192;
 
+/// One connection may queue this fraction of the room of its tenant, and always one message.
+const ROOM_DIVISOR: usize = 16;
+
+/// The most that one connection may queue, in bytes. More does not make a socket faster.
+const MAX_CONNECTION_BYTES: usize = 4 << 20;
+
 /// Maximum size of a block that holds several entries. A slice keeps its whole block alive, but a larger entry has a
 /// block of its own, so copying it gains nothing.
 const LARGEST_SHARED_BLOCK: usize = 1 << 20;
@@ -150,18 +156,19 @@ pub fn unpinned(bytes: Bytes) -> Bytes {
 ///
 /// Shards append once per loop iteration. The connection takes everything at once, writes it, and reports how many
 /// bytes it has written. Bytes count against this outbox and the process-wide budget until they are written, so a slow
-/// socket stops dispatch to its connection.
+/// socket stops dispatch to its connection. Those that the connection has [spilled](Self::spilled) count only against
+/// the outbox.
 pub struct Outbox {
     id: u64,
     queue: Mutex<Vec<Outgoing>>,
     /// Bytes queued, or taken and not yet written.
     bytes: AtomicUsize,
-    /// The bytes that the tenant of this connection holds in all its outboxes; see [`Self::set_tenant`].
-    tenant: OnceLock<Arc<AtomicUsize>>,
-    /// The part of `bytes` that is counted in `tenant`. What was queued before the tenant was known is not.
-    tenant_bytes: AtomicUsize,
-    /// The peer has acknowledged a message, which proves that it reads.
-    peer_reads: AtomicBool,
+    /// The part of `bytes` that is not in memory.
+    spilled_bytes: AtomicUsize,
+    /// See [`Self::set_tenant`].
+    tenant: OnceLock<Share>,
+    /// What was charged before the tenant was known, and is not released yet.
+    unnamed_bytes: AtomicUsize,
     signal: Signal,
     closed: AtomicBool,
     /// Queued messages are expected to wait long, so they are copied out of their shared blocks.
@@ -181,7 +188,7 @@ pub(crate) enum Admission {
     Yes,
     /// Retry when the connection's queue has drained to this many bytes.
     WaitForDrain(usize),
-    /// Retry when other connections have released memory.
+    /// The connection has nothing queued, and must ask the pool for this message.
     WaitForBudget,
 }
 
@@ -192,9 +199,9 @@ impl Outbox {
             id,
             queue: Mutex::default(),
             bytes: AtomicUsize::new(0),
+            spilled_bytes: AtomicUsize::new(0),
             tenant: OnceLock::new(),
-            tenant_bytes: AtomicUsize::new(0),
-            peer_reads: AtomicBool::new(false),
+            unnamed_bytes: AtomicUsize::new(0),
             signal: Signal::default(),
             closed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
@@ -211,15 +218,21 @@ impl Outbox {
 
     /// Charges what is queued from now on to a tenant. A connection that serves several keeps the first one.
     pub fn set_tenant(&self, tenant: &str) {
-        self.tenant.get_or_init(|| self.budget.tenant(tenant));
+        self.tenant.get_or_init(|| self.budget.unnamed.pool().share(tenant));
     }
 
     /// Like [`Self::set_tenant`], with the tenant of `other` if that has one.
     #[inline]
     pub fn adopt_tenant(&self, other: &Outbox) {
         if let Some(tenant) = other.tenant.get() {
-            self.tenant.get_or_init(|| Arc::clone(tenant));
+            self.tenant.get_or_init(|| tenant.clone());
         }
+    }
+
+    /// The share of the memory for consumers to which the outbox is charged.
+    #[inline]
+    pub fn share(&self) -> &Share {
+        self.tenant.get().unwrap_or(&self.budget.unnamed)
     }
 
     /// Resolves when there is something to take (or at once after a [`Self::wake`]). Only one task may wait.
@@ -259,76 +272,59 @@ impl Outbox {
     /// Counts bytes that the connection has queued by itself, until it reports them as [`Self::written`].
     #[inline]
     pub fn charge(&self, weight: usize) {
-        // `bytes` comes last: a concurrent `close` releases whatever it finds there.
-        self.budget.charge(weight);
-        if let Some(tenant) = self.tenant.get() {
-            let before = tenant.fetch_add(weight, Ordering::SeqCst);
-            self.budget.note_held(before, before + weight);
-            self.tenant_bytes.fetch_add(weight, Ordering::SeqCst);
+        match self.tenant.get() {
+            Some(tenant) => tenant.charge(weight),
+            None => {
+                self.budget.unnamed.charge(weight);
+                self.unnamed_bytes.fetch_add(weight, Ordering::SeqCst);
+            }
         }
+        // `bytes` comes last: a concurrent `close` releases whatever it finds there.
         self.bytes.fetch_add(weight, Ordering::SeqCst);
     }
 
     #[inline]
     fn release(&self, weight: usize) {
-        // The tenant comes first, so that a shard that the budget notifies finds the room.
-        if let Some(tenant) = self.tenant.get() {
-            let less = |counted: usize| Some(counted.saturating_sub(weight));
-            let (Ok(counted) | Err(counted)) = self.tenant_bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
-            let released = counted.min(weight);
-            let before = tenant.fetch_sub(released, Ordering::SeqCst);
-            self.budget.note_held(before, before - released);
+        let less = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(weight));
+        let unnamed =
+            self.unnamed_bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).unwrap_or(0).min(weight);
+        if unnamed > 0 {
+            self.budget.unnamed.release(unnamed);
         }
-        self.budget.release(weight);
-    }
-
-    /// The bytes that the tenant holds. Without a tenant, all bytes in use count as its own.
-    fn held_by_tenant(&self) -> usize {
-        self.tenant.get().map_or_else(|| self.budget.used_bytes(), |tenant| tenant.load(Ordering::SeqCst))
-    }
-
-    /// The bytes that the tenant may still take, for a protocol whose clients fetch.
-    #[inline]
-    pub fn room(&self, peer_reads: bool) -> usize {
-        self.budget.free(peer_reads, 0, || self.held_by_tenant())
-    }
-
-    /// Returns [`Self::room`] if a read of about `estimate` bytes may begin. Otherwise the budget is contended until
-    /// memory is released, and the caller must poll.
-    #[inline]
-    pub fn room_for(&self, peer_reads: bool, estimate: usize) -> Option<usize> {
-        let room = self.room(peer_reads);
-        // The estimate may be too high, which must not stop a tenant that holds little.
-        if room > 0 && (room >= estimate || room >= self.held_by_tenant()) {
-            return Some(room);
+        if weight > unnamed {
+            self.share().release(weight - unnamed);
         }
-        // A fetch has no shard. The first one stands in for it, and a needless notification does no harm.
-        self.budget.await_budget(0, self.budget.retry_at(self.held_by_tenant(), 0));
-        None
-    }
-
-    /// The usage of the budget at which a message that got [`Admission::WaitForBudget`] should be tried again.
-    #[cold]
-    pub(crate) fn retry_at(&self, weight: usize, unflushed: usize) -> usize {
-        // The unflushed bytes may turn out to be those of another tenant.
-        if unflushed > 0 && weight <= self.room(self.peer_reads.load(Ordering::Relaxed)) {
-            return usize::MAX;
-        }
-        self.budget.retry_at(self.held_by_tenant(), unflushed)
     }
 
     /// Reports that `weight` of the taken bytes have been written to the socket or dropped.
     pub fn written(&self, weight: usize) {
+        self.release(weight);
+        self.dequeue(weight);
+    }
+
+    /// Reports that `weight` of the taken bytes have left the memory, and still wait for the socket.
+    pub fn spilled(&self, weight: usize) {
+        self.spilled_bytes.fetch_add(weight, Ordering::SeqCst);
+        self.release(weight);
+    }
+
+    /// Like [`Self::written`], for bytes that were [`Self::spilled`].
+    pub fn written_from_spill(&self, weight: usize) {
+        self.spilled_bytes.fetch_sub(weight, Ordering::SeqCst);
+        self.dequeue(weight);
+    }
+
+    #[inline]
+    fn dequeue(&self, weight: usize) {
         let queued = self.bytes.fetch_sub(weight, Ordering::SeqCst);
         assert!(weight <= queued, "outbox {} has written {weight} bytes, but only {queued} were queued", self.id);
         let left = queued - weight;
-        self.release(weight);
         if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.notify_at.load(Ordering::SeqCst) {
             let shards = self.waiting.swap(0, Ordering::SeqCst);
             // A shard that registers between the swap and this store is notified too early, which only costs it one
             // check.
             self.notify_at.store(usize::MAX, Ordering::SeqCst);
-            self.budget.post(shards, || Command::Resume { outbox: self.id });
+            self.budget.resume(shards, self.id);
         }
     }
 
@@ -340,8 +336,9 @@ impl Outbox {
     /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
     /// `unflushed` bytes for all connections including this one.
     pub(crate) fn admits(&self, weight: usize, pending: usize, unflushed: usize) -> Admission {
-        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), unflushed, || self.held_by_tenant());
-        let limit = OutboundBudget::connection_limit(free);
+        // Unflushed bytes may be those of any tenant, so each counts them as its own.
+        let room = self.share().room().saturating_sub(unflushed);
+        let limit = (room / ROOM_DIVISOR).min(MAX_CONNECTION_BYTES);
         let queued = self.bytes() + pending;
         if queued + weight <= limit {
             return Admission::Yes;
@@ -350,42 +347,12 @@ impl Outbox {
             // A message that is large relative to the connection's share waits until the queue is empty.
             return Admission::WaitForDrain(if weight <= limit / 2 { limit / 4 } else { 0 });
         }
-        // A message larger than the whole budget is admitted when nothing else is queued.
-        let is_alone = self.budget.used_bytes() + unflushed == 0;
-        if weight <= free || is_alone { Admission::Yes } else { Admission::WaitForBudget }
-    }
-
-    /// Records that the peer has acknowledged a message, which lets this connection use the budget's reserve.
-    pub fn mark_reading(&self) {
-        if !self.peer_reads.load(Ordering::Relaxed) {
-            self.peer_reads.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Records that the peer has stopped reading, which withdraws its access to the budget's reserve.
-    pub fn mark_not_reading(&self) {
-        self.peer_reads.store(false, Ordering::Relaxed);
+        if weight <= room { Admission::Yes } else { Admission::WaitForBudget }
     }
 
     /// Sets whether the connection is slow. Messages for a slow connection are copied out of their shared blocks.
     pub fn set_slow(&self, slow: bool) {
         self.slow.store(slow, Ordering::SeqCst);
-    }
-
-    /// Whether a topic or a fetch waits for the budget.
-    pub fn is_budget_contended(&self) -> bool {
-        self.budget.is_contended()
-    }
-
-    /// Whether this connection holds memory while topics or fetches are waiting for the budget, or while its tenant has
-    /// more than the largest share.
-    pub fn holds_contended_memory(&self) -> bool {
-        self.bytes() > 0 && (self.budget.is_contended() || self.is_tenant_excessive())
-    }
-
-    /// Whether the tenant has more than the largest share, which comes on top of the memory limit.
-    pub fn is_tenant_excessive(&self) -> bool {
-        self.tenant.get().is_some_and(|tenant| self.budget.is_excessive(tenant.load(Ordering::SeqCst)))
     }
 
     /// Marks the connection as gone. Queued items and all later items are dropped.
@@ -395,7 +362,11 @@ impl Outbox {
         let queued = std::mem::take(&mut *self.queue.lock());
         drop(queued);
         drop(self.take_probes());
-        self.release(self.bytes.swap(0, Ordering::SeqCst));
+        self.release_all();
+    }
+
+    fn release_all(&self) {
+        self.release(self.bytes.swap(0, Ordering::SeqCst) - self.spilled_bytes.swap(0, Ordering::SeqCst));
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -473,6 +444,6 @@ impl Outgoing {
 impl Drop for Outbox {
     fn drop(&mut self) {
         // Release the items that were pushed concurrently with `close`.
-        self.release(self.bytes());
+        self.release_all();
     }
 }

@@ -5,9 +5,12 @@
 //! against the memory limits.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
 
 use rustc_hash::{FxHashMap, FxHashSet};
+use tenant_budget::{Grant, Request};
 
 use crate::outbound::{Admission, OutboundBudget, Outbox, Outgoing};
 
@@ -24,8 +27,30 @@ struct Slot {
     items: Vec<Outgoing>,
     /// The total weight of `items`.
     bytes: usize,
-    /// Topics that have messages for the outbox and wait for it to drain.
+    /// Topics that have messages for the outbox and wait for it to drain, or for its turn.
     waiting: WaitingTopics,
+    turn: Option<Box<Turn>>,
+}
+
+/// The place of an empty outbox in the queue of the pool, for one message.
+enum Turn {
+    /// The waker resumes the waiting topics.
+    Waiting(Request, Waker),
+    /// `topic` has been admitted with the grant, and may have to read its message first.
+    Granted { grant: Grant, topic: Option<u64> },
+}
+
+/// Wakes a shard for one of its outboxes.
+struct Resumer {
+    budget: Arc<OutboundBudget>,
+    shard: usize,
+    outbox: u64,
+}
+
+impl Wake for Resumer {
+    fn wake(self: Arc<Self>) {
+        self.budget.resume(1 << self.shard, self.outbox);
+    }
 }
 
 /// How many waiting topics resume at once when a connection has drained. The others follow while it has capacity;
@@ -77,10 +102,10 @@ pub(crate) struct Outboxes {
     budget: Arc<OutboundBudget>,
     /// Bytes in all slots that are not handed over yet.
     bytes: usize,
-    /// Topics that wait for memory that other connections hold.
-    starved: FxHashSet<u64>,
-    /// Set if a topic was added to `starved` in this loop iteration: the usage of the budget at which to retry.
-    retry_at: Option<usize>,
+    /// How many of `dirty` were handed over before the end of the loop iteration.
+    handed_over: usize,
+    /// Slots that may have a [`Turn::Granted`].
+    granted: Vec<usize>,
 }
 
 impl Outboxes {
@@ -95,8 +120,8 @@ impl Outboxes {
             resuming: VecDeque::new(),
             budget,
             bytes: 0,
-            starved: FxHashSet::default(),
-            retry_at: None,
+            handed_over: 0,
+            granted: Vec::new(),
         }
     }
 
@@ -109,6 +134,7 @@ impl Outboxes {
                 items: Vec::new(),
                 bytes: 0,
                 waiting: WaitingTopics::default(),
+                turn: None,
             };
             match self.free.pop() {
                 Some(index) => {
@@ -181,18 +207,62 @@ impl Outboxes {
                 }
                 false
             }
-            Admission::WaitForBudget => {
-                let retry_at = data.outbox.retry_at(weight, unflushed);
-                self.retry_at = self.retry_at.max(Some(retry_at));
-                self.starved.insert(topic);
-                false
+            Admission::WaitForBudget => self.takes_turn(slot, weight, topic),
+        }
+    }
+
+    /// Asks the pool for the one message of an empty outbox.
+    #[cold]
+    fn takes_turn(&mut self, slot: OutSlot, weight: usize, topic: u64) -> bool {
+        // The pool must know all that has been admitted.
+        self.hand_over_all();
+        let (budget, shard) = (Arc::clone(&self.budget), self.shard);
+        loop {
+            self.poll_turn(slot.0);
+            let data = self.slot(slot);
+            match data.turn.as_deref_mut() {
+                Some(Turn::Granted { grant, topic: admitted }) if weight <= grant.amount() => {
+                    *admitted = Some(topic);
+                    return true;
+                }
+                Some(Turn::Granted { .. }) => data.turn = None,
+                Some(Turn::Waiting(..)) => {
+                    data.waiting.insert(topic);
+                    return false;
+                }
+                None if data.outbox.share().would_grant(weight) => return true,
+                None => {
+                    let waker = Arc::new(Resumer { budget: Arc::clone(&budget), shard, outbox: data.outbox.id() });
+                    data.turn = Some(Box::new(Turn::Waiting(data.outbox.share().acquire(weight), waker.into())));
+                }
             }
         }
     }
 
+    fn poll_turn(&mut self, index: usize) {
+        if let Some(turn) = self.slot(OutSlot(index)).turn.as_deref_mut()
+            && let Turn::Waiting(request, waker) = &mut *turn
+            && let Poll::Ready(grant) = Pin::new(request).poll(&mut Context::from_waker(waker))
+        {
+            *turn = Turn::Granted { grant, topic: None };
+            self.granted.push(index);
+        }
+    }
+
+    /// Gives back the grants that no message has used, unless their topic is reading one.
+    pub(crate) fn release_grants(&mut self, is_reading: impl Fn(u64) -> bool) {
+        self.granted.retain(|index| {
+            let Some(slot) = &mut self.slots[*index] else { return false };
+            slot.turn.take_if(|turn| matches!(**turn, Turn::Granted { topic, .. } if !topic.is_some_and(&is_reading)));
+            matches!(slot.turn.as_deref(), Some(Turn::Granted { .. }))
+        });
+    }
+
     /// Returns the first topics that wait for this outbox. [`Self::next_resumed`] returns the others.
     pub(crate) fn resumed(&mut self, outbox: u64) -> Vec<u64> {
-        self.by_id.get(&outbox).copied().map_or_else(Vec::new, |index| self.resume(index))
+        let Some(index) = self.by_id.get(&outbox).copied() else { return Vec::new() };
+        self.poll_turn(index);
+        self.resume(index)
     }
 
     fn resume(&mut self, index: usize) -> Vec<u64> {
@@ -226,16 +296,6 @@ impl Outboxes {
         None
     }
 
-    /// Takes the topics that wait for memory that other connections hold.
-    pub(crate) fn starved(&mut self) -> Vec<u64> {
-        if self.starved.is_empty() {
-            return Vec::new();
-        }
-        // A topic that is denied again registers again.
-        self.budget.stop_waiting(self.shard);
-        self.starved.drain().collect()
-    }
-
     /// Whether this loop iteration has produced no output for any connection.
     pub(crate) fn is_empty(&self) -> bool {
         self.dirty.is_empty()
@@ -244,13 +304,9 @@ impl Outboxes {
     /// Hands all items to their outboxes. Returns the topics that can resume because their outbox has drained
     /// meanwhile.
     pub(crate) fn flush(&mut self) -> Vec<u64> {
-        for at in 0..self.dirty.len() {
-            self.hand_over(self.dirty[at]);
-        }
+        self.hand_over_all();
         self.dirty.clear();
-        if let Some(retry_at) = self.retry_at.take() {
-            self.budget.await_budget(self.shard, retry_at);
-        }
+        self.handed_over = 0;
         let mut resumed = Vec::new();
         for (index, left) in std::mem::take(&mut self.congested) {
             if self.slots[index].as_ref().is_some_and(|slot| !slot.outbox.await_drained(self.shard, left)) {
@@ -260,11 +316,21 @@ impl Outboxes {
         resumed
     }
 
+    fn hand_over_all(&mut self) {
+        for at in self.handed_over..self.dirty.len() {
+            self.hand_over(self.dirty[at]);
+        }
+        self.handed_over = self.dirty.len();
+    }
+
     fn hand_over(&mut self, index: usize) {
         // A slot may have been released after it became dirty.
         if let Some(slot) = &mut self.slots[index] {
             slot.outbox.push_all(&mut slot.items);
-            self.bytes -= std::mem::take(&mut slot.bytes);
+            let bytes = std::mem::take(&mut slot.bytes);
+            self.bytes -= bytes;
+            // The outbox has been charged for the message instead.
+            slot.turn.take_if(|turn| bytes > 0 && matches!(**turn, Turn::Granted { .. }));
         }
     }
 }

@@ -124,7 +124,6 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
             Command::Dispatch { topic } => self.mark_dirty(topic),
-            Command::BudgetAvailable => self.retry_starved(),
             // Not awaited here: a listener owns the task and ends it before the shard stops.
             Command::Spawn(kind, make) => self.runtime.spawn(kind, make()),
             Command::DisconnectClients { reply } => {

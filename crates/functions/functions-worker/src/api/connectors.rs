@@ -128,7 +128,7 @@ pub(super) async fn draft(call: &Call, name: &FunctionName, old: Option<&Functio
         _ => (false, false),
     };
 
-    let _permit = worker.package_permits.acquire(name.tenant()).await;
+    let _permit = worker.package_permits.acquire(name.tenant(), 1).await;
     let file = match is_native {
         true => None,
         false => Some(worker.write_file(&package.content(call).await?).await?),

@@ -11,7 +11,7 @@ use function_model::{FunctionState, INPUT_MESSAGE_ID_PROPERTY, INPUT_TOPIC_PROPE
 use function_runtime::StateError;
 use http_client::StatusCode;
 use pulsar_proto::{MessageId, TopicName};
-use tenant_budget::TenantPermit;
+use tenant_budget::Grant;
 
 use crate::logs::Function;
 use crate::member::Member;
@@ -46,7 +46,7 @@ pub(crate) async fn download(call: Call) -> Answer {
 /// A package that counts against the limit on downloads until its last byte has been sent.
 struct Download {
     content: Bytes,
-    _permit: TenantPermit,
+    _permit: Grant,
 }
 
 impl AsRef<[u8]> for Download {
@@ -58,7 +58,7 @@ impl AsRef<[u8]> for Download {
 async fn send_package(call: &Call, kind: Kind, url: &PackageUrl) -> Answer {
     // Only the downloads of superusers name no tenant.
     let tenant = call.parts.get("{tenant}").map_or("", String::as_str);
-    let Ok(_permit) = tokio::time::timeout(DOWNLOAD_WAIT, call.worker.download_permits.acquire(tenant)).await else {
+    let Ok(_permit) = tokio::time::timeout(DOWNLOAD_WAIT, call.worker.download_permits.acquire(tenant, 1)).await else {
         return Err(Refusal::unavailable("Too many downloads at once. Please try again."));
     };
     Ok(Bytes::from_owner(Download { content: call.worker.fetch(kind, url).await?, _permit }).into_response())

@@ -215,7 +215,7 @@ async fn validate(call: &Call, mut config: FunctionConfig, package: &mut Package
     let runtime = config.package().map(|(runtime, _)| runtime).or(config.runtime);
     let runtime = runtime
         .ok_or_else(|| Refusal::invalid("Function language runtime is either not set or cannot be determined"))?;
-    let _permit = worker.package_permits.acquire(call.function_name()?.tenant()).await;
+    let _permit = worker.package_permits.acquire(call.function_name()?.tenant(), 1).await;
     let content = package.content(call).await?;
     let file = worker.write_file(&content).await?;
     if runtime == Runtime::Java && config.class_name.as_deref().is_none_or(str::is_empty) {

@@ -297,7 +297,6 @@ impl Connection {
         );
         self.shared.delivered.fetch_add(1, Relaxed);
         if no_ack {
-            self.links.outbox().mark_reading();
             let end = self.transport.mark_at_most_once();
             return self.unwritten.push_back(Unwritten { consumer: id, id: item.id, end });
         }

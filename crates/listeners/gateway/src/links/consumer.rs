@@ -138,8 +138,6 @@ impl<T> Links<T> {
     /// Another broker takes [`Ack::ByIndex`] for [`Ack::Individual`].
     pub fn ack(&mut self, consumer: ConsumerId, ack: Ack, request_id: Option<u64>) {
         let Some(link) = self.consumers.get_mut(&consumer) else { return };
-        // A client that acknowledges is reading.
-        self.context.inbox.outbox.mark_reading();
         link.ack(AckRequest { ack, request_id });
     }
 

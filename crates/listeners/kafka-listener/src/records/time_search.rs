@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use broker::api::time_index::{Stretch, TimeIndex, TimeKind, TimeRange};
-use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, TenantPermits, TopicName, search_from};
+use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, Pool, TopicName, search_from};
 use kafka_records::{Codec, ReadOptions, visit_timestamps};
 
 use super::partition::Partition;
@@ -40,7 +40,7 @@ pub(super) enum Wanted {
 struct TimeSearch {
     topic: TopicName,
     log: LogHandle,
-    indexing: Arc<TenantPermits>,
+    indexing: Arc<Pool>,
     options: ReadOptions,
 }
 
@@ -124,7 +124,8 @@ impl TimeSearch {
             offsets.start = self.skip_earlier(offsets.clone(), stretch, time_ms).await?;
         }
         while !offsets.is_empty() && scanned.first.is_none() {
-            let _permit = if known.is_none() { Some(self.indexing.acquire(self.topic.tenant()).await) } else { None };
+            let _permit =
+                if known.is_none() { Some(self.indexing.acquire(self.topic.tenant(), 1).await) } else { None };
             let (mut entries, mut end) = self.read(offsets.start, max_bytes).await?;
             limit_work(&mut entries, &mut end, &ReadOptions { codec: Some(Codec::None), ..options });
             let read = offsets.start..end.clamp(offsets.start + 1, offsets.end);

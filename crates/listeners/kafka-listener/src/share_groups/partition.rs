@@ -198,8 +198,6 @@ impl SharePartition {
             phase @ Phase::Opening => *phase = Phase::Open(consumer),
             Phase::Open(_) | Phase::Closed(_) => return,
         }
-        // Everything that is sent is taken at once.
-        self.outbox.mark_reading();
         let mut items = Vec::new();
         while self.step(&mut items) {
             // Both events only start the next step.

@@ -329,7 +329,6 @@ impl Driver {
                 self.shared.rule_store.refresh(rules);
                 self.on_entry(consumer, &entry, weight, rules);
                 self.own.links.outbox().written(weight);
-                self.own.links.outbox().mark_reading();
             }
             LinkEvent::ConsumerFailed { consumer, error } => _ = self.on_failed(consumer, error),
             LinkEvent::Published { .. } | LinkEvent::Acked { .. } => {}

@@ -233,7 +233,6 @@ impl Cursor {
     async fn open(shared: &Shared, request: impl FnOnce(&Arc<Outbox>) -> NewConsumer) -> Result<Cursor, BrokerError> {
         let mut own = OwnLinks::new(shared);
         let id = own.links.subscribe(request(own.links.outbox()));
-        own.links.outbox().mark_reading();
         match own.links.event().await {
             LinkEvent::ConsumerFailed { error, .. } => Err(error),
             _ => Ok(Cursor { own, id, permits: 0 }),

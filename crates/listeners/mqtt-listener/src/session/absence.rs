@@ -127,7 +127,7 @@ impl Session {
                         retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
                     }
                 },
-                _turn = shared.reroutings.acquire(tenant.as_deref().unwrap_or(NO_TENANT)),
+                _turn = shared.reroutings.acquire(tenant.as_deref().unwrap_or(NO_TENANT), 1),
                     if must_reroute && reserving.is_empty() => {
                     let is_new = |(new, start): &&Reservation| {
                         *start == InitialPosition::Earliest && new.subscription.filter.is_routable()

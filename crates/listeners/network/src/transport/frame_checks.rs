@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use broker::api::TopicName;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenant_budget::BufferWait;
+use tenant_budget::Wait;
 
 use super::Transport;
 use crate::framing::Framing;
@@ -22,7 +22,7 @@ pub const LONG_MESSAGE: usize = 16 << 10;
 pub(super) struct FrameChecks {
     tenant: Check<Option<TopicName>>,
     topic: Check<()>,
-    wait: Option<BufferWait>,
+    wait: Option<Wait>,
 }
 
 #[derive(Default)]
@@ -78,7 +78,6 @@ impl<F: Framing> Transport<F> {
         if checks.wait.is_none() {
             let wait = self.account().begin_wait();
             self.reading.frame_checks().1.wait = Some(wait);
-            self.reading.forget_first_message();
         }
         Poll::Pending
     }

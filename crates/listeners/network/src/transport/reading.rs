@@ -4,15 +4,17 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tenant_budget::NO_TENANT;
 use tokio::io::AsyncReadExt as _;
 
 use super::frame_checks::{FrameChecks, LONG_MESSAGE};
 use super::{Closed, Transport};
-use crate::budget::{FirstMessage, FrameRoom, Lease, PublishAccount, Room};
+use crate::budget::{FrameRoom, Lease, PublishAccount};
 use crate::frame_progress::FrameProgress;
 use crate::framing::{FrameTooLarge, Framing};
-use crate::input::Input;
+use crate::input::{Input, SMALL_BLOCK};
 
 /// The block of a larger frame is freed with the frame. Otherwise the connection would keep it, outside the budget.
 const MAX_REUSED_BYTES: usize = 4 << 20;
@@ -54,10 +56,10 @@ pub(super) struct Reading<F> {
     frame: Option<Box<FrameRoom>>,
     /// The memory of the last large frame, until the next update.
     finished_frame: Option<Lease>,
-    /// Counts a large message that was read while nothing else was unanswered, until it is answered.
-    first: Option<Box<FirstMessage>>,
-    /// Whether the connection has served several tenants, so that the last one may not be that of the next frame.
-    has_several_tenants: bool,
+    /// The memory for one read of small frames, if the connection has had to queue for it.
+    small_read: Option<Box<FrameRoom>>,
+    /// Ends when an account with unanswered messages may take more. The mutex only makes the connection `Sync`.
+    admission: Option<Mutex<BoxFuture<'static, ()>>>,
     /// The checks of the long frame that is being read.
     checks: Option<Box<FrameChecks>>,
     /// Detects a peer that stalls in the middle of a large frame.
@@ -78,8 +80,8 @@ impl<F: Framing> Reading<F> {
             unreleased: 0,
             frame: None,
             finished_frame: None,
-            first: None,
-            has_several_tenants: false,
+            small_read: None,
+            admission: None,
             checks: None,
             frame_progress: FrameProgress::default(),
             paused: false,
@@ -102,16 +104,12 @@ impl<F: Framing> Reading<F> {
         (&self.input.bytes[..], &mut **self.checks.get_or_insert_default())
     }
 
-    /// Stops counting the frame that is being read as a first message, because it waits for its topic in the socket.
-    pub(super) fn forget_first_message(&mut self) {
+    /// Leaves the queue of the pool, which would otherwise set memory aside for a connection that does not read.
+    #[inline]
+    fn stop_queueing(&mut self) {
+        self.small_read = None;
         if let Some(room) = &mut self.frame {
-            room.forget_first();
-        }
-    }
-
-    fn keep_first_message(&mut self, first: Option<Box<FirstMessage>>) {
-        if first.is_some() {
-            self.first = first;
+            room.stop_waiting();
         }
     }
 
@@ -134,7 +132,7 @@ impl<F: Framing> Transport<F> {
         self.next_frame_up_to(max_bytes.min(self.network.largest_frame()))
     }
 
-    /// Like [`Self::next_frame`], but also admits frames that are so large that the process reads one at a time.
+    /// Like [`Self::next_frame`], but also admits frames that are so large that they take most of the buffer.
     pub fn next_huge_frame(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
         self.next_frame_up_to(max_bytes.min(self.network.largest_huge_frame()))
     }
@@ -154,8 +152,7 @@ impl<F: Framing> Transport<F> {
                 *self.input() = BytesMut::from(&self.input()[..]);
             }
         }
-        if let Some(mut room) = self.reading.frame.take() {
-            self.reading.keep_first_message(room.take_first());
+        if let Some(room) = self.reading.frame.take() {
             self.reading.finished_frame = Some(room.into_lease());
             self.release_frame();
         }
@@ -177,9 +174,7 @@ impl<F: Framing> Transport<F> {
     /// publish, its message must be charged by now.
     #[inline]
     pub fn finish_frame(&mut self) {
-        if let Some(room) = &mut self.reading.frame {
-            let first = room.take_first();
-            self.reading.keep_first_message(first);
+        if self.reading.frame.is_some() {
             self.update_budget();
             self.release_frame();
         }
@@ -231,13 +226,9 @@ impl<F: Framing> Transport<F> {
     pub fn set_account(&mut self, account: &PublishAccount) {
         let holding = self.holding();
         if !holding.account.is_same(account) {
-            let is_of_other_tenant = ![NO_TENANT, account.tenant()].contains(&holding.account.tenant());
             account.update(holding.charged, 0);
             std::mem::replace(&mut holding.account, account.clone()).update(0, holding.charged);
-            self.reading.has_several_tenants |= is_of_other_tenant;
-            if let Some(first) = &mut self.reading.first {
-                first.follow(account);
-            }
+            (self.reading.admission, self.reading.small_read) = (None, None);
             // A frame that has begun must not go on waiting for room that it no longer needs.
             if self.reading.frame.is_some() {
                 self.release_frame();
@@ -250,7 +241,6 @@ impl<F: Framing> Transport<F> {
     pub fn tenant_slot(&mut self, tenant: &str) -> TenantSlot {
         let at = self.reading.holdings.iter().position(|holding| holding.account.tenant() == tenant);
         let at = at.unwrap_or_else(|| {
-            self.reading.has_several_tenants |= self.has_tenant();
             self.reading.holdings.push(Holding { account: self.network.account(tenant), charged: 0 });
             self.reading.holdings.len() - 1
         });
@@ -273,11 +263,6 @@ impl<F: Framing> Transport<F> {
         self.reading.uncharged += bytes;
     }
 
-    /// Call it with the room that was acquired for a message, if [`Self::charge_memory`] is about to replace that.
-    pub fn take_over(&mut self, room: &mut Lease) {
-        self.reading.keep_first_message(room.first.take());
-    }
-
     /// Records that `bytes` of publish memory have been freed.
     pub fn release_memory(&mut self, bytes: usize) {
         self.reading.unreleased += bytes;
@@ -294,28 +279,28 @@ impl<F: Framing> Transport<F> {
             let held = holding.charged + added;
             assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
             holding.charged = held - released;
-            holding.account.note_answered(released);
             holding.account.update(added, released);
         }
         self.reading.finished_frame = None;
-        self.reading.first.take_if(|first| first.note_answered(released));
     }
 
     /// Reads from the socket once. Ready when input has arrived.
     pub fn poll_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         self.update_budget();
         if self.poll_may_read(intake, cx).is_pending() {
+            self.reading.stop_queueing();
             self.note_paused(true);
             self.reading.frame_progress.suspend();
             return Poll::Pending;
         }
         // Acquire memory only once there is something to read.
         if self.stream.poll_read_ready(cx).map_err(Closed::Lost)?.is_pending() {
+            self.reading.stop_queueing();
             self.note_paused(false);
             self.reading.input.before_wait();
             return self.poll_stalled_frame(cx).map(Err);
         }
-        let has_memory = self.poll_memory(cx).is_ready();
+        let has_memory = self.poll_memory(intake, cx).is_ready();
         self.note_paused(!has_memory);
         if !has_memory {
             self.reading.frame_progress.suspend();
@@ -347,7 +332,7 @@ impl<F: Framing> Transport<F> {
     /// Gives back all memory of a connection that is closing.
     pub(super) fn stop_reading(&mut self) {
         self.reading.holdings.drain(..).for_each(|holding| holding.account.update(0, holding.charged));
-        self.reading.finished_frame = None;
+        (self.reading.finished_frame, self.reading.admission, self.reading.small_read) = (None, None, None);
         self.release_frame();
         self.note_paused(false);
     }
@@ -360,34 +345,49 @@ impl<F: Framing> Transport<F> {
         &mut self.reading.holdings[self.reading.current.0 as usize]
     }
 
+    /// Ready unless back-pressure applies, or an account has as many unanswered messages as it may.
     fn poll_may_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
-        let Reading { input, holdings, current, frame, .. } = &mut self.reading;
-        match intake {
-            Intake::Paused => Poll::Pending,
-            Intake::Publishes if frame.is_none() => {
-                // A large frame acquires the memory of the current tenant separately, in `poll_memory`.
-                let is_small = input.large_frame_bytes().is_none();
-                for (at, holding) in holdings.iter().enumerate() {
-                    let is_asked = if at == current.0 as usize { is_small } else { holding.charged > 0 };
-                    if is_asked && ready!(holding.account.poll_open(cx)) == Room::Scarce {
-                        input.shrink();
-                    }
-                }
-                Poll::Ready(())
-            }
-            Intake::Publishes | Intake::Requests => Poll::Ready(()),
+        let is_begun = self.reading.reserved() > 0;
+        let Reading { input, holdings, current, admission, .. } = &mut self.reading;
+        let frame = input.large_frame_bytes().and_then(|_| input.front_frame_len());
+        let is_limited = !is_begun && (intake == Intake::Publishes || intake == Intake::Requests && frame.is_some());
+        loop {
+            let next_bytes = |at: usize| frame.filter(|_| at == current.0 as usize).unwrap_or(1);
+            let mut asked = holdings.iter().enumerate().filter(|_| is_limited);
+            let Some((at, full)) = asked.find(|(at, holding)| !holding.account.is_admitted(next_bytes(*at))) else {
+                *admission = None;
+                return if intake == Intake::Paused { Poll::Pending } else { Poll::Ready(()) };
+            };
+            let admitted = admission.get_or_insert_with(|| {
+                let (account, bytes) = (full.account.clone(), next_bytes(at));
+                Mutex::new(Box::pin(async move { account.until_admitted(bytes).await }))
+            });
+            ready!(admitted.get_mut().as_mut().poll(cx));
+            *admission = None;
         }
     }
 
-    /// Ready when the budget has granted the memory for the next read of a large frame.
-    fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(wanted) = self.reading.input.large_frame_bytes() else { return Poll::Ready(()) };
-        let (frame, id) = (self.front_frame_len().unwrap_or(wanted), self.outbox.id());
-        let mut room = self.reading.frame.take().unwrap_or_else(|| Box::new(self.account().begin_frame(id)));
-        if self.reading.has_several_tenants {
-            room.forget_first();
-        }
+    /// Ready when the pool has granted the memory for the next read.
+    fn poll_memory(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(wanted) = self.reading.input.large_frame_bytes() else { return self.poll_small_read(intake, cx) };
+        let frame = self.front_frame_len().unwrap_or(wanted);
+        let room = self.reading.frame.take().unwrap_or_else(|| Box::new(self.account().begin_frame()));
         self.reading.frame.insert(room).poll_grow(wanted, frame, cx)
+    }
+
+    /// A connection whose tenant has no room queues for one small block.
+    #[inline]
+    fn poll_small_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
+        let may_have_to_queue = intake == Intake::Publishes && self.account().held_bytes() == 0;
+        if !may_have_to_queue || self.reading.small_read.is_none() && self.account().has_room_for(SMALL_BLOCK) {
+            self.reading.small_read = None;
+            return Poll::Ready(());
+        }
+        self.reading.input.shrink();
+        let room = self.reading.small_read.take().unwrap_or_else(|| Box::new(self.account().begin_frame()));
+        ready!(self.reading.small_read.insert(room).poll_grow(SMALL_BLOCK, SMALL_BLOCK, cx));
+        self.reading.finished_frame = self.reading.small_read.take().map(|room| room.into_lease());
+        Poll::Ready(())
     }
 
     /// Polled while the socket has no data. Ready when the connection must close, because it holds memory for a stalled
@@ -398,7 +398,7 @@ impl<F: Framing> Transport<F> {
         }
         loop {
             let has_progressed = ready!(self.reading.frame_progress.poll_check(self.reading.input.bytes.len(), cx));
-            if !has_progressed && self.network.is_budget_contended() {
+            if !has_progressed && self.network.publish_buffer().is_contended() {
                 return Poll::Ready(Closed::NotSending);
             }
         }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,9 +15,10 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use super::{Closed, Transport};
 use crate::framing::Framing;
 use crate::output::{MAX_SLICES, Output};
-use crate::slow_reader::{STOPPED_AFTER_MS, SUSPECT_AFTER_MS, SlowReaderDetector, WriteProgress};
+use crate::slow_reader::{STALLED_AFTER_MS, STOPPED_AFTER_MS, SlowReaderDetector, WriteProgress};
+use crate::spill::Spill;
 
-/// A protocol encodes no further messages while this many bytes are waiting to be written to the socket.
+/// A protocol encodes no further messages while this many bytes wait in memory for the socket.
 pub const OUTPUT_HIGH_WATERMARK: usize = 512 * 1024;
 
 /// How long a connection that can no longer be written to may take to handle the input that has arrived.
@@ -33,13 +35,19 @@ pub struct QueuedItems {
 /// The write buffer of a connection, and its progress.
 pub(super) struct Writing {
     output: Output,
+    /// What precedes `output`, and has left the memory.
+    spill: Option<Box<Spill>>,
+    /// Whether the last attempt to spill has failed.
+    cannot_spill: bool,
     /// For each batch that is encoded but not fully written: its end offset in the output stream, and its weight, the
     /// amount that it counts against the outbox's limit until it is written.
     unwritten: VecDeque<(u64, usize)>,
-    /// Total bytes that the socket has accepted.
+    /// The number of batches at the front of `unwritten` that are in the spill.
+    spilled_batches: usize,
+    /// Total bytes that the stream has accepted.
     written_bytes: u64,
-    /// The end of the last message that the peer will not acknowledge.
-    at_most_once_end: u64,
+    /// The part of `written_bytes` that has reached the socket. TLS buffers the rest.
+    flushed_bytes: u64,
     slow_reader: SlowReaderDetector,
     /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
     next_slow_check: Option<Pin<Box<Sleep>>>,
@@ -52,9 +60,12 @@ impl Writing {
     pub(super) fn new() -> Self {
         Self {
             output: Output::default(),
+            spill: None,
+            cannot_spill: false,
             unwritten: VecDeque::new(),
+            spilled_batches: 0,
             written_bytes: 0,
-            at_most_once_end: 0,
+            flushed_bytes: 0,
             slow_reader: SlowReaderDetector::default(),
             next_slow_check: None,
             last_input_timer: None,
@@ -69,7 +80,12 @@ impl Writing {
     /// Total bytes encoded since the connection was opened.
     #[inline]
     fn encoded_bytes(&self) -> u64 {
-        self.written_bytes + self.output.len() as u64
+        self.written_bytes + self.len() as u64
+    }
+
+    #[inline]
+    fn len(&self) -> usize {
+        self.output.len() + self.spill.as_ref().map_or(0, |spill| spill.len())
     }
 }
 
@@ -86,14 +102,21 @@ impl<F: Framing> Transport<F> {
         self.writing.output.payload(payload);
     }
 
-    /// The number of bytes that are waiting to be written.
+    /// The number of bytes that are waiting to be written, in memory or spilled. It bounds the requests that are served.
     pub fn output_len(&self) -> usize {
-        self.writing.output.len()
+        self.writing.len()
     }
 
-    /// Whether so much output is waiting that encoding more is not worth a wake-up.
+    /// Whether no further messages may be encoded. Spilled output does not count, because a message that a protocol has
+    /// queued can leave the memory only through the output.
+    #[inline]
+    pub fn is_output_full(&self) -> bool {
+        self.writing.output.len() >= OUTPUT_HIGH_WATERMARK
+    }
+
+    /// Whether so much output waits in memory that encoding more is not worth a wake-up.
     pub fn is_congested(&self) -> bool {
-        self.output_len() >= OUTPUT_HIGH_WATERMARK / 2
+        self.writing.output.len() >= OUTPUT_HIGH_WATERMARK / 2
     }
 
     /// Reports `weight` as written to the outbox, once the socket has accepted all output so far.
@@ -105,41 +128,51 @@ impl<F: Framing> Transport<F> {
         }
     }
 
-    /// Says that the output ends with a message that counts as consumed once it [is written](Self::is_written), and
-    /// returns the offset of that end.
-    ///
-    /// A close can destroy such messages in the socket's buffer. So a peer that stops reading them is disconnected only
-    /// if the memory limit is at stake, and not because others wait.
+    /// The offset of the end of the output, for [`Self::is_written`].
     #[inline]
-    pub fn mark_at_most_once(&mut self) -> u64 {
-        self.writing.at_most_once_end = self.writing.encoded_bytes();
-        self.writing.at_most_once_end
+    pub fn output_end(&self) -> u64 {
+        self.writing.encoded_bytes()
     }
 
     /// Whether the socket has accepted the output up to this offset, and has not failed since.
     #[inline]
     pub fn is_written(&self, end: u64) -> bool {
-        end <= self.writing.written_bytes && !self.is_output_lost()
+        end <= self.writing.flushed_bytes && !self.is_output_lost()
     }
 
     /// Writes as much as the socket accepts. The task is woken when it accepts more.
     pub fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<(), Closed> {
-        while !self.writing.output.is_empty() {
-            let mut slices = [IoSlice::new(&[]); MAX_SLICES];
-            let used = self.writing.output.slices(&mut slices);
-            match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..used]) {
-                Poll::Ready(Ok(0)) => return Err(Closed::Lost(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(written)) => {
-                    self.listener.counters.sent(written);
-                    self.advance_output(written);
+        if self.writing.spill.is_some() {
+            self.poll_spilling(cx);
+        }
+        // TLS buffers what the socket has not accepted. Without a flush, the end of a response could remain unsent.
+        while Pin::new(&mut self.stream).poll_flush(cx).map_err(Closed::Lost)?.is_ready() {
+            self.writing.flushed_bytes = self.writing.written_bytes;
+            let written = if self.writing.spill.is_some() {
+                self.poll_write_spilled(cx)
+            } else if self.writing.output.is_empty() {
+                break;
+            } else {
+                let mut slices = [IoSlice::new(&[]); MAX_SLICES];
+                let used = self.writing.output.slices(&mut slices);
+                let written = Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..used]);
+                written.map_ok(|bytes| {
+                    self.writing.output.advance(bytes);
+                    bytes
+                })
+            };
+            match written.map_err(Closed::Lost)? {
+                Poll::Ready(0) => return Err(Closed::Lost(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(bytes) => {
+                    self.listener.counters.sent(bytes);
+                    self.note_written(bytes);
                 }
-                Poll::Ready(Err(error)) => return Err(Closed::Lost(error)),
                 Poll::Pending => break,
             }
         }
-        // TLS may have buffered more than the socket accepted. Without a flush, the end of a response could remain
-        // unsent.
-        let _ = Pin::new(&mut self.stream).poll_flush(cx).map_err(Closed::Lost)?;
+        if let Some(spill) = &mut self.writing.spill {
+            spill.shrink();
+        }
         Ok(())
     }
 
@@ -155,7 +188,9 @@ impl<F: Framing> Transport<F> {
     pub(super) fn poll_write_or_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         if let Some(timer) = &mut self.writing.last_input_timer {
             let expired = timer.as_mut().poll(cx);
-            self.advance_output(self.output_len());
+            let discarded = self.output_len();
+            (self.writing.spill, self.writing.output) = (None, Output::default());
+            self.note_written(discarded);
             return expired.map(|()| Err(Closed::Lost(io::ErrorKind::BrokenPipe.into())));
         }
         if self.poll_write(cx).is_ok() {
@@ -172,15 +207,16 @@ impl<F: Framing> Transport<F> {
     #[inline]
     pub fn poll_slow_reader(&mut self, items: QueuedItems, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let writing = &mut self.writing;
-        if writing.output.is_empty() {
+        if writing.len() == 0 {
             if writing.slow_reader.is_slow() {
                 writing.slow_reader = SlowReaderDetector::default();
                 self.outbox.set_slow(false);
             }
-            writing.next_slow_check = None;
+            (writing.next_slow_check, writing.cannot_spill) = (None, false);
             return Poll::Pending;
         }
         loop {
+            let writing = &mut self.writing;
             let interval = writing.slow_reader.check_interval();
             ready!(writing.next_slow_check.get_or_insert_with(|| Box::pin(sleep(interval))).as_mut().poll(cx));
             writing.next_slow_check = None;
@@ -193,21 +229,21 @@ impl<F: Framing> Transport<F> {
                 taken_items: items.encoded + items.waiting as u64,
             };
             let stalled_ms = writing.slow_reader.observe(progress);
-            if stalled_ms >= SUSPECT_AFTER_MS {
-                self.outbox.mark_not_reading();
-            }
-            if stalled_ms >= STOPPED_AFTER_MS
-                && self.outbox.holds_contended_memory()
-                && (writing.at_most_once_end <= writing.written_bytes || self.outbox.is_tenant_excessive())
-            {
+            let (is_slow, share) = (writing.slow_reader.is_slow(), self.outbox.share());
+            if writing.cannot_spill && stalled_ms >= STOPPED_AFTER_MS && share.is_reclaimed() {
                 return Poll::Ready(Err(Closed::NotReading));
             }
-            let is_slow = writing.slow_reader.is_slow();
+            let pool = share.pool();
+            if is_slow && pool.is_wanted() || stalled_ms >= STALLED_AFTER_MS && pool.used() > pool.limit() / 2 {
+                self.begin_spilling();
+                // The protocol polls the job when it writes.
+                cx.waker().wake_by_ref();
+            }
             if is_slow != was_slow {
                 self.outbox.set_slow(is_slow);
             }
             if is_slow && !was_slow {
-                writing.output.unpin();
+                self.writing.output.unpin();
                 return Poll::Ready(Ok(()));
             }
         }
@@ -231,8 +267,57 @@ impl<F: Framing> Transport<F> {
         let _ = timeout(within, close).await;
     }
 
-    fn advance_output(&mut self, bytes: usize) {
-        self.writing.output.advance(bytes);
+    /// Starts to move the output to the spill, unless that is in progress.
+    #[cold]
+    fn begin_spilling(&mut self) {
+        let Writing { output, spill, .. } = &mut self.writing;
+        if !output.is_empty() {
+            let spill = spill.get_or_insert_with(|| Box::new(Spill::new(Arc::clone(self.network.spill_folder()))));
+            if !spill.is_appending() {
+                spill.append(output.pieces());
+            }
+        }
+    }
+
+    /// Frees the output that has been spilled, and lets what the protocol has encoded since follow it while memory is
+    /// wanted.
+    #[cold]
+    fn poll_spilling(&mut self, cx: &mut Context<'_>) {
+        loop {
+            if !self.writing.cannot_spill && self.outbox.share().pool().is_wanted() {
+                self.begin_spilling();
+            }
+            let writing = &mut self.writing;
+            let Some(spill) = &mut writing.spill else { return };
+            let Poll::Ready(bytes) = spill.poll_appended(cx) else { return };
+            let end = writing.written_bytes + spill.len() as u64;
+            writing.spill.take_if(|spill| spill.len() == 0);
+            writing.cannot_spill = bytes == 0;
+            writing.output.advance(bytes);
+            writing.output.release_memory();
+            let in_memory = writing.unwritten.range(writing.spilled_batches..);
+            for (_, weight) in in_memory.take_while(|(batch_end, _)| *batch_end <= end) {
+                writing.spilled_batches += 1;
+                self.outbox.spilled(*weight);
+            }
+            if writing.spill.is_none() {
+                return;
+            }
+        }
+    }
+
+    #[cold]
+    fn poll_write_spilled(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        // The output that is being appended comes next, and the end of that job wakes the task.
+        let Some(spill) = self.writing.spill.as_mut().filter(|spill| spill.len() > 0) else { return Poll::Pending };
+        let front = ready!(spill.poll_front(cx))?;
+        let bytes = ready!(Pin::new(&mut self.stream).poll_write(cx, front))?;
+        spill.advance(bytes);
+        self.writing.spill.take_if(|spill| spill.len() == 0 && !spill.is_appending());
+        Poll::Ready(Ok(bytes))
+    }
+
+    fn note_written(&mut self, bytes: usize) {
         self.writing.written_bytes += bytes as u64;
         self.report_written();
     }
@@ -240,7 +325,12 @@ impl<F: Framing> Transport<F> {
     fn report_written(&mut self) {
         let (written_bytes, mut weight) = (self.writing.written_bytes, 0);
         while let Some((_, batch)) = self.writing.unwritten.pop_front_if(|(end, _)| *end <= written_bytes) {
-            weight += batch;
+            if self.writing.spilled_batches > 0 {
+                self.writing.spilled_batches -= 1;
+                self.outbox.written_from_spill(batch);
+            } else {
+                weight += batch;
+            }
         }
         if weight > 0 {
             self.outbox.written(weight);

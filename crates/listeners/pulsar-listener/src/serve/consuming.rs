@@ -177,7 +177,6 @@ impl Connection {
             }
             return;
         };
-        self.transport.outbox().mark_reading();
         if let Some(damage) = ack.validation_error {
             if let ([id], None) = (&ack.message_id[..], ack.request_id)
                 && damage == ValidationError::DecompressionError as i32

@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use managed_ledger::{LogSnapshot, Position, ReadLimit};
-use tenant_budget::TenantPermits;
+use tenant_budget::Pool;
 use tokio::time::Instant;
 
 use super::{LogHandle, MAX_UNDECIDED, storage_error};
@@ -52,7 +52,7 @@ impl LogHandle {
     pub async fn find_published(
         &self,
         times_ms: RangeInclusive<i64>,
-        permits: &TenantPermits,
+        permits: &Pool,
         tenant: &str,
     ) -> Result<Published, FetchError> {
         let log = self.view().await?.log;
@@ -102,12 +102,12 @@ impl LogHandle {
         log: &LogSnapshot,
         mut gap: Range<u64>,
         deadline: Instant,
-        permits: &TenantPermits,
+        permits: &Pool,
         tenant: &str,
     ) -> Result<(), FetchError> {
         let mut position = self.find_offset(log, gap.start).await?;
         loop {
-            let _permit = permits.acquire(tenant).await;
+            let _permit = permits.acquire(tenant, 1).await;
             // An entry has at least one offset.
             let max_entries = (gap.end - gap.start).min(MAX_READ_ENTRIES) as usize;
             let entries = log

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Fetch, Fetched, FetchedEntry, IsolationLevel, LogHandle, Position, ReplicationHeader, TenantPermits, TopicName,
+    Fetch, Fetched, FetchedEntry, IsolationLevel, LogHandle, Pool, Position, ReplicationHeader, TopicName,
 };
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
@@ -37,7 +37,7 @@ const MIN_REMEMBERED_OFFSETS: u64 = 1024;
 
 /// What the searches of one broker share. The keys begin with the partition and its incarnation.
 pub(crate) struct Searches {
-    reading: TenantPermits,
+    reading: Pool,
     prefixes: Mutex<BTreeMap<(String, String), Prefix>>,
     gaps: Mutex<BTreeMap<GapKey, Range<u64>>>,
 }
@@ -67,7 +67,7 @@ struct Reader<'a> {
 
 impl Default for Searches {
     fn default() -> Self {
-        Self { reading: TenantPermits::new(MAX_READING), prefixes: Mutex::default(), gaps: Mutex::default() }
+        Self { reading: Pool::new(MAX_READING + 1), prefixes: Mutex::default(), gaps: Mutex::default() }
     }
 }
 
@@ -173,7 +173,7 @@ impl<'a> Reader<'a> {
         self.read_bytes = (4 * self.read_bytes).min(READ_BYTES.end);
         loop {
             self.log.wait_beyond(offset, isolation).await;
-            let _permit = self.searches.reading.acquire(self.tenant).await;
+            let _permit = self.searches.reading.acquire(self.tenant, 1).await;
             let fetched = self.log.fetch(fetch).await.map_err(unavailable)?;
             if fetched.next_offset > offset {
                 return Ok(fetched);

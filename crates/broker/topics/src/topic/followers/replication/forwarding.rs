@@ -424,7 +424,7 @@ impl Forwarder {
         let Some(link) = self.link.as_ref().filter(|_| self.machine.is_connected()) else {
             return Some(UNCONNECTED_READ);
         };
-        let room = match link.room(ctx.env) {
+        let room = match link.room() {
             Room::Bytes(bytes) => bytes,
             Room::Full => return None,
             Room::Contended => {

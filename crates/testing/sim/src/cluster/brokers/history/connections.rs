@@ -80,7 +80,6 @@ impl History<'_> {
             (ClientCommand::Publish(message), Some(Opened::Producer(producer))) => producer.send(message.publish()),
             (ClientCommand::Flow(permits), Some(Opened::Consumer(consumer))) => consumer.flow(permits),
             (ClientCommand::Ack { position, is_cumulative, request }, Some(Opened::Consumer(consumer))) => {
-                conn.outbox.mark_reading();
                 conn.pending_acks.extend(request.map(|request| (request, position)));
                 let id = AckId { position, ack_set: None };
                 let ack = if is_cumulative { Ack::Cumulative(id) } else { Ack::Individual(AckIds::One(id)) };
