@@ -354,7 +354,11 @@ impl Connection {
 
     /// Records that a publish was handed to a shard, which will answer it.
     pub(super) fn published(&mut self) {
-        self.throttle.published();
+        // Another broker limits what it leaves unanswered itself.
+        self.throttle.published(|| {
+            (!self.publish_pause.is_for_broker())
+                .then(|| self.shared.unanswered.share(self.transport.account().tenant()))
+        });
     }
 
     /// Records that `count` publishes, holding `bytes` of a tenant's memory in total, are no longer pending.

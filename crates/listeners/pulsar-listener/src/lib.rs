@@ -59,7 +59,7 @@ mod typed_consumers;
 
 use std::sync::Arc;
 
-use broker::api::Broker;
+use broker::api::{Broker, Pool};
 use tokio::sync::Semaphore;
 
 use self::kafka_batches::KafkaBatches;
@@ -110,6 +110,8 @@ struct Shared {
     config: PulsarListenerConfig,
     /// One permit per concurrent lookup (`maxConcurrentLookupRequest`).
     lookups: Arc<Semaphore>,
+    /// The number of unanswered publishes of each tenant.
+    unanswered: Pool,
     topic_list_history: TopicListHistory,
     background_pool: background_pool::BackgroundPool,
     kafka_batches: Arc<KafkaBatches>,
@@ -119,6 +121,7 @@ impl Shared {
     fn new(broker: Broker, config: PulsarListenerConfig) -> Arc<Self> {
         Arc::new(Self {
             lookups: Arc::new(Semaphore::new(broker.config().max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
+            unanswered: throttle::tenant_counts(broker.shards()),
             topic_list_history: TopicListHistory::default(),
             background_pool: background_pool::BackgroundPool::new(),
             kafka_batches: Arc::new(KafkaBatches::new(broker.new_outbox(), broker.config().max_outbound_bytes / 16)),

@@ -1,35 +1,86 @@
 //! Back-pressure on a connection that has too many publishes waiting to become durable.
+//!
+//! The publish buffer bounds their bytes. Their number needs a bound too: a thread handles publishes in the order of
+//! arrival, and a tiny one takes it as long as one of several KiB. So the other tenants wait for all that one has unanswered.
 
-/// Stops reading at `limit` unanswered publishes and resumes at half of that, so that reading does not toggle with
-/// every publish.
+use broker::api::{Pool, Share};
+
+/// A tenant may have this many unanswered publishes for each shard. It keeps a shard busy while commits take 25 ms.
+const TENANT_PUBLISHES_PER_SHARD: usize = 10_000;
+
+/// Publishes are counted for their tenant in steps of this many, so a connection may always have that many.
+const STEP: usize = 16;
+
+/// Creates the count of each tenant's unanswered publishes. Each tenant has the whole limit for itself, so that blocked
+/// ones slow down nobody else.
+pub(super) fn tenant_counts(shards: usize) -> Pool {
+    Pool::new(shards * TENANT_PUBLISHES_PER_SHARD)
+}
+
+/// Stops reading at `limit` unanswered publishes, or when the tenant has too many. It resumes when half of them are
+/// answered, so that reading does not toggle with every publish.
 #[derive(Debug)]
 pub(super) struct Throttle {
     limit: usize,
     pending: usize,
-    stopped: bool,
+    /// The number of pending publishes when reading stopped, or 0.
+    stopped_at: usize,
+    /// It holds the whole steps of `pending`.
+    tenant: Option<Share>,
 }
 
 impl Throttle {
     /// A `limit` of 0 is treated as 1.
     pub(super) fn new(limit: usize) -> Self {
-        Self { limit: limit.max(1), pending: 0, stopped: false }
+        Self { limit: limit.max(1), pending: 0, stopped_at: 0, tenant: None }
     }
 
-    /// Records that a publish has been handed to its topic and awaits an answer.
-    pub(super) fn published(&mut self) {
+    /// Records that a publish has been handed to its topic and awaits an answer. `tenant` returns a share of
+    /// [`tenant_counts`], or `None` if the connection is not counted.
+    #[inline]
+    pub(super) fn published(&mut self, tenant: impl FnOnce() -> Option<Share>) {
         self.pending += 1;
-        self.stopped |= self.pending >= self.limit;
+        if self.pending >= self.limit {
+            self.stopped_at = self.limit;
+        }
+        if !self.pending.is_multiple_of(STEP) {
+            return;
+        }
+        if self.pending == STEP {
+            self.tenant = tenant();
+        }
+        if let Some(tenant) = &self.tenant {
+            tenant.charge(STEP);
+            if tenant.held() >= tenant.pool().limit() && !self.is_stopped() {
+                self.stopped_at = self.pending;
+            }
+        }
     }
 
     /// Records that `count` publishes have been answered, or never will be.
+    #[inline]
     pub(super) fn answered(&mut self, count: usize) {
         assert!(count <= self.pending, "{count} publishes answered, but only {} pending", self.pending);
+        let steps = self.pending / STEP - (self.pending - count) / STEP;
+        if steps > 0
+            && let Some(tenant) = &self.tenant
+        {
+            tenant.release(steps * STEP);
+        }
         self.pending -= count;
-        self.stopped &= self.pending > self.limit / 2;
+        if self.pending <= self.stopped_at / 2 {
+            self.stopped_at = 0;
+        }
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.stopped
+        self.stopped_at > 0
+    }
+}
+
+impl Drop for Throttle {
+    fn drop(&mut self) {
+        self.answered(self.pending);
     }
 }
 
@@ -43,16 +94,37 @@ mod tests {
         let mut trace = String::new();
         for step in "++++-+--+-".chars() {
             match step {
-                '+' => throttle.published(),
+                '+' => throttle.published(|| None),
                 _ => throttle.answered(1),
             }
             trace.push(if throttle.is_stopped() { 'S' } else { '.' });
         }
         assert_eq!(trace, "...SSSS...");
         let mut narrow = Throttle::new(1);
-        narrow.published();
+        narrow.published(|| None);
         assert!(narrow.is_stopped());
         narrow.answered(1);
         assert!(!narrow.is_stopped());
+    }
+
+    #[test]
+    fn the_connections_of_a_tenant_share_a_limit_that_others_do_not_feel() {
+        let counts = tenant_counts(2);
+        let fill = |throttle: &mut Throttle, tenant: &str| {
+            while !throttle.is_stopped() {
+                throttle.published(|| Some(counts.share(tenant)));
+            }
+            throttle.pending
+        };
+        let mut busy = Vec::from_iter((0..300).map(|_| Throttle::new(1000)));
+        let pending = Vec::from_iter(busy.iter_mut().map(|throttle| fill(throttle, "busy")));
+        assert_eq!((pending[19], pending[20], pending[21], pending.iter().sum::<usize>()), (1000, 160, 16, 24_624));
+        assert_eq!(fill(&mut Throttle::new(1000), "other"), 1000);
+
+        busy.iter_mut().for_each(|throttle| throttle.answered(throttle.pending / 2));
+        assert!(busy.iter().all(|throttle| !throttle.is_stopped()));
+        assert_eq!(fill(&mut busy[299], "busy"), 1000);
+        drop(busy);
+        assert_eq!(counts.used(), 0);
     }
 }
