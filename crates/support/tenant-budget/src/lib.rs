@@ -146,10 +146,15 @@ impl Account {
     ///
     /// Holders that wait for each other never continue, so the caller must be able to release what it holds meanwhile.
     pub async fn wait_for_room(&self, amount: usize) {
+        self.wait_until(|| self.room() >= amount).await;
+    }
+
+    /// Like [`Self::wait_for_room`], for any condition that a release in the budget makes true.
+    pub async fn wait_until(&self, is_met: impl Fn() -> bool) {
         loop {
             // It is created before the check, so that it sees every release after the check.
             let released = self.0.budget.released.notified();
-            if self.room() >= amount {
+            if is_met() {
                 return;
             }
             released.await;
