@@ -58,5 +58,6 @@ pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
 pub use self::shared::{Network, max_forwarded_bytes};
+pub use self::spill::Spilled;
 pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};
 pub use self::users::{UserAdmin, is_named_after};

@@ -3,6 +3,7 @@
 //! The file has the bytes as they were encoded. So this works in the middle of a frame and in every protocol, and needs
 //! neither the topic nor the message to exist any longer. The file has no name, and so leaves nothing behind.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -17,6 +18,8 @@ use futures_util::FutureExt as _;
 use runtime::Task;
 use tracing::warn;
 
+use crate::shared::Network;
+
 /// All files together may have this fraction of the space that is free, so that they do not fill a bookie's disk.
 const FREE_SPACE_DIVISOR: u64 = 10;
 
@@ -24,6 +27,14 @@ const READ_BYTES: usize = 128 << 10;
 
 /// What stays in memory while the socket is full. Only a write tells when it has room again.
 const KEPT_BYTES: usize = 4 << 10;
+
+/// A message that has left the memory before it could be encoded, because it waits for a window of its protocol.
+#[derive(Clone)]
+pub struct Spilled {
+    file: Arc<SpillFile>,
+    offset: u64,
+    bytes: usize,
+}
 
 /// Where the connections of a process spill their output.
 pub(crate) struct SpillFolder {
@@ -58,6 +69,35 @@ struct Appended {
     bytes: usize,
 }
 
+impl Spilled {
+    /// Writes messages to the file of `earlier`, or to a new one. Only one write to a file may be in progress. It returns
+    /// `None` after a failure, which is logged.
+    pub async fn write(network: Network, earlier: Option<Spilled>, messages: Vec<Bytes>) -> Option<Vec<Spilled>> {
+        let (folder, file) = (network.spill_folder(), earlier.map(|earlier| earlier.file));
+        let mut end = file.as_ref().map_or(0, |file| file.bytes.load(Relaxed));
+        let (own, sizes) = (Arc::clone(folder), Vec::from_iter(messages.iter().map(Bytes::len)));
+        let writing = runtime::blocking("spilling messages", move || own.write(file, end, &messages));
+        let Appended { file, .. } = folder.report(writing.await)?;
+        let spilled = sizes.into_iter().map(|bytes| {
+            end += bytes as u64;
+            Spilled { file: Arc::clone(&file), offset: end - bytes as u64, bytes }
+        });
+        Some(spilled.collect())
+    }
+
+    /// Returns the message.
+    pub async fn read(self) -> io::Result<Bytes> {
+        self.begin_read().await.map_err(|error| io::Error::other(error.to_string()))?
+    }
+
+    fn begin_read(self) -> Task<io::Result<Bytes>> {
+        runtime::blocking("reading spilled output", move || {
+            let mut buffer = vec![0; self.bytes];
+            self.file.file.read_exact_at(&mut buffer, self.offset).map(|()| Bytes::from(buffer))
+        })
+    }
+}
+
 impl SpillFolder {
     pub(crate) fn new(path: PathBuf) -> Self {
         Self { path, used_bytes: AtomicU64::new(0), is_failing: AtomicBool::new(false) }
@@ -65,6 +105,16 @@ impl SpillFolder {
 
     pub(crate) fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Relaxed)
+    }
+
+    /// Takes the outcome of a job that has called [`Self::write`], and logs the first of a series of failures.
+    fn report(&self, outcome: Result<io::Result<Appended>, impl Display>) -> Option<Appended> {
+        let outcome = outcome.unwrap_or_else(|error| Err(io::Error::other(error.to_string())));
+        if let (false, Err(error)) = (self.is_failing.swap(outcome.is_err(), Relaxed), &outcome) {
+            let folder = self.path.display();
+            warn!(%folder, %error, "cannot move the messages of slow consumers to disk; other consumers may wait");
+        }
+        outcome.ok()
     }
 
     /// Writes `pieces` at `offset` of a file, or of a new one. It blocks.
@@ -120,23 +170,12 @@ impl Spill {
     /// Ready with the number of bytes that have been appended, which is 0 after a failure.
     pub(crate) fn poll_appended(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         let Some(appending) = &mut self.appending else { return Poll::Pending };
-        let outcome = ready!(appending.poll_unpin(cx)).unwrap_or_else(|error| Err(io::Error::other(error.to_string())));
+        let outcome = ready!(appending.poll_unpin(cx));
         self.appending = None;
-        let was_failing = self.folder.is_failing.swap(outcome.is_err(), Relaxed);
-        match outcome {
-            Ok(Appended { file, bytes }) => {
-                self.file = Some(file);
-                self.end += bytes as u64;
-                Poll::Ready(bytes)
-            }
-            Err(error) => {
-                if !was_failing {
-                    let folder = self.folder.path.display();
-                    warn!(%folder, %error, "cannot move the messages of slow consumers to disk; other consumers may wait");
-                }
-                Poll::Ready(0)
-            }
-        }
+        let Some(Appended { file, bytes }) = self.folder.report(outcome) else { return Poll::Ready(0) };
+        self.file = Some(file);
+        self.end += bytes as u64;
+        Poll::Ready(bytes)
     }
 
     /// Returns the next bytes for the socket. There must be some.
@@ -145,10 +184,7 @@ impl Spill {
             let (file, offset, bytes) = (&self.file, self.start, self.len().min(READ_BYTES));
             let reading = self.reading.get_or_insert_with(|| {
                 let file = Arc::clone(file.as_ref().expect("the bytes are in a file"));
-                runtime::blocking("reading spilled output", move || {
-                    let mut buffer = vec![0; bytes];
-                    file.file.read_exact_at(&mut buffer, offset).map(|()| Bytes::from(buffer))
-                })
+                Spilled { file, offset, bytes }.begin_read()
             });
             let outcome = ready!(reading.poll_unpin(cx));
             self.reading = None;

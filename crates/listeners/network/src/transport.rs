@@ -220,7 +220,7 @@ impl<F: Framing> Transport<F> {
     /// Counts how many of the output and its part in memory are congested.
     #[inline]
     fn fullness(&self) -> u8 {
-        u8::from(self.output_len() >= OUTPUT_HIGH_WATERMARK / 2) + u8::from(self.is_congested())
+        u8::from(self.is_backlogged()) + u8::from(self.is_congested())
     }
 
     /// Waits for [`Self::poll_io`]. This is cancel-safe.

@@ -119,12 +119,27 @@ impl<F: Framing> Transport<F> {
         self.writing.output.len() >= OUTPUT_HIGH_WATERMARK / 2
     }
 
+    /// Whether so much output waits, in memory or spilled, that the protocol should ask its topics for no more.
+    #[inline]
+    pub fn is_backlogged(&self) -> bool {
+        self.writing.len() >= OUTPUT_HIGH_WATERMARK / 2
+    }
+
+    /// Whether messages that wait for this peer should leave the memory. Those from other brokers can exceed the pool.
+    pub fn is_memory_short(&self) -> bool {
+        let pool = self.outbox.share().pool();
+        pool.is_wanted() || pool.used() > pool.limit()
+    }
+
     /// Reports `weight` as written to the outbox, once the socket has accepted all output so far.
     pub fn release_when_written(&mut self, weight: usize) {
         if weight > 0 {
             self.writing.unwritten.push_back((self.writing.encoded_bytes(), weight));
-            // Some items encode to nothing, so the batch may already count as written.
+            // Some items encode to nothing, so the batch may already count as written, or as spilled.
             self.report_written();
+            if self.writing.spill.is_some() {
+                self.report_spilled();
+            }
         }
     }
 
@@ -234,7 +249,7 @@ impl<F: Framing> Transport<F> {
                 return Poll::Ready(Err(Closed::NotReading));
             }
             let pool = share.pool();
-            if is_slow && pool.is_wanted() || stalled_ms >= STALLED_AFTER_MS && pool.used() > pool.limit() / 2 {
+            if is_slow && self.is_memory_short() || stalled_ms >= STALLED_AFTER_MS && pool.used() > pool.limit() / 2 {
                 self.begin_spilling();
                 // The protocol polls the job when it writes.
                 cx.waker().wake_by_ref();
@@ -280,29 +295,35 @@ impl<F: Framing> Transport<F> {
     }
 
     /// Frees the output that has been spilled, and lets what the protocol has encoded since follow it while memory is
-    /// wanted.
+    /// short.
     #[cold]
     fn poll_spilling(&mut self, cx: &mut Context<'_>) {
         loop {
-            if !self.writing.cannot_spill && self.outbox.share().pool().is_wanted() {
+            if !self.writing.cannot_spill && self.is_memory_short() {
                 self.begin_spilling();
             }
             let writing = &mut self.writing;
             let Some(spill) = &mut writing.spill else { return };
             let Poll::Ready(bytes) = spill.poll_appended(cx) else { return };
-            let end = writing.written_bytes + spill.len() as u64;
             writing.spill.take_if(|spill| spill.len() == 0);
             writing.cannot_spill = bytes == 0;
             writing.output.advance(bytes);
             writing.output.release_memory();
-            let in_memory = writing.unwritten.range(writing.spilled_batches..);
-            for (_, weight) in in_memory.take_while(|(batch_end, _)| *batch_end <= end) {
-                writing.spilled_batches += 1;
-                self.outbox.spilled(*weight);
-            }
             if writing.spill.is_none() {
                 return;
             }
+            self.report_spilled();
+        }
+    }
+
+    #[cold]
+    fn report_spilled(&mut self) {
+        let writing = &mut self.writing;
+        let end = writing.encoded_bytes() - writing.output.len() as u64;
+        let in_memory = writing.unwritten.range(writing.spilled_batches..);
+        for (_, weight) in in_memory.take_while(|(batch_end, _)| *batch_end <= end) {
+            writing.spilled_batches += 1;
+            self.outbox.spilled(*weight);
         }
     }
 
