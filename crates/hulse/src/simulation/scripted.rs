@@ -18,6 +18,7 @@ mod mqtt;
 mod mqtt_absences;
 mod mqtt_backlogs;
 mod mqtt_fleets;
+mod mqtt_rule_changes;
 mod neighbours;
 mod old_data;
 mod pulsar;

@@ -313,6 +313,11 @@ impl<M, D: Clone> Flights<M, D> {
         self.inbound.unanswered()
     }
 
+    /// The topics of the messages that are [unanswered](Self::unanswered).
+    pub(crate) fn unanswered_topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.inbound.unanswered_topics()
+    }
+
     /// The number of the client's QoS 2 messages that it has not released, other than `id`.
     pub(crate) fn unreleased_besides(&self, id: u16) -> usize {
         self.inbound.unreleased_besides(id)

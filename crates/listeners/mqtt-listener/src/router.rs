@@ -404,6 +404,15 @@ pub(crate) fn positions_of(router: &Router, topics: &BTreeSet<TopicName>) -> Has
 
 /// Has all topics read that the members of an audience want.
 pub(crate) async fn discover(shared: &Shared, audience: Audience) -> Result<Lease, BrokerError> {
+    discover_in(shared, audience, |_| true).await
+}
+
+/// Like [`discover`], in the namespaces that `is_selected` accepts.
+async fn discover_in(
+    shared: &Shared,
+    audience: Audience,
+    is_selected: impl Fn(&str) -> bool,
+) -> Result<Lease, BrokerError> {
     let subscriptions: Vec<Arc<Subscription>> = {
         let table = shared.router.table.lock();
         table.members.values().filter(|member| member.audience == audience).flat_map(|of| of.filters.clone()).collect()
@@ -411,15 +420,16 @@ pub(crate) async fn discover(shared: &Shared, audience: Audience) -> Result<Leas
     let mut filters: Vec<&Filter> = subscriptions.iter().map(|one| &one.filter).collect();
     filters.sort_unstable_by_key(|filter| (&filter.scope.namespace, filter.path()));
     filters.dedup();
+    filters.retain(|filter| is_selected(filter.scope.namespace.as_str()));
     let mut lease = Lease::of(shared, &filters).await?;
     lease.tap(shared, audience, None, &[], false).await?;
     Ok(lease)
 }
 
-/// Routes all that is stored in the namespaces with rules, and then begins an epoch.
+/// Routes all that is stored in the namespaces whose rules are changing, and then begins an epoch.
 pub(crate) async fn flush(shared: &Shared, audience: Audience) -> Result<(), BrokerError> {
-    let (mut lease, rules) = (discover(shared, audience).await?, shared.rules());
-    lease.topics.retain(|topic| rules.changes_namespace_of(topic));
+    let rules = shared.rules();
+    let lease = discover_in(shared, audience, move |namespace| rules.changes(namespace)).await?;
     lease.catch_up(&shared.router, audience, &[]).await?;
     shared.router.table.lock().epoch += 1;
     Ok(())

@@ -3,7 +3,8 @@
 //! A change is three writes of one node, and any broker finishes one that it finds. After the first, sessions begin to
 //! read the new topics. After the second, the publishers of the names that move wait, and the routers read what is
 //! stored and begin an epoch. The third makes the new rules apply. So each session has a name's old messages in its
-//! queue before a new one exists. A change that cannot go on is undone, which moves no name.
+//! queue before a new one exists. A change that cannot go on is undone, which moves no name. It waits only for the
+//! publishes and topics of the namespaces whose rules it changes.
 //!
 //! Each partition of the log has a copy of the rules before a message is stored by them. It is used only if the metadata
 //! store has been restored from an older backup.
@@ -289,7 +290,7 @@ fn install(shared: &Shared, rules: &Rules) {
     }
 }
 
-/// Returns when the sessions read all topics of the rules, and have stored what they published by earlier ones.
+/// Returns when the sessions read all topics of the rules, and have stored their messages whose names may move.
 async fn adopt(slots: &[Slot]) {
     let (waiting, mut all_dropped) = Waiting::new();
     tell(slots, &waiting);

@@ -77,14 +77,16 @@ impl Rules {
             })
     }
 
-    /// Whether a change is in progress in the namespace of a topic.
-    pub(crate) fn changes_namespace_of(&self, topic: &TopicName) -> bool {
-        let (stored, scope) = (&self.0.stored, format!("persistent://{}/", topic.namespace_str()));
-        let is_there = |rule: &&RuleText| rule.filter.starts_with(&scope);
-        stored
-            .change
-            .as_ref()
-            .is_some_and(|new| new.rules.iter().filter(is_there).ne(stored.rules.iter().filter(is_there)))
+    /// Whether a change is in progress in a namespace.
+    pub(crate) fn changes(&self, namespace: &str) -> bool {
+        self.stored().change.as_ref().is_some_and(|new| differ_in(namespace, &new.rules, &self.stored().rules))
+    }
+
+    /// Whether these rules, or the change in progress, may store a name of a namespace elsewhere than `earlier` ones did.
+    pub(crate) fn may_move_names(&self, namespace: &str, earlier: &Rules) -> bool {
+        self.changes(namespace)
+            || differ_in(namespace, &self.stored().rules, &earlier.stored().rules)
+            || differ_in(namespace, &self.stored().retired, &earlier.stored().retired)
     }
 
     /// Returns the rule for a name, and the name's path.
@@ -204,6 +206,12 @@ fn expand(texts: &[RuleText], earlier: &[RuleText]) -> Result<Vec<Rule>, Invalid
     texts.iter().chain(earlier).map(own).chain(texts.iter().map(Rule::of)).collect()
 }
 
+fn differ_in(namespace: &str, one: &[RuleText], other: &[RuleText]) -> bool {
+    let scope = format!("persistent://{namespace}/");
+    let is_there = |rule: &&RuleText| rule.filter.starts_with(&scope);
+    one.iter().filter(is_there).ne(other.iter().filter(is_there))
+}
+
 fn first_match<'a>(rules: &'a [Rule], scope: &Scope, path: &str) -> Option<&'a Rule> {
     rules.iter().find(|rule| rule.scope == *scope && names::matches(&rule.filter, path))
 }
@@ -247,6 +255,20 @@ mod tests {
             ["a", "a=", "=t", "a/#/b=t", "a=t/u", "$share/g/a=t", "a=__change_events", "non-persistent://t/n/a=t"]
         {
             assert!(Rules::parse(text, &scope).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_change_moves_names_only_in_its_namespaces() {
+        let parse = |text| Rules::parse(text, &default_scope()).unwrap();
+        let (old, new) = (parse("a/#=a,persistent://t/ns/#=one"), parse("persistent://t/ns/#=two,a/#=a"));
+        let change = RuleChange { rules: new.stored().rules.clone(), configured: Vec::new(), is_switching: false };
+        let mut stored = old.stored().clone();
+        stored.change = Some(change);
+        let during = Rules::of(stored).unwrap();
+        for (rules, earlier, moves) in [(&during, &old, true), (&new, &during, true), (&old, &during, false)] {
+            let namespaces = ["t/ns", "t/n", "public/default"];
+            assert_eq!(namespaces.map(|namespace| rules.may_move_names(namespace, earlier)), [moves, false, false]);
         }
     }
 

@@ -197,13 +197,17 @@ impl Publishing {
         self.pending.is_empty() && (session.flights.unanswered() == 0 || self.has_failed)
     }
 
-    pub(super) fn drain(&mut self) {
-        self.is_draining = true;
+    /// Follows new rules, which may move names in the namespaces that `is_concerned` accepts.
+    pub(super) fn drain(&mut self, session: &Session, is_concerned: impl Fn(&str) -> bool) {
+        // A route stays while it has unanswered messages below QoS 2.
+        let of_routes = self.routes.values().map(|route| route.destination.scope.namespace.as_str());
+        let of_flights = session.flights.unanswered_topics().map(|topic| topic.namespace_str());
+        self.is_draining |= !self.is_idle(session) && of_routes.chain(of_flights).any(is_concerned);
         // A rule's topic may have got more partitions.
         self.routes.values_mut().for_each(|route| route.is_outdated |= route.destination.topics[0].is_partition());
     }
 
-    /// Whether all messages that went by earlier rules have been answered.
+    /// Whether all messages have been answered that new rules might have stored elsewhere.
     pub(super) fn is_drained(&mut self, session: &Session) -> bool {
         self.is_draining = self.is_draining && !self.is_idle(session);
         !self.is_draining

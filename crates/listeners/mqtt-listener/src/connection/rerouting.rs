@@ -42,11 +42,22 @@ impl Connection {
     }
 
     pub(super) fn refresh_rules(&mut self, session: &Session) {
-        if self.shared.rule_store.refresh(&mut self.rules) {
-            self.publishing.drain();
+        if self.shared.rule_store.is_newer_than(&self.rules) {
+            let earlier = std::mem::replace(&mut self.rules, self.shared.rules());
+            self.publishing.drain(session, |namespace| self.rules.may_move_names(namespace, &earlier));
             self.feeds.apply_rules(session, &self.rules);
             self.ask_for_backlog(session, KeepStep::Resume);
             self.rerouting.get_or_insert_default();
+        }
+        // An ending connection may stay for its blocked messages, and a change need not wait if it has no work for it.
+        if let Some(rerouting) = &mut self.rerouting
+            && self.ending.is_some()
+            && self.request.is_none()
+            && self.publishing.is_drained(session)
+            && !session.should_reroute()
+            && session.mapped_by(&self.rules).is_empty()
+        {
+            rerouting.changes.clear();
         }
     }
 

@@ -87,6 +87,14 @@ impl<M> Inbound<M> {
         self.queue.len() + self.appending
     }
 
+    pub(super) fn unanswered_topics(&self) -> impl Iterator<Item = &TopicName> {
+        let recorded = self.flights.values().filter_map(|flight| match flight {
+            Flight::Storing { recorded, .. } => recorded.as_ref(),
+            Flight::Known(_) => None,
+        });
+        recorded.map(|sequence| &sequence.topic).chain(self.queue.iter().map(|queued| &queued.topic))
+    }
+
     pub(super) fn unreleased_besides(&self, id: u16) -> usize {
         self.flights.len() - usize::from(self.flights.contains_key(&id))
     }
