@@ -27,6 +27,7 @@ mod reclaiming;
 mod remainders;
 mod replicas;
 mod rocketmq;
+mod rocketmq_schedules;
 mod stalled_consumers;
 mod upgrades;
 mod upkeep;

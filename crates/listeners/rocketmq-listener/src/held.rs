@@ -1,22 +1,26 @@
-//! Messages that are held back: delayed ones in the *schedule*, and transactional ones among the *half messages*.
+//! Messages that are held back: delayed ones in a *schedule*, and transactional ones among the *half messages*.
+//!
+//! Each tenant has a schedule, so that it waits for no other's due messages. That of the default namespace's tenant is
+//! the *common* one: it also takes the messages of tenants that cannot have their own, as before cluster version 0.7.
 //!
 //! Consumers read by offset, so a message enters its partition only when it may be consumed. Until then it is in one
-//! of these two topics, with an [`Envelope`] that names the partition. The owner of each topic consumes it, and
+//! of these topics, with an [`Envelope`] that names the partition. The owner of each topic consumes it, and
 //! acknowledges a message once that is durable in the next place. A crash in between releases the message twice.
 //!
-//! A message whose partition is deleted or terminated meanwhile goes to a third topic, where it waits for an operator.
+//! A message whose partition is deleted or terminated meanwhile goes to another topic, where it waits for an operator.
 //! So does a half message that no producer decides. One whose namespace is deleted is dropped.
 
 mod deleted;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, AutoTopicCreationOverride, BacklogQuota, BacklogQuotas, Broker, BrokerError, BrokerErrorKind,
-    BundlesData, Deletions, Domain, InactiveTopicPolicies, InitialPosition, NamespaceName, NewConsumer, Policies,
-    Position, RetentionPolicies, SubscriptionFlag, SubscriptionType, TopicName,
+    BundlesData, ClusterVersion, Deletions, Domain, InactiveTopicPolicies, InitialPosition, NamespaceName, NewConsumer,
+    Policies, Pool, Position, RetentionPolicies, SubscriptionFlag, SubscriptionType, TopicName, TopicsMode,
 };
 use bytes::Bytes;
 use gateway::{ConsumerId, Gateway, Links, now_ms};
@@ -28,10 +32,11 @@ use runtime::BackgroundJob;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Notify, OnceCell};
-use tokio::time::{sleep, timeout};
-use tracing::error;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error};
 
 pub(crate) use self::deleted::{Gone, expire_deletions};
+use crate::Settings;
 use crate::mapping::Entry;
 use crate::publisher::{Publisher, Receipt};
 
@@ -41,6 +46,13 @@ const VERSION: u32 = 1;
 
 const SUBSCRIPTION: &str = "release";
 
+/// What surrounds the tenant in the name of its schedule. The suffix keeps any tenant's name from making that a partition
+/// or a system topic. This is a stored format.
+const TENANT_SCHEDULE: (&str, &str) = ("SCHEDULE_1_", "_TOPIC");
+
+/// The most bytes of due messages that all schedules keep in memory while those wait for their partitions.
+const KEPT_BYTES: usize = 8 << 20;
+
 /// The interval at which a broker checks whether it owns a topic.
 pub(crate) const OWNERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -49,13 +61,21 @@ const SUCCESSFUL_TENURE: Duration = Duration::from_secs(60);
 
 /// The topics, and this broker's producers on them.
 pub(crate) struct Held {
+    /// The common schedule.
     pub(crate) schedule: HoldingTopic,
+    default_tenant: String,
+    tenant_schedules: Mutex<BTreeMap<String, Arc<HoldingTopic>>>,
+    /// Notified when this broker may have created or deleted one of those.
+    pub(crate) on_tenant_schedule: Notify,
+    /// See [`KEPT_BYTES`].
+    pub(crate) kept: Pool,
     pub(crate) halves: HoldingTopic,
     /// Nothing consumes this one.
     pub(crate) undeliverable: HoldingTopic,
     publisher: Mutex<Publisher<Receipt>>,
     /// They are followed from the first held message on.
     deletions: OnceCell<tokio::sync::Mutex<Deletions>>,
+    next_expiry: Mutex<Instant>,
 }
 
 /// A topic that holds messages back. It is created for its first message.
@@ -125,19 +145,22 @@ pub(crate) fn policies() -> Policies {
 }
 
 impl Held {
-    pub(crate) fn new(gateway: &Gateway, namespace: &NamespaceName) -> Held {
-        let topic = |name| HoldingTopic {
-            name: TopicName::of(Domain::Persistent, namespace, name).expect("the name is valid"),
-            has_subscription: OnceCell::new(),
-            on_created: Notify::new(),
-        };
+    pub(crate) fn new(gateway: &Gateway, settings: &Settings) -> Held {
+        let namespace = &settings.metadata_namespace;
+        let topic =
+            |name| HoldingTopic::new(TopicName::of(Domain::Persistent, namespace, name).expect("the name is valid"));
         let publisher = Mutex::new(Publisher::internal(gateway));
         Held {
             schedule: topic("SCHEDULE_TOPIC_XXXX"),
+            default_tenant: settings.namespace.tenant().to_owned(),
+            tenant_schedules: Mutex::default(),
+            on_tenant_schedule: Notify::new(),
+            kept: Pool::new(KEPT_BYTES),
             halves: topic("RMQ_SYS_TRANS_HALF_TOPIC"),
             undeliverable: topic("UNDELIVERABLE"),
             publisher,
             deletions: OnceCell::new(),
+            next_expiry: Mutex::new(Instant::now()),
         }
     }
 
@@ -149,13 +172,68 @@ impl Held {
         mut envelope: Envelope,
         entry: Entry,
     ) -> Result<impl Future<Output = Result<(), BrokerError>> + use<>, BrokerError> {
-        let topic = if envelope.transaction.is_some() { &self.halves } else { &self.schedule };
+        let (partition, is_half) = (TopicName::parse(&envelope.partition).ok(), envelope.transaction.is_some());
+        let own = match &partition {
+            Some(partition) if !is_half => self.prepare_schedule_of(broker, partition.tenant()).await?,
+            Some(_) | None => None,
+        };
+        let topic = own.as_deref().unwrap_or(if is_half { &self.halves } else { &self.schedule });
         topic.has_subscription.get_or_try_init(|| topic.create(broker)).await?;
-        if let (None, Ok(partition)) = (envelope.sent_ms, TopicName::parse(&envelope.partition)) {
-            envelope.sent_ms = Some(self.send_time_ms(broker, &partition).await?);
+        if let (None, Some(partition)) = (envelope.sent_ms, &partition) {
+            envelope.sent_ms = Some(self.send_time_ms(broker, partition).await?);
         }
         let durable = self.publisher.lock().submit(&topic.name, envelope.wrap(entry));
         Ok(async { durable.await.map(drop) })
+    }
+
+    /// Creates a tenant's own schedule unless it exists. Returns `None` if the tenant must use the common one.
+    async fn prepare_schedule_of(
+        &self,
+        broker: &Broker,
+        tenant: &str,
+    ) -> Result<Option<Arc<HoldingTopic>>, BrokerError> {
+        // Earlier releases read only the common schedule.
+        if tenant == self.default_tenant || broker.cluster_version() < ClusterVersion::V0_7 {
+            return Ok(None);
+        }
+        let Some(schedule) = self.schedule_of(tenant) else { return Ok(None) };
+        let create = || async { schedule.create(broker).await.inspect(|()| self.on_tenant_schedule.notify_one()) };
+        let created = schedule.has_subscription.get_or_try_init(create).await.map(drop);
+        match created {
+            Ok(()) => Ok(Some(schedule)),
+            // The topics are moving, and the sender tries again.
+            Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => Err(error),
+            Err(error) => {
+                debug!(topic = %schedule.name, %error, "cannot create the schedule of a tenant: using the common one");
+                Ok(None)
+            }
+        }
+    }
+
+    fn schedule_of(&self, tenant: &str) -> Option<Arc<HoldingTopic>> {
+        let mut known = self.tenant_schedules.lock();
+        if !known.contains_key(tenant) {
+            let name = schedule_name(&self.schedule.name.namespace(), tenant)?;
+            known.insert(tenant.to_owned(), Arc::new(HoldingTopic::new(name)));
+        }
+        known.get(tenant).cloned()
+    }
+
+    /// Returns the schedules that exist by their tenants, without the common one. The others are forgotten, so that the
+    /// next message creates them again.
+    pub(crate) async fn stored_tenant_schedules(
+        &self,
+        broker: &Broker,
+    ) -> Result<BTreeMap<String, Arc<HoldingTopic>>, BrokerError> {
+        let topics = broker.unsorted_topics(&self.schedule.name.namespace(), TopicsMode::Persistent).await?;
+        let with_schedule = |tenant: &str| Some((tenant.to_owned(), self.schedule_of(tenant)?));
+        let stored = BTreeMap::from_iter(topics.iter().filter_map(tenant_of_schedule).filter_map(with_schedule));
+        self.tenant_schedules.lock().retain(|tenant, _| stored.contains_key(tenant));
+        Ok(stored)
+    }
+
+    pub(crate) fn close_idle_producers(&self) {
+        self.publisher.lock().close_idle(Instant::now());
     }
 
     /// Sends a message to the undeliverable ones, and returns a future that resolves when it is durable there.
@@ -178,7 +256,21 @@ impl Held {
     }
 }
 
+fn schedule_name(namespace: &NamespaceName, tenant: &str) -> Option<TopicName> {
+    let (prefix, suffix) = TENANT_SCHEDULE;
+    TopicName::of(Domain::Persistent, namespace, &format!("{prefix}{tenant}{suffix}")).ok()
+}
+
+fn tenant_of_schedule(topic: &TopicName) -> Option<&str> {
+    let (prefix, suffix) = TENANT_SCHEDULE;
+    topic.local_name().strip_prefix(prefix)?.strip_suffix(suffix)
+}
+
 impl HoldingTopic {
+    fn new(name: TopicName) -> HoldingTopic {
+        HoldingTopic { name, has_subscription: OnceCell::new(), on_created: Notify::new() }
+    }
+
     /// The subscription comes before the first message, which nothing else would keep.
     pub(crate) async fn create(&self, broker: &Broker) -> Result<(), BrokerError> {
         match broker.create_subscription(&self.name, SUBSCRIPTION, Position::EARLIEST).await {
@@ -305,6 +397,19 @@ pub(crate) async fn sleep_until_ms(due_ms: Option<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn golden_names_of_schedules() {
+        let namespace = NamespaceName::parse("pulsar/__rocketmq").unwrap();
+        let name = schedule_name(&namespace, "shop").unwrap();
+        assert_eq!(name.as_str(), "persistent://pulsar/__rocketmq/SCHEDULE_1_shop_TOPIC");
+        for tenant in ["shop", "a-partition-1", "__system_log_a", "a__transaction_pending_ack", "_TOPIC", "a=b:c.d"] {
+            let name = schedule_name(&namespace, tenant).unwrap();
+            assert!(tenant_of_schedule(&name) == Some(tenant) && !name.is_partition(), "{name}");
+            assert!(!broker::api::is_system(&name), "{name}");
+        }
+        assert_eq!(tenant_of_schedule(&TopicName::parse("pulsar/__rocketmq/SCHEDULE_TOPIC_XXXX").unwrap()), None);
+    }
 
     #[test]
     fn golden_envelopes() {

@@ -84,7 +84,7 @@ impl RocketMqListener {
         let shared = Arc::new(Shared {
             network: network.clone(),
             groups: Groups::default(),
-            held: Held::new(&gateway, &settings.metadata_namespace),
+            held: Held::new(&gateway, &settings),
             broker,
             gateway,
             settings,

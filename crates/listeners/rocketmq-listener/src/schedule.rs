@@ -1,10 +1,12 @@
-//! Releases the messages of the schedule into their partitions. The broker's delayed delivery keeps them until they are
+//! Releases the messages of each schedule into their partitions. The broker's delayed delivery keeps them until they are
 //! nearly due, and [`Releaser`] decides from there.
 //!
-//! All tenants share the schedule, so it is read on however far a partition is behind. Of the messages for which the
-//! releaser has no spare room, only the position is kept. They stay unacknowledged, and are read again in their turn.
-//! If their tenant has no memory for that, they are *excess*: they keep their entry and fill the releaser, which applies
+//! Many partitions share a schedule, so it is read on however far one of them is behind. Of the messages for which there
+//! is no spare room, only the position is kept. They stay unacknowledged, and are read again in their turn. If their
+//! tenant has no memory for that, they are *excess*: they fill the releaser of their schedule, which applies
 //! back-pressure. The excess messages of a stalled partition are postponed instead.
+
+mod tenants;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,7 +16,8 @@ use std::time::Duration;
 
 use broker::api::discarding::{Reason, Unit};
 use broker::api::{
-    BrokerError, BrokerErrorKind, Charge, Position, Purpose, Redeliver, SubscriptionType, TopicName, unpinned,
+    BrokerError, BrokerErrorKind, Charge, PoolGrant, Position, Purpose, Redeliver, SubscriptionType, TopicName,
+    unpinned,
 };
 use futures_util::{StreamExt as _, stream};
 use gateway::{Due, DueOf, LinkEvent, Links, Releaser, Schedule, Settlement, now_ms};
@@ -22,7 +25,7 @@ use prost::Message as _;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
-use crate::held::{self, Envelope, Gone, OWNERSHIP_INTERVAL, Unwrapped};
+use crate::held::{self, Envelope, Gone, HoldingTopic, OWNERSHIP_INTERVAL, Unwrapped};
 use crate::listener::Shared;
 use crate::mapping::Entry;
 use crate::publisher::Publisher;
@@ -51,6 +54,7 @@ const MAX_POSTPONEMENT_MS: u64 = 600_000;
 
 struct Partitions {
     shared: Arc<Shared>,
+    schedule: TopicName,
     next_warning: Cell<Instant>,
 }
 
@@ -59,30 +63,56 @@ struct Sent {
     at_ms: u64,
     partition: TopicName,
     kept: Kept,
-    /// The releaser had no spare room for its entry, and its tenant no memory for its position.
+    /// There was no spare room for its entry, and its tenant no memory for its position.
     is_excess: bool,
 }
 
 enum Kept {
-    Entry(Box<Entry>),
-    Position { _memory: Charge },
+    Entry { entry: Box<Entry>, _memory: PoolGrant },
+    Position { _memory: Option<Charge> },
+}
+
+/// The consumer of one tenure. Dropping it returns the weight of its messages to the broker's budget.
+struct Consuming(Links<()>);
+
+impl Drop for Consuming {
+    fn drop(&mut self) {
+        self.0.outbox().close();
+    }
 }
 
 pub(crate) async fn serve(shared: &Arc<Shared>) -> Infallible {
-    let tenure = async || {
-        let mut links = Publisher::internal(&shared.gateway).links;
-        let Err(reason) = release(shared, &mut links).await;
-        // Returns the weight of the messages in memory to the broker's budget.
-        links.outbox().close();
-        reason
-    };
-    shared.held.schedule.serve(&shared.broker, tenure).await
+    let common = &shared.held.schedule;
+    // Neither branch ends.
+    runtime::select! {
+        biased;
+        never = tenants::serve(shared) => never,
+        never = serve_schedule(shared, common, common.name.tenant()) => never,
+    }
 }
 
-async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallible, BrokerError> {
-    let schedule = &shared.held.schedule;
+/// The messages that have been read are charged to `tenant`.
+async fn serve_schedule(shared: &Arc<Shared>, schedule: &HoldingTopic, tenant: &str) -> Infallible {
+    let tenure = async || {
+        let mut consuming = Consuming(Publisher::internal(&shared.gateway).links);
+        consuming.0.outbox().set_tenant(tenant);
+        let Err(reason) = release(shared, schedule, &mut consuming.0).await;
+        reason
+    };
+    schedule.serve(&shared.broker, tenure).await
+}
+
+async fn release(
+    shared: &Arc<Shared>,
+    schedule: &HoldingTopic,
+    links: &mut Links<()>,
+) -> Result<Infallible, BrokerError> {
     let consumer = schedule.subscribe(links, SubscriptionType::Shared);
-    let mut releaser = Releaser::new(Partitions { shared: Arc::clone(shared), next_warning: Instant::now().into() });
+    let mut releaser = Releaser::new(Partitions {
+        shared: Arc::clone(shared),
+        schedule: schedule.name.clone(),
+        next_warning: Instant::now().into(),
+    });
     let (mut ownership, mut arrived) = (interval(OWNERSHIP_INTERVAL), VecDeque::new());
     let mut stall_check = interval(STALL_CHECK_INTERVAL);
     stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -125,16 +155,13 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
             if let Some(Unwrapped { envelope, partition, sent_ms, entry }) = schedule.unwrap(id, unpinned(stored.entry))
             {
                 let bytes = entry.metadata.encoded_len() + entry.payload.len();
-                // A compressed entry, which only an admin can have written, would be decompressed by the second read.
-                let keeps_entry = releaser.has_spare_room(bytes) || entry.metadata.compression.is_some();
-                let memory = if keeps_entry { None } else { charge_position(shared, &partition) };
-                let is_excess = !keeps_entry && memory.is_none();
+                let kept = keep(shared, &partition, entry, bytes, releaser.has_spare_room(bytes));
+                let is_excess = matches!(kept, Kept::Position { _memory: None });
                 let mut destination = Some(partition.clone());
                 if is_excess && releaser.is_stalled(&destination, STALL_TIME) {
                     destination = None;
                 }
-                let is_in_memory = memory.is_none();
-                let kept = memory.map_or_else(|| Kept::Entry(Box::new(entry)), |_memory| Kept::Position { _memory });
+                let is_in_memory = is_excess || matches!(kept, Kept::Entry { .. });
                 let (due_ms, content) = (envelope.due_ms, Sent { at_ms: sent_ms, partition, kept, is_excess });
                 releaser.add(vec![Due { id, destination, due_ms, bytes, is_in_memory, content }]);
             }
@@ -142,10 +169,20 @@ async fn release(shared: &Arc<Shared>, links: &mut Links<()>) -> Result<Infallib
     }
 }
 
-/// Returns `None` if the partition's tenant has used up its share.
-fn charge_position(shared: &Shared, partition: &TopicName) -> Option<Charge> {
+/// Decides what stays in memory of an entry of this size.
+fn keep(shared: &Shared, partition: &TopicName, entry: Entry, bytes: usize, has_spare_room: bool) -> Kept {
+    let share = shared.held.kept.share(partition.tenant());
+    // A compressed entry, which only an admin can have written, would be decompressed by the second read.
+    let memory = match entry.metadata.compression {
+        Some(_) => Some(share.force(bytes)),
+        None if has_spare_room => share.try_take(bytes, bytes),
+        None => None,
+    };
+    if let Some(_memory) = memory {
+        return Kept::Entry { entry: Box::new(entry), _memory };
+    }
     let account = shared.broker.memory().account(partition.tenant(), Purpose::Deliveries);
-    account.try_charge(POSITION_BYTES + partition.as_str().len()).ok()
+    Kept::Position { _memory: account.try_charge(POSITION_BYTES + partition.as_str().len()).ok() }
 }
 
 impl Partitions {
@@ -155,10 +192,10 @@ impl Partitions {
     }
 
     async fn entry(&self, due: &DueOf<Self>) -> Option<Entry> {
-        if let Kept::Entry(entry) = &due.content.kept {
+        if let Kept::Entry { entry, .. } = &due.content.kept {
             return Some(Entry::clone(entry));
         }
-        let stored = Box::pin(self.shared.broker.message(&self.shared.held.schedule.name, due.id)).await;
+        let stored = Box::pin(self.shared.broker.message(&self.schedule, due.id)).await;
         let stored = stored.inspect_err(|error| debug!(%error, "cannot read a due message, will try again")).ok()??;
         // A read of an entry that is removed meanwhile may return the next one.
         if stored.position != due.id {
@@ -170,7 +207,7 @@ impl Partitions {
 
 impl Schedule for Partitions {
     type Id = Position;
-    /// `None` has the messages that are postponed at once. In the releaser's own lane for postponing, their entries
+    /// `None` has the messages that are postponed at once. In the releaser's own lane for postponing, excess messages
     /// would fill the window behind all the positions of a slow partition.
     type Destination = Option<TopicName>;
     type Content = Sent;
@@ -233,7 +270,7 @@ impl Schedule for Partitions {
             let delay_ms = now_ms.saturating_sub(due.due_ms).clamp(MIN_POSTPONEMENT_MS, MAX_POSTPONEMENT_MS);
             let mut entry = wrapped(due, entry);
             entry.metadata.deliver_at_time = Some((now_ms + delay_ms) as i64);
-            publisher.publish(&self.shared.held.schedule.name, entry, at);
+            publisher.publish(&self.schedule, entry, at);
         }
         flush(publisher, &mut done).await;
         done

@@ -1,6 +1,6 @@
 //! Keeps held messages away from a later topic or namespace of the same name.
 //!
-//! The schedule cannot be searched, so a deletion is kept for as long as an older message may be in it.
+//! Schedules cannot be searched, so a deletion is kept for as long as an older message may be in one.
 
 use std::time::Duration;
 
@@ -8,8 +8,9 @@ use broker::api::{Broker, BrokerError, Deletions, DeletionsOf, TopicName};
 use gateway::now_ms;
 use runtime::clock::since_start;
 use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
-use super::Held;
+use super::{Held, OWNERSHIP_INTERVAL};
 use crate::listener::Shared;
 
 /// How much longer than the longest delay a deletion is kept.
@@ -57,6 +58,11 @@ impl Held {
 
 /// Confirms the deletions that need not be kept.
 pub(crate) async fn expire_deletions(shared: &Shared) -> Result<(), BrokerError> {
+    // The task of each schedule calls this.
+    if Instant::now() < *shared.held.next_expiry.lock() {
+        return Ok(());
+    }
+    *shared.held.next_expiry.lock() = Instant::now() + OWNERSHIP_INTERVAL / 2;
     let longest = shared.settings.delay_levels.iter().copied().fold(shared.settings.max_delay, Duration::max);
     let before_ms = now_ms().saturating_sub(longest.saturating_add(MARGIN).as_millis() as u64);
     let mut deletions = shared.held.deletions(&shared.broker).await?;
