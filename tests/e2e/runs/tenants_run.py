@@ -5,6 +5,8 @@ second to a topic on each node, and once a second a large one through a new clie
 others must lose no confirmed message, and each node must stay within its memory limit. All held clients connect to the
 first node, whichever owns their topic.
 
+tiny: The quiet tenant runs beside one that sends unbatched messages of 10 bytes on 300 connections to one node.
+
 limits: Two tenants publish as fast as they may, while bundles move and the node that counts their usage is killed.
 The rates must hold within 15 %, and the storage within ten seconds of traffic.
 """
@@ -36,7 +38,7 @@ import rocketmq_support as rocketmq
 from geo import ask
 from hulse import free_port, until
 from long_runs import Deliveries, Options, report, run_cases
-from measuring import running_perf
+from measuring import perf, running_perf
 from nodes import AFTER_A_FAULT, Node, running_nodes
 from processes import peak_mb
 from pulsar_support import connected, send_each
@@ -228,6 +230,15 @@ def be_quiet(node: Node, topics: list[str], pipe: Any) -> None:
                     return
 
 
+def start_quiet(node: Node, topics: list[str]) -> Any:
+    """Returns the pipe to `be_quiet`. Call it before this process has the threads of any client, because it forks."""
+    forking = multiprocessing.get_context("fork")
+    pipe, its_pipe = forking.Pipe()
+    forking.Process(target=be_quiet, args=(node, topics, its_pipe), daemon=True).start()
+    its_pipe.close()
+    return pipe
+
+
 def prepare(node: Node, client: Any, tenant: Held) -> Any:
     """Creates a tenant's topic with a backlog, and returns the producer of that."""
     add_tenant(node, tenant.name, ONE_BUNDLE)
@@ -314,13 +325,7 @@ def play_isolation(folder: pathlib.Path, options: argparse.Namespace) -> None:
         add_tenant(node, "mqtt-bookies", ONE_BUNDLE | {"persistence": four})
         add_tenant(node, "busy", ONE_BUNDLE)
         fourth.stop()
-        quiet_topics = topic_on_each(nodes, "quiet")
-        # It is forked before this process has the threads of any client.
-        forking = multiprocessing.get_context("fork")
-        pipe, its_pipe = forking.Pipe()
-        quiet = forking.Process(target=be_quiet, args=(node, quiet_topics, its_pipe), daemon=True)
-        quiet.start()
-        its_pipe.close()
+        pipe = start_quiet(node, topic_on_each(nodes, "quiet"))
         client, far = cleanup.enter_context(geo.connected(node)), geo.Hulse(folder, "far")
         cleanup.enter_context(far.running())
         prepare_remote(node, far, clusters_of(node)[0], client)
@@ -406,6 +411,22 @@ def lift(node: Node, tenants: list[Held]) -> None:
             ask(node, "DELETE", policy_of(tenant.name, "persistence"))
 
 
+def play_tiny(folder: pathlib.Path, options: argparse.Namespace) -> None:
+    with running_nodes(folder) as cluster:
+        (node,) = cluster.start(1)
+        for tenant in ("quiet", "busy"):
+            add_tenant(node, tenant, ONE_BUNDLE)
+        pipe = start_quiet(node, [topic_of("quiet", f"t{number}") for number in range(4)])
+        pipe.send("begin")
+        pipe.recv()
+        load = f"produce {topic_of('busy')} -c 300 -n 300 -o 1000 -s 10 --disable-batching -r 0 -time {options.seconds}"
+        busy = perf(node.url, load)
+        pipe.send("end")
+        report(f"the busy tenant: {busy['messagesPerSecond']:.0f} messages a second, {busy['failed']} failed")
+        for what, seconds in pipe.recv().items():
+            report(f"the quiet tenant's longest wait for {what}: {seconds:.3f} s", seconds < 1)
+
+
 def repeat(action: Callable[[], Any], stop: threading.Event) -> list[float]:
     """Repeats an action of a Pulsar client until `stop` is set, and returns the times at which it has succeeded."""
     times = []
@@ -474,7 +495,7 @@ def consume_one(consumer: Any) -> None:
     consumer.acknowledge(consumer.receive(1000))
 
 
-CASES = {"isolation": play_isolation, "limits": play_limits}
+CASES = {"isolation": play_isolation, "tiny": play_tiny, "limits": play_limits}
 
 
 def main() -> None:
