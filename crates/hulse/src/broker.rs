@@ -100,6 +100,7 @@ pub(crate) struct Config {
 pub(crate) struct InNode {
     pub(crate) cluster: String,
     pub(crate) bookie: LocalBookie,
+    pub(crate) data_dir: std::path::PathBuf,
     pub(crate) replicas: Replicas,
     pub(crate) narrowing: Narrowing,
     /// Whether a clean stop tells auto-recovery to expect this node back.
@@ -250,6 +251,7 @@ pub(crate) async fn serve(
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
+        data_dir: node.map(|node| node.data_dir.clone()),
         replicas: node.map(|node| node.replicas.clone()),
         monitor: node.map(|node| node.monitor.clone()),
         bookie_settings: node.map(|node| node.bookie_settings.clone()).unwrap_or_default(),

@@ -3,6 +3,7 @@
 //! itself.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,6 +118,8 @@ pub(crate) struct Deployment {
     pub(crate) bookies: Vec<String>,
     /// The bookie in this process.
     pub(crate) own_bookie: Option<String>,
+    /// The data directory, if the process has one.
+    pub(crate) data_dir: Option<PathBuf>,
     /// Only a node has them.
     pub(crate) replicas: Option<Replicas>,
     /// The monitor of a node, which its bookie has started.
@@ -375,6 +378,10 @@ impl Frontend {
             half_open: ports.max_half_open,
         };
         let network = Network::new(broker.clone(), limits);
+        // The directory of a simulated disk need not exist.
+        if let Some(folder) = deployment.data_dir.as_ref().filter(|folder| folder.is_dir()) {
+            network.spill_to(folder.clone());
+        }
         if ports.has_proxy_protocol {
             network.accept_proxy_protocol();
         }

@@ -354,6 +354,7 @@ async fn serve_broker(
             metrics.write(page, |name| SHARED_METRICS.iter().any(|start| name.starts_with(start)));
         }),
         bookie: LocalBookie { id, access },
+        data_dir: settings.data_dir.clone(),
         replicas: Replicas { is_caught_up, missing_bytes },
         narrowing: settings.narrowing,
         announces_restarts: !settings.has_own_recovery_delay,

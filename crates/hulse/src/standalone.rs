@@ -197,6 +197,7 @@ impl Running {
             metadata_url,
             bookies: vec![BOOKIE.to_owned()],
             own_bookie: Some(BOOKIE.to_owned()),
+            data_dir: Some(args.data_dir.clone()),
             replicas: None,
             monitor: None,
             bookie_metrics: None,

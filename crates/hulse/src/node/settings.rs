@@ -38,6 +38,7 @@ pub(super) struct Settings {
     pub(super) memory: ByteSize,
     pub(super) bookie_memory: ByteSize,
     pub(super) budget: Budget,
+    pub(super) data_dir: std::path::PathBuf,
 }
 
 #[derive(Debug, Error)]
@@ -77,6 +78,7 @@ impl Settings {
         Ok(Settings {
             broker: broker::Config::parse(values, functions)?,
             bookie,
+            data_dir: args.data_dir.clone(),
             host,
             has_doubtful_address,
             folder,

@@ -211,7 +211,7 @@ async fn confirm_closes(transport: &mut Transport<Frames>) -> Result<(), Stop> {
     loop {
         match transport.next_frame(SMALL_FRAME)?.map(codec::decode).transpose()? {
             Some((0, Frame::Method(AMQPClass::Connection(connection::AMQPMethod::Close(_)))))
-                if !transport.is_congested() =>
+                if !transport.is_backlogged() =>
             {
                 transport.encode(|out| codec::put_method(out, 0, &close_ok));
             }
@@ -345,7 +345,7 @@ impl Connection {
     }
 
     fn has_room(&mut self) -> bool {
-        if !self.transport.is_congested() {
+        if !self.transport.is_backlogged() {
             self.unread_bytes = 0;
         }
         self.throttled_until.take_if(|until| *until <= Instant::now());
@@ -578,6 +578,11 @@ impl Connection {
         if !is_stopping {
             numbers.iter().for_each(|number| self.end_last_attempts(*number));
         }
+        // A client that has sent `connection.close` discards deliveries, and a stopping broker may store no further
+        // acknowledgement.
+        if matches!(stop, Stop::Exception(_) | Stop::Transport(Closed::Revoked)) {
+            self.write_last_deliveries().await;
+        }
         let drained = async {
             self.advance_and_check().await;
             while !self.is_flushed() {
@@ -602,7 +607,22 @@ impl Connection {
             let _ = timeout(STOP_DELETION_TIMEOUT, self.delete_exclusive_queues()).await;
         }
         self.listed.remove();
-        say_goodbye(&mut self.transport, stop, self.method).await;
+        if self.unwritten.is_empty() || matches!(stop, Stop::ByClient | Stop::Transport(Closed::NotReading)) {
+            say_goodbye(&mut self.transport, stop, self.method).await;
+        } else {
+            // These messages are back in their queues, so writing the rest of the output would deliver them twice.
+            info!(reason = ?stop, requeued = self.unwritten.len(), "connection closed in the middle of its deliveries");
+        }
+    }
+
+    /// Gives the client a moment to read the deliveries without acknowledgement, which precede the reason for the close.
+    async fn write_last_deliveries(&mut self) {
+        let writing = poll_fn(|cx| match (self.transport.poll_write(cx), self.unwritten.back()) {
+            (Ok(()), Some(last)) if !last.is_written_to(&self.transport) => Poll::Pending,
+            _ => Poll::Ready(()),
+        });
+        // What is not written by then is requeued.
+        let _ = timeout(CLOSE_TIMEOUT, writing).await;
     }
 
     /// Waits until the consumers of some channels are in their subscriptions.

@@ -41,11 +41,8 @@ pub(crate) trait Area: Send + Sync + Sized + 'static {
     /// Called once when the listener starts, for work that must go on even if no client returns after a restart.
     fn start(_shared: &Arc<Shared>) {}
 
-    /// Called whenever a connection's task is polled, before answers are collected. `Ready` closes the connection for
-    /// the given reason.
-    fn poll_connection(_state: &mut ConnectionState, _cx: &mut Context<'_>) -> Poll<&'static str> {
-        Poll::Pending
-    }
+    /// Called whenever a connection's task is polled, before answers are collected.
+    fn poll_connection(_state: &mut ConnectionState, _cx: &mut Context<'_>) {}
 
     /// Appends the area's metrics.
     fn samples(&self, _out: &mut Vec<Sample>) {}
@@ -245,14 +242,8 @@ macro_rules! areas {
                 })*
             }
 
-            fn poll_connection(
-                state: &mut ConnectionState,
-                cx: &mut std::task::Context<'_>,
-            ) -> Result<(), &'static str> {
-                $(if let std::task::Poll::Ready(why) = <$area as Area>::poll_connection(state, cx) {
-                    return Err(why);
-                })*
-                Ok(())
+            fn poll_connection(state: &mut ConnectionState, cx: &mut std::task::Context<'_>) {
+                $(<$area as Area>::poll_connection(state, cx);)*
             }
 
             fn samples(&self, out: &mut Vec<Sample>) {

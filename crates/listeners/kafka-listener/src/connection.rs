@@ -472,7 +472,7 @@ impl Connection {
 
     /// Moves the responses that are ready, and have no unanswered request before them, to the output.
     fn collect_replies(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        Areas::poll_connection(&mut self.state, cx).map_err(CloseReason::Other)?;
+        Areas::poll_connection(&mut self.state, cx);
         while let Some(oldest) = self.started.front_mut() {
             let next = match &mut oldest.reply {
                 Reply::Later(future) => future.as_mut().poll(cx),
@@ -509,7 +509,6 @@ impl Connection {
             Reply::Now(Body::Charged(parts, weight)) => {
                 self.write_parts(header, parts)?;
                 self.transport.release_when_written(weight);
-                self.state.areas.records.unread = Default::default();
             }
             Reply::None | Reply::Later(_) | Reply::Poll(_) | Reply::Close(_) => {}
         }

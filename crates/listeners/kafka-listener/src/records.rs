@@ -40,7 +40,7 @@ mod time_search;
 mod transactional;
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Context;
 
 use broker::api::Pool;
 use kafka_protocol::messages::ApiKey;
@@ -52,7 +52,6 @@ use crate::{Api, Area, ConnectionState, Sample, Settings, Shared, api};
 
 pub(crate) use network::in_background;
 
-pub(crate) use self::memory::Held;
 pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::prefixes::Prefixes;
 pub(crate) use self::produce::permitted_topic;
@@ -79,7 +78,6 @@ pub(crate) struct RecordsConnection {
     fetching: Option<Box<fetch::Fetching>>,
     /// The next Produce request is what an [`OversizedRequest`] has left.
     pub(crate) is_oversized: bool,
-    pub(crate) unread: memory::Unread,
 }
 
 impl Area for Records {
@@ -111,14 +109,14 @@ impl Area for Records {
     fn start(shared: &Arc<Shared>) {
         network::allow_conversions(shared.concurrent_conversions());
         idle::start(shared);
+        partition::clear_caches_when_reclaimed(shared);
     }
 
-    fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
+    fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) {
         produce::extend_throttle(state);
         if let Some(fetching) = &mut state.areas.records.fetching {
             fetching.poll_leftovers(&state.outbox, cx);
         }
-        state.areas.records.unread.poll(&state.outbox, cx)
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {

@@ -10,6 +10,7 @@ mod last_input;
 mod publishing;
 mod rerouting;
 mod routed;
+mod spilling;
 mod subscribing;
 
 use std::collections::VecDeque;
@@ -37,6 +38,7 @@ use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::rerouting::Rerouting;
 use self::routed::Routed;
+use self::spilling::Spilling;
 use self::subscribing::{Prepared, Subscribe, Subscribing};
 use crate::acl::Rights;
 use crate::appending::Incoming;
@@ -98,6 +100,7 @@ pub(crate) struct Connection {
     publishing: Publishing,
     feeds: Feeds,
     delivering: Delivering,
+    spilling: Spilling,
     effects: Vec<Effect<Incoming, Publish>>,
     ending: Option<Ending>,
 }
@@ -258,6 +261,7 @@ impl Connection {
             publishing: Publishing::default(),
             feeds: Feeds::default(),
             delivering: Delivering::default(),
+            spilling: Spilling::default(),
             effects: Vec::new(),
             ending: None,
         });
@@ -292,6 +296,7 @@ impl Connection {
         loop {
             self.work(session);
             if self.must_reroute(session) {
+                self.spilling.leave_queue();
                 return Served::Reroute;
             }
             if let Some(ending) = &self.ending {
@@ -374,6 +379,7 @@ impl Connection {
             }
         }
         self.deliver(session);
+        self.watch_waiting();
         self.report_progress(session);
     }
 
@@ -405,6 +411,7 @@ impl Connection {
             has_news = true;
         }
         has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.poll_routed(session, cx);
+        has_news |= self.poll_spilling(cx);
         while session.successor.is_none()
             && let Poll::Ready(notice) = session.inbox.poll_recv(cx)
         {
@@ -456,6 +463,7 @@ impl Connection {
 
     fn poll_socket(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
         let (was_congested, was_ending) = (self.transport.is_congested(), self.ending.is_some());
+        let was_backlogged = self.transport.is_backlogged();
         if self.transport.poll_write(cx).is_err() {
             self.end(Cause::Lost);
         }
@@ -479,10 +487,12 @@ impl Connection {
             Poll::Ready(Closed::Evicted) if self.ending.is_none() => self.end(Cause::Lost),
             Poll::Ready(_) | Poll::Pending => {}
         }
-        if !self.transport.is_congested() {
+        if !self.transport.is_backlogged() {
             self.unread_answers = 0;
         }
-        let mut has_news = was_congested && !self.transport.is_congested() || was_ending != self.ending.is_some();
+        let mut has_news = was_congested && !self.transport.is_congested()
+            || was_backlogged && !self.transport.is_backlogged()
+            || was_ending != self.ending.is_some();
         if self.ending.as_ref().is_some_and(|ending| ending.input.is_finished()) {
             return has_news;
         }
@@ -728,13 +738,14 @@ impl Connection {
                 expiry.filter(|left| *left < TICK).map(|left| Instant::now() + left),
             ],
         };
-        deadlines.into_iter().flatten().fold(self.next_tick, Instant::min)
+        deadlines.into_iter().flatten().chain(self.spilling.check_at).fold(self.next_tick, Instant::min)
     }
 
     fn on_timer(&mut self, session: &Session) {
         let now = Instant::now();
         self.publishing.on_timer(now);
         self.feeds.on_timer(now);
+        self.check_waiting(now);
         // Silence proves nothing while the broker is not reading.
         if self.transport.is_paused() && self.unread_answers <= MAX_UNREAD_ANSWERS {
             self.last_heard = now;
@@ -748,10 +759,8 @@ impl Connection {
         }
         if self.next_tick <= now {
             self.next_tick = now + TICK;
-            let has_routed = self.tick_routed(session);
-            if self.delivering.tick(has_routed) && self.transport.outbox().holds_contended_memory() {
-                self.refuse(Reason::QUOTA_EXCEEDED, "the client acknowledges nothing, and others need its memory");
-            }
+            self.tick_routed(session);
+            self.delivering.tick();
             self.publishing.tick(&mut self.links);
             self.transport.tick();
             self.links.shrink();

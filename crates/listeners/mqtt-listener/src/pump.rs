@@ -7,13 +7,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+use futures_util::FutureExt as _;
 use network::{Closed, Framing, Intake, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::handshake::CLOSE_TIMEOUT;
 
-/// How often an idle connection frees its buffers. One whose client reads nothing for this long is closed.
+/// How often an idle connection frees its buffers.
 const TICK: Duration = Duration::from_secs(60);
 
 const READ_BYTES: usize = 16 << 10;
@@ -72,7 +73,11 @@ pub(crate) async fn pump<F: Framing>(
             () = &mut tick => tick.as_mut().reset(Instant::now() + TICK),
         }
         silence = if std::mem::take(&mut pump.is_active) { Duration::ZERO } else { silence + TICK };
-        if (silence >= TICK && pump.client.is_congested()) || max_silence.is_some_and(|limit| silence > limit) {
+        // The end of the inner side is not read while the client does not read, but a write tells it.
+        let is_abandoned = silence >= TICK
+            && pump.client.is_congested()
+            && matches!(pump.inner.write(&[]).now_or_never(), Some(Err(_)));
+        if is_abandoned || max_silence.is_some_and(|limit| silence > limit) {
             return;
         }
         pump.client.tick();

@@ -544,7 +544,7 @@ impl Connection {
         self.probe_liveness();
         self.take_outbox();
         let mut weight = 0;
-        while self.transport.output_len() < OUTPUT_HIGH_WATERMARK {
+        while !self.transport.is_output_full() {
             let Some(item) = self.taken.pop_front() else { break };
             match item {
                 PendingOutput::FromShard(mut outgoing) => {
@@ -676,7 +676,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Ready when the connection must close because the peer has stopped reading.
+    /// Ready when the connection must close because the peer has stopped reading, and its output cannot be spilled.
     fn poll_slow_reader(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         loop {
             let items = QueuedItems { encoded: self.encoded_items, waiting: self.taken.len() };

@@ -104,8 +104,9 @@ impl Recent {
     }
 
     fn trim(&mut self, now: Duration) {
+        let limit_bytes = if self.account.share().pool().is_wanted() { 0 } else { self.limit_bytes };
         while let Some((checksum, _)) =
-            self.order.pop_front_if(|(_, at)| *at + LIFETIME <= now || self.account.bytes() > self.limit_bytes)
+            self.order.pop_front_if(|(_, at)| *at + LIFETIME <= now || self.account.bytes() > limit_bytes)
         {
             self.account.written(self.by_checksum.remove(&checksum).map_or(0, |one| one.charged_bytes));
         }

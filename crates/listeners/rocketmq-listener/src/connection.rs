@@ -218,7 +218,7 @@ impl Connection {
 
     async fn refuse_grpc(&mut self) -> Result<(), Closed> {
         let mut refuser = grpc::Refuser::default();
-        while !self.transport.is_congested() {
+        while !self.transport.is_backlogged() {
             let (input, mut answer) = (self.transport.input().split(), Vec::new());
             refuser.receive(&input, &mut answer);
             self.transport.payload(answer.into());

@@ -1,12 +1,16 @@
 //! Pulls with their filters, and the other requests that read a queue.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::discarding::{Reason, Unit};
-use broker::api::{Access, FetchError, LogOffsets};
+use broker::api::{Access, FetchError, LogOffsets, Outbox, TopicName};
 use gateway::{names::TAGS, now_ms};
+use network::OUTPUT_HIGH_WATERMARK;
+use runtime::TaskKind;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::client::Client;
 use crate::groups::Subscription;
@@ -30,9 +34,11 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const DEFAULT_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// How often a pull looks for memory, and for how long at least. Each new pull reads again, which counts as dispatched.
-const MEMORY_RETRY: Duration = Duration::from_millis(20);
+/// For how long a pull waits for memory at least. Each new pull reads again, which counts as dispatched.
 const MIN_MEMORY_WAIT: Duration = Duration::from_secs(1);
+
+/// For how long memory is set aside for a pull that reads its messages again.
+const RESERVATION: Duration = Duration::from_millis(200);
 
 /// The most fetches of a pull, and the most messages that it looks at. The client then gets a later offset to go on from.
 const MAX_FETCHES: usize = 16;
@@ -58,12 +64,68 @@ struct Pull<'a> {
 }
 
 /// Returns messages from an offset on, waiting for the first if the client allows it.
+///
+/// If its tenant has no room for them, it drops them, queues for memory, and reads them again. At its deadline it tells
+/// the client to pull from the same offset. Nothing may be awaited between its return and the write that charges the
+/// response, or other pulls would see the same room.
 pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, Refusal> {
     let (group, partition) = (names::group(request.text("consumerGroup")?)?, client.partition_of(request).await?);
     let flags: i32 = request.number("sysFlag")?;
     let wait_ms = if flags & MAY_WAIT == 0 { 0 } else { request.number("suspendTimeoutMillis")? };
     let deadline = Instant::now() + Duration::from_millis(wait_ms).min(MAX_WAIT);
-    if let Some(owner) = client.other_owner(&partition).await? {
+    let response = read_queue(client, request, group, &partition, deadline).await?;
+    let (outbox, bytes) = (&client.origin.outbox, response.body.len());
+    if bytes == 0 {
+        return Ok(response);
+    }
+    outbox.set_tenant(partition.tenant());
+    if bytes <= outbox.share().room() || outbox.share().would_grant(bytes) {
+        return Ok(response);
+    }
+    let mut retry = Command::new(code::PULL_RETRY_IMMEDIATELY).with("nextBeginOffset", request.text("queueOffset")?);
+    for (name, value) in response.fields.iter().filter(|(name, _)| *name != "nextBeginOffset") {
+        retry = retry.with(name, value);
+    }
+    drop(response);
+    let deadline = deadline.max(Instant::now() + MIN_MEMORY_WAIT);
+    // Dropping the first branch gives up its place in the queue.
+    let reserved = runtime::select! {
+        reserved = timeout_at(deadline, reserve(Arc::clone(outbox), bytes)) => reserved,
+        refusal = client.closing() => return Err(refusal),
+    };
+    let Ok(Ok(_reservation)) = reserved else { return Ok(retry) };
+    Box::pin(read_queue(client, request, group, &partition, Instant::now())).await
+}
+
+/// Queues for memory, and returns what keeps it for at most [`RESERVATION`]. A task does that, because no handler is
+/// polled while its client does not read. Such a client gets nothing.
+fn reserve(outbox: Arc<Outbox>, bytes: usize) -> oneshot::Receiver<oneshot::Sender<()>> {
+    let (mut answer, reserved) = oneshot::channel();
+    runtime::spawn(TaskKind::Job("memory for a RocketMQ pull"), async move {
+        // Either branch ends the wait.
+        let _grant = runtime::select! {
+            grant = outbox.share().acquire(bytes) => grant,
+            () = answer.closed() => return,
+        };
+        let (reservation, ended) = oneshot::channel();
+        if outbox.bytes() <= OUTPUT_HIGH_WATERMARK && answer.send(reservation).is_ok() {
+            // Whichever comes first releases the grant.
+            let _ = timeout(RESERVATION, ended).await;
+        }
+    });
+    reserved
+}
+
+/// Returns the response to a pull, from this broker or from the queue's owner.
+async fn read_queue(
+    client: &Client,
+    request: &Command,
+    group: &str,
+    partition: &TopicName,
+    deadline: Instant,
+) -> Result<Command, Refusal> {
+    let flags: i32 = request.number("sysFlag")?;
+    if let Some(owner) = client.other_owner(partition).await? {
         let relay = Box::pin(client.relay_to(&owner)).await?;
         let response = relay.send(request).await?;
         // A pull changes nothing that its client would miss.
@@ -71,7 +133,7 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
             response = response => response?,
             refusal = client.closing() => return Err(refusal),
         };
-        return within_share(client, partition.tenant(), request, response, deadline).await;
+        return Ok(response);
     }
     let pull = Pull {
         topic: request.text("topic")?,
@@ -88,7 +150,7 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
 
     let access = Access::Consume { topic: partition.clone(), subscription: Some(group.to_owned()) };
     Box::pin(client.session.authorize(&access)).await?;
-    let queue = client.group_queues.get(group, &partition)?;
+    let queue = client.group_queues.get(group, partition)?;
     let mut reader = queue.take_reader(client).await?;
     let committed = if flags & COMMITS_OFFSET == 0 { None } else { request.number("commitOffset").ok() };
     Box::pin(queue.on_pull(client, &mut reader, pull.offset, committed)).await?;
@@ -111,44 +173,7 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
         }
     };
     queue.keep_reader(reader, client.shared.broker.memory());
-    within_share(client, partition.tenant(), request, response, deadline).await
-}
-
-/// Returns the response to a pull if its tenant has memory for outgoing messages. Otherwise it drops the messages,
-/// waits for memory until the pull's deadline, and tells the client to pull from the same offset again.
-///
-/// Nothing may be awaited between this and the write that charges the response, or other pulls would see the same room.
-async fn within_share(
-    client: &Client,
-    tenant: &str,
-    request: &Command,
-    response: Command,
-    deadline: Instant,
-) -> Result<Command, Refusal> {
-    let (outbox, bytes) = (&client.origin.outbox, response.body.len());
-    if bytes == 0 {
-        return Ok(response);
-    }
-    outbox.set_tenant(tenant);
-    // A connection whose earlier responses are all written counts as one that reads.
-    let has_room = || outbox.room_for(outbox.bytes() == 0, bytes).is_some();
-    if has_room() {
-        return Ok(response);
-    }
-    let mut retry = Command::new(code::PULL_RETRY_IMMEDIATELY).with("nextBeginOffset", request.text("queueOffset")?);
-    for (name, value) in response.fields.iter().filter(|(name, _)| *name != "nextBeginOffset") {
-        retry = retry.with(name, value);
-    }
-    drop(response);
-    let deadline = deadline.max(Instant::now() + MIN_MEMORY_WAIT);
-    while Instant::now() < deadline && !has_room() {
-        // Both branches are cancel-safe.
-        runtime::select! {
-            () = sleep(MEMORY_RETRY) => {}
-            refusal = client.closing() => return Err(refusal),
-        }
-    }
-    Ok(retry)
+    Ok(response)
 }
 
 /// Answers the requests for the first and the next offset of a queue, the offset of a time, and the time of the first.

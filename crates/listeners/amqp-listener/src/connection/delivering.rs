@@ -204,7 +204,10 @@ impl Connection {
                 self.park(consumer);
                 break (Turn::Interrupted { was_served }, 0);
             }
-            if self.transport.output_len() >= OUTPUT_HIGH_WATERMARK {
+            // What has arrived goes on to the output, from where it can be spilled, but no more is asked for.
+            if self.transport.output_len() >= OUTPUT_HIGH_WATERMARK
+                && (self.transport.is_output_full() || !consumer.feed.has_messages())
+            {
                 break (Turn::Interrupted { was_served }, 0);
             }
             let Some(item) = self.next_alive(id, consumer) else {
@@ -297,7 +300,7 @@ impl Connection {
         );
         self.shared.delivered.fetch_add(1, Relaxed);
         if no_ack {
-            let end = self.transport.mark_at_most_once();
+            let end = self.transport.output_end();
             return self.unwritten.push_back(Unwritten { consumer: id, id: item.id, end });
         }
         let is_needed = item.is_batched && !is_stream || queue.current().arguments.dead_letter_exchange.is_some();

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckReceipt, BrokerError, BrokerErrorKind, Command, Consumer, ConsumerCommand, HashRange,
-    InitialPosition, KeySharedMode, NewConsumer, Outbox, Outgoing, OutgoingMessage, Position, ReconnectHint, Redeliver,
-    Session, SubscriptionType, unpinned,
+    Ack, AckId, AckIds, AckReceipt, BrokerError, BrokerErrorKind, CoarseCharge, Command, Consumer, ConsumerCommand,
+    HashRange, InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, Purpose,
+    ReconnectHint, Redeliver, Session, SubscriptionType, unpinned,
 };
 use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId};
 use broker::stats::Progress;
@@ -33,11 +33,15 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// The consumer is closed if this much waits beyond one message, which takes messages that suddenly are much larger.
 const MAX_HELD_BYTES: usize = 32 << 20;
 
-/// The consumer is closed if it takes nothing for this long, while others wait for the memory that it holds.
+/// The consumer is closed if it takes nothing for this long, while it holds more than its tenant has left.
 const MAX_STALL: Duration = Duration::from_secs(10);
 
-/// How often a full socket is looked at.
+/// The unit in which held entries are charged to their tenant.
+const MEMORY_STEP_BYTES: usize = 64 << 10;
+
+/// How often a full socket is looked at: at first, and when it stays full.
 const DRAIN_CHECK: Duration = Duration::from_millis(2);
+const SLOWEST_DRAIN_CHECK: Duration = Duration::from_millis(100);
 
 /// The most acknowledgements that wait for a receipt, or for a segment that is unavailable.
 const MAX_WAITING_ACKS: usize = 1 << 16;
@@ -55,8 +59,11 @@ const BUSY_PAUSES_MS: [u64; 3] = [20, 60, 180];
 struct Relay {
     links: Links<()>,
     client: ClientEnd,
-    /// Accounts for the entries that wait for an ancestor.
-    parking: Arc<Outbox>,
+    /// Accounts for the entries that the sources hold.
+    memory: CoarseCharge,
+    /// The weight of the entries that were passed on beyond the window, so that the client's transport can spill them.
+    /// They count against the relay's outbox until the client has caught up.
+    excess_bytes: usize,
     request: NewConsumer,
     subscription: Subscription,
     layouts: LayoutWatch,
@@ -70,7 +77,7 @@ struct Relay {
     /// What a Failover consumer has been told.
     is_active: Option<bool>,
     progress_pause: Duration,
-    /// When an entry was last delivered, or none was held.
+    /// When an entry was last delivered, or nothing waited.
     last_delivery: Instant,
     permits: i64,
     /// The size of recent messages. It follows larger ones at once.
@@ -143,15 +150,17 @@ impl Relay {
                 "a compacted segment forgets the deletion of a key that its parents have",
             ));
         }
-        let (client, parking) = (ClientEnd::new(gateway, &request.outbox), broker.new_outbox());
+        let client = ClientEnd::new(gateway, &request.outbox);
         // The segments dispatch by what the tenant holds, wherever the relay has put their messages.
-        for outbox in [&client.own, &parking, &request.outbox] {
+        for outbox in [&client.own, &request.outbox] {
             outbox.set_tenant(request.topic.tenant());
         }
+        let account = broker.memory().account(request.topic.tenant(), Purpose::Deliveries);
         let mut relay = Relay {
             links: Links::new(gateway, session.clone(), request.peer.clone(), client.own.clone()),
             client,
-            parking,
+            memory: CoarseCharge::new(&account, MEMORY_STEP_BYTES),
+            excess_bytes: 0,
             subscription: Subscription::new(broker, &request),
             request,
             layouts,
@@ -212,7 +221,7 @@ impl Relay {
                     None => {}
                 }
             }
-            if self.held() == 0 {
+            if self.held() == 0 && self.excess_bytes == 0 {
                 self.last_delivery = Instant::now();
             }
             self.take_events()?;
@@ -224,17 +233,21 @@ impl Relay {
             self.deliver()?;
             let barriers = self.barriers();
             let has_deliverable = self.sources.values().any(|source| barriers.may_deliver(source));
-            if self.permits > 0 && !has_deliverable {
+            let awaits_socket = self.excess_bytes > 0 || self.permits > 0 && has_deliverable;
+            if self.permits > 0 && !awaits_socket {
                 self.grant_permits(&barriers);
             }
             asking = asking.or_else(|| self.ask_for_progress(&barriers));
             self.client.pass_probes(&self.links);
-            let pause = if self.permits > 0 && has_deliverable { DRAIN_CHECK } else { MAX_STALL };
+            let pause = match awaits_socket {
+                true => (self.last_delivery.elapsed() / 8).clamp(DRAIN_CHECK, SLOWEST_DRAIN_CHECK),
+                false => MAX_STALL,
+            };
             // Each branch is cancel-safe, and the loop looks at everything.
             runtime::select! {
                 () = self.client.mailbox.posted() => {}
                 () = self.links.outbox().ready() => {}
-                () = sleep(pause), if self.held() > 0 => {}
+                () = sleep(pause), if awaits_socket || self.held() > 0 => {}
                 Some(reports) = OptionFuture::from(asking.as_mut()) => {
                     asking = None;
                     self.on_progress(reports);
@@ -375,7 +388,7 @@ impl Relay {
     fn rewind(&mut self) {
         self.numbering.iter_mut().for_each(Numbering::rewind);
         for (link, source) in &mut self.sources {
-            source.discard_held(&self.client.own, &self.parking);
+            source.discard_held(&self.client.own);
             // A link that is opening has sent nothing yet, or ends the relay when it is open.
             if !self.links.is_opening(*link) {
                 source.rewind();
@@ -485,7 +498,7 @@ impl Relay {
                 // A sealed segment is removed when it is drained.
                 LinkEvent::ConsumerFailed { consumer, error } if error.kind == BrokerErrorKind::TopicNotFound => {
                     let Some(mut source) = self.sources.remove(&consumer) else { continue };
-                    source.discard_held(&self.client.own, &self.parking);
+                    source.discard_held(&self.client.own);
                     if self.layout.segments.get(&source.segment).is_some_and(Segment::is_active) {
                         return Err(interrupted("a segment has been deleted"));
                     }
@@ -519,6 +532,8 @@ impl Relay {
         (entry.consumer_id, entry.partition, entry.entry) = (self.request.consumer_id, -1, unpinned(entry.entry));
         let ends_messages = facts.chunk.is_none_or(|chunk| chunk.is_last);
         source.held.push_back(Held { entry, messages: messages.into(), ends_messages, weight, is_parked: false });
+        source.held_bytes += weight;
+        self.client.own.spilled(weight);
     }
 
     /// Closes the sources that have reached their end, except those that still owe a receipt.
@@ -528,43 +543,50 @@ impl Relay {
                 self.links.has_reached_end(*link) && !self.receipts.values().any(|(_, asked)| asked.contains(link));
             if is_done {
                 self.links.close_consumer(*link);
-                source.discard_held(&self.client.own, &self.parking);
+                source.discard_held(&self.client.own);
             }
             !is_done
         });
     }
 
     fn deliver(&mut self) -> Result<(), BrokerError> {
-        let (own, parking, barriers) = (&self.client.own, &self.parking, self.barriers());
+        let (own, barriers) = (&self.client.own, self.barriers());
         let (queued, mut delivered) = (self.client.outbox.bytes(), 0);
+        let mut released = if queued < WINDOW_BYTES { std::mem::take(&mut self.excess_bytes) } else { 0 };
         for (link, source) in &mut self.sources {
             while self.permits > 0
-                && queued + delivered < WINDOW_BYTES
                 && barriers.may_deliver(source)
-                && let Some(mut held) = source.held.pop_front()
+                && let fits = queued + delivered < WINDOW_BYTES
+                && let Some(mut held) = source.held.pop_front_if(|held| fits || !held.is_parked)
             {
                 (self.permits, delivered) = (self.permits - held.messages, delivered + held.weight);
                 if let Some(numbering) = &mut self.numbering {
                     held.entry.position = numbering.add(*link, held.entry.position, held.ends_messages);
                     held.entry.consumer_epoch = self.request.consumer_epoch;
                 }
-                held.release(own, parking);
+                source.held_bytes -= held.weight;
+                match (held.is_parked, fits) {
+                    (true, _) => {}
+                    (false, true) => released += held.weight,
+                    (false, false) => self.excess_bytes += held.weight,
+                }
                 self.client.unsent.push(Outgoing::Message(held.entry));
             }
             if !barriers.may_deliver(source) {
-                source.park(own, parking);
+                source.park(own);
             }
         }
-        let (bytes, is_contended) =
-            (own.bytes() + parking.bytes(), own.holds_contended_memory() || parking.holds_contended_memory());
         self.client.flush();
+        self.client.own.written_from_spill(released);
+        let bytes: usize = self.sources.values().map(|source| source.held_bytes).sum();
+        let is_excessive = !self.memory.update(bytes);
         if delivered > 0 {
             self.last_delivery = Instant::now();
         }
         let is_stalled = self.held() > 0 && self.last_delivery + MAX_STALL <= Instant::now();
         // Each source may have one permit, whatever the size of its messages.
         let is_flooded = bytes > MAX_HELD_BYTES && self.held() > self.sources.len() + 1;
-        if is_flooded || is_stalled && is_contended || self.receipts.len() + self.unsent_acks > MAX_WAITING_ACKS {
+        if is_flooded || is_stalled && is_excessive || self.receipts.len() + self.unsent_acks > MAX_WAITING_ACKS {
             return Err(interrupted("too much waits for the consumer or for a segment"));
         }
         Ok(())

@@ -20,20 +20,22 @@ pub(super) struct Source {
     pub epoch: u64,
     /// The number of entries that have come.
     pub received: u64,
-    /// The entries that wait for the client's permits, its socket, or an ancestor.
+    /// The entries that wait for the client's permits or for an ancestor, and the sum of their weights.
     pub held: VecDeque<Held>,
+    pub held_bytes: usize,
     /// The bucket hashes for which the descendants wait.
     awaited: Vec<[u16; 2]>,
 }
 
-/// An entry that the client has not been sent.
+/// An entry that the client has not been sent. It counts as spilled in the relay's outbox, and so holds none of the
+/// memory for consumers.
 pub(super) struct Held {
     pub entry: OutgoingMessage,
     pub messages: i64,
     /// False for a chunk other than the last.
     pub ends_messages: bool,
     pub weight: usize,
-    /// Whether the weight has moved to the relay's second outbox, so that it does not keep the ancestors from sending.
+    /// Whether the weight has left the relay's outbox, so that it does not keep the ancestors from sending.
     pub is_parked: bool,
 }
 
@@ -43,7 +45,8 @@ pub(super) struct Barriers(BTreeMap<SegmentId, BTreeSet<[u16; 2]>>);
 
 impl Source {
     pub(super) fn new(segment: SegmentId) -> Source {
-        Source { segment, permits: 0, epoch: 0, received: 0, held: VecDeque::new(), awaited: vec![ALL_HASHES] }
+        let (held, awaited) = (VecDeque::new(), vec![ALL_HASHES]);
+        Source { segment, permits: 0, epoch: 0, received: 0, held, held_bytes: 0, awaited }
     }
 
     pub(super) fn is_awaited(&self) -> bool {
@@ -62,23 +65,16 @@ impl Source {
         (self.epoch, self.awaited) = (self.epoch + 1, vec![ALL_HASHES]);
     }
 
-    pub(super) fn park(&mut self, own: &Outbox, parking: &Outbox) {
+    pub(super) fn park(&mut self, own: &Outbox) {
         for held in self.held.iter_mut().rev().take_while(|held| !held.is_parked) {
             held.is_parked = true;
-            parking.charge(held.weight);
-            own.written(held.weight);
+            own.written_from_spill(held.weight);
         }
     }
 
-    pub(super) fn discard_held(&mut self, own: &Outbox, parking: &Outbox) {
-        self.held.drain(..).for_each(|held| held.release(own, parking));
-    }
-}
-
-impl Held {
-    pub(super) fn release(&self, own: &Outbox, parking: &Outbox) {
-        let outbox = if self.is_parked { parking } else { own };
-        outbox.written(self.weight);
+    pub(super) fn discard_held(&mut self, own: &Outbox) {
+        own.written_from_spill(self.held.drain(..).filter(|held| !held.is_parked).map(|held| held.weight).sum());
+        self.held_bytes = 0;
     }
 }
 

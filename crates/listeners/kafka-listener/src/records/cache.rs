@@ -72,6 +72,11 @@ impl CacheBudget {
     pub(super) fn new(account: Arc<Outbox>, limit_bytes: usize) -> CacheBudget {
         CacheBudget { account, limit_bytes, users: AtomicUsize::new(0) }
     }
+
+    /// Whether the caches may grow by `bytes`, if they may have `limit_bytes` together.
+    fn has_room(&self, bytes: usize, limit_bytes: usize) -> bool {
+        self.account.bytes() + bytes <= limit_bytes && bytes <= self.account.share().room()
+    }
 }
 
 impl CacheKey {
@@ -97,8 +102,7 @@ impl Cache {
 
     /// Whether there is room for an original. They leave half of the budget to converted batches.
     pub(super) fn wants_original(&self, bytes: usize) -> bool {
-        self.originals_bytes + bytes <= ORIGINALS_BYTES
-            && self.budget.account.bytes() + bytes <= self.budget.limit_bytes / 2
+        self.originals_bytes + bytes <= ORIGINALS_BYTES && self.budget.has_room(bytes, self.budget.limit_bytes / 2)
     }
 
     pub(super) fn push_original(&mut self, original: Original) {
@@ -134,7 +138,7 @@ impl Cache {
             self.remove_oldest();
         }
         // Others shrink to their new share with their next batch.
-        if self.budget.account.bytes() + weight > limit_bytes {
+        if !self.budget.has_room(weight, limit_bytes) {
             return;
         }
         self.bytes += weight;

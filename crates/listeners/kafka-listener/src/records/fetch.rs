@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets, Outbox};
+use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets, Outbox, PoolGrant, PoolRequest, Share};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::FetchResponse;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::changes::Changes;
 use super::fetch_response::{Head, PartitionAnswer, encode};
 use super::fetch_session::{self, Session};
-use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME};
+use super::memory::Held;
 use super::partition::{Failure, MAX_OPENING, PartitionKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
@@ -36,6 +36,14 @@ use crate::{Body, Call, Code, ConnectionState, Cx, Reply};
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
 
+/// What an answer may have even if its tenant has no room.
+const MIN_ANSWER_BYTES: usize = 64 << 10;
+
+/// While others wait for memory, what has been read is kept for this long, and a read that nobody awaits goes on for the
+/// second time.
+const UNUSED_READ_LIFETIME: Duration = Duration::from_millis(250);
+const UNATTENDED_LIFETIME: Duration = Duration::from_secs(5);
+
 /// The reads of one connection that are in progress at the same time.
 const MAX_READING: usize = 16;
 
@@ -45,7 +53,7 @@ const READ_AHEAD_AFTER_BYTES: usize = 512 << 10;
 /// How long an answer that has enough, and room for more, waits for the other partitions that it has begun to read.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
-/// How long an empty answer waits for the partitions that it has begun to read, even if the client asked for less.
+/// How long an empty answer waits for memory, and for the partitions that it has begun to read, even if the client asked for less.
 const READ_WAIT: Duration = Duration::from_secs(5);
 
 /// A partition that no request has named for this long is closed.
@@ -73,9 +81,6 @@ pub(super) struct Fetching {
     rest: (Instant, i8),
     /// Unused readers are closed at this time, or when there are this many.
     prune_at: (Instant, usize),
-    /// Whether the client has asked again after an answer with messages.
-    is_known_to_read: bool,
-    has_answered_with_messages: bool,
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
@@ -124,9 +129,9 @@ struct Request {
     bytes: usize,
     /// A partition has failed or a limit is reached, so waiting gains nothing.
     is_final: bool,
-    /// A finished read has not fitted into the answer.
-    is_overflowing: bool,
-    is_known_to_read: bool,
+    /// Its place in the queue of the pool, and then the memory for one read.
+    turn: Option<PoolRequest>,
+    granted: Option<PoolGrant>,
     opening: usize,
     reading: usize,
     /// What the current pass over the partitions has found.
@@ -140,7 +145,8 @@ struct Pass {
     /// Some work has ended, so that other work may begin.
     has_progressed: bool,
     has_deferred: bool,
-    lacks_memory: bool,
+    /// The share and the estimate of the first read that lacks memory.
+    lacking: Option<(Share, usize)>,
 }
 
 /// One partition of a request.
@@ -186,22 +192,23 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
 
 fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
-    ready!(fetching.poll_due(cx));
+    ready!(fetching.poll_due(&state.outbox, cx));
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
-    if request.bytes >= READ_AHEAD_AFTER_BYTES && request.is_known_to_read && throttle.is_zero() {
+    if request.bytes >= READ_AHEAD_AFTER_BYTES && throttle.is_zero() {
         fetching.plan_ahead(&request);
     }
     let has_leftover = |slot: &Slot| fetching.readers[slot.reader].has_leftover();
     if fetching.leftovers.is_none() && (!fetching.ahead.is_empty() || fetching.slots.iter().any(has_leftover)) {
-        fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
+        fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNUSED_READ_LIFETIME)));
     }
     if let Some(held) = fetching.slots.iter().find_map(|slot| slot.memory.first()) {
         state.outbox.adopt_tenant(held.account());
     }
+    // The answer releases what the slots hold, which the pool would pass on at once.
+    state.outbox.charge(request.bytes);
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
-    state.outbox.charge(bytes);
     fetching.poll_leftovers(&state.outbox, cx);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
@@ -223,8 +230,6 @@ impl Fetching {
             changed: Vec::new(),
             rest: (now, 0),
             prune_at: (now, 0),
-            is_known_to_read: false,
-            has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
             leftovers: None,
             ahead: Vec::new(),
@@ -237,7 +242,6 @@ impl Fetching {
             self.prune(now);
         }
         self.number += 1;
-        self.is_known_to_read |= self.has_answered_with_messages;
         let session = self.session.as_ref().filter(|session| session.is_incremental);
         let may_rest = now < self.rest.0 && request.isolation_level == self.rest.1 && request.forgotten.is_empty();
         if session.is_none() || !may_rest {
@@ -246,8 +250,8 @@ impl Fetching {
         }
         let named = || request.topics.iter().map(|(_, partitions)| partitions.len()).sum();
         let count = self.session.as_ref().map_or_else(named, |session| session.partitions);
-        let affordable = outbox.room(self.is_known_to_read) / 8;
-        let max_bytes = at_least_one(request.max_bytes).min(affordable.clamp(1, MAX_ANSWER_BYTES));
+        let affordable = outbox.share().room() / 8;
+        let max_bytes = at_least_one(request.max_bytes).min(affordable.clamp(MIN_ANSWER_BYTES, MAX_ANSWER_BYTES));
         self.request = Some(Request {
             isolation: isolation(request.isolation_level),
             options: read_options(&cx.shared, cx.version >= 10),
@@ -259,8 +263,8 @@ impl Fetching {
             satisfied: None,
             bytes: 0,
             is_final: count == 0,
-            is_overflowing: false,
-            is_known_to_read: self.is_known_to_read,
+            turn: None,
+            granted: None,
             opening: 0,
             reading: 0,
             pass: Pass::default(),
@@ -361,7 +365,7 @@ impl Fetching {
         {
             let reader = &mut self.readers[index];
             let has_memory = |open: &OpenLog| {
-                !outbox.is_budget_contended() && open.partition.read_account.room(true) >= read_estimate(open)
+                !outbox.share().pool().is_wanted() && open.partition.read_account.share().room() > read_estimate(open)
             };
             reader.state = match std::mem::replace(&mut reader.state, ReaderState::Closed) {
                 ReaderState::Idle(open) if has_memory(&open) => begin_read(open, fetch, options),
@@ -392,14 +396,17 @@ impl Fetching {
             self.read_ahead(outbox, cx);
         }
         while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            let (now, lacks_memory) = (Instant::now(), outbox.is_budget_contended());
+            let (now, lacks_memory) = (Instant::now(), outbox.share().pool().is_wanted());
             for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.has_leftover()) {
-                if Some(reader.named.0) != current && now >= reader.named.1 + UNREAD_LIFETIME {
-                    (reader.state, reader.finished) = (ReaderState::Closed, None);
+                if Some(reader.named.0) != current && now >= reader.named.1 + UNUSED_READ_LIFETIME {
+                    reader.finished = None;
+                    if reader.has_leftover() && now >= reader.named.1 + UNATTENDED_LIFETIME {
+                        reader.state = ReaderState::Closed;
+                    }
                 }
             }
             let has_more = self.readers.iter().any(Reader::has_leftover);
-            self.leftovers = has_more.then(|| Box::pin(sleep_until(now + UNREAD_LIFETIME / 5)));
+            self.leftovers = has_more.then(|| Box::pin(sleep_until(now + UNUSED_READ_LIFETIME)));
         }
     }
 
@@ -416,7 +423,7 @@ impl Fetching {
     }
 
     /// Works on the request, and is ready when it should be answered.
-    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_due(&mut self, outbox: &Outbox, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             self.activate_changed(cx.waker());
             let request = self.request.as_mut().expect("a request is waiting");
@@ -426,15 +433,18 @@ impl Fetching {
                 self.readers[slot.reader].advance(slot, request, cx);
                 !slot.is_resting
             });
-            if request.pass.has_progressed && request.pass.has_deferred {
+            request.granted = None;
+            if request.pass.has_progressed && request.pass.has_deferred || request.poll_memory(cx).is_ready() {
                 continue;
             }
             let now = Instant::now();
             let due = request.due(now);
-            if now >= due {
+            // An answer that waits for `min_bytes` holds memory.
+            let is_old = request.bytes > 0 && now >= request.received + UNUSED_READ_LIFETIME;
+            if now >= due || is_old && outbox.share().pool().is_wanted() {
                 return Poll::Ready(());
             }
-            let next_look = if request.pass.lacks_memory { due.min(now + MEMORY_RETRY) } else { due };
+            let next_look = if request.bytes > 0 { due.min(now + UNUSED_READ_LIFETIME) } else { due };
             if self.timer.deadline() > next_look || self.timer.is_elapsed() {
                 self.timer.as_mut().reset(next_look);
             }
@@ -467,7 +477,6 @@ impl Fetching {
         let parts = encode(head, answers.collect(), request.isolation, request.cx.version);
         self.slots.clear();
         self.active.clear();
-        self.has_answered_with_messages |= request.bytes > 0;
         (parts, request.bytes, shard)
     }
 }
@@ -475,6 +484,19 @@ impl Fetching {
 impl Request {
     fn has_enough(&self) -> bool {
         self.is_final || self.bytes >= self.min_bytes.max(1)
+    }
+
+    /// Queues for the read that lacks memory, unless there is something to answer with. Ready when it may begin.
+    fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some((share, bytes)) = self.pass.lacking.as_ref().filter(|_| self.bytes == 0) else {
+            self.is_final |= self.pass.lacking.is_some();
+            self.turn = None;
+            return Poll::Pending;
+        };
+        self.pass.is_working = true;
+        self.granted = Some(ready!(Pin::new(self.turn.get_or_insert_with(|| share.acquire(*bytes))).poll(cx)));
+        self.turn = None;
+        Poll::Ready(())
     }
 
     /// Returns when the request is answered if nothing more happens.
@@ -487,7 +509,7 @@ impl Request {
             (true, true) => *self.satisfied.get_or_insert(now) + STRAGGLER_WAIT,
             (true, false) => now,
             (false, true) if self.bytes == 0 => self.deadline.max(self.received + READ_WAIT),
-            (false, false) if self.min_bytes == 0 && !self.pass.lacks_memory => now,
+            (false, false) if self.min_bytes == 0 => now,
             (false, _) => self.deadline,
         }
     }
@@ -609,11 +631,16 @@ impl Reader {
             slot.is_resting = true;
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        let estimate = read_estimate(&open);
-        let lacks_memory = open.partition.read_account.room_for(request.is_known_to_read, estimate).is_none();
-        if lacks_memory || request.reading >= MAX_READING {
+        if request.reading >= MAX_READING {
             request.pass.has_deferred = true;
-            request.pass.lacks_memory |= lacks_memory;
+            return (ReaderState::Idle(open), Poll::Pending);
+        }
+        let (share, estimate) = (open.partition.read_account.share(), read_estimate(&open));
+        // The grant is kept until the read has been charged instead.
+        let granted = request.granted.take();
+        if granted.is_none() && share.room() <= estimate {
+            request.pass.has_deferred = true;
+            request.pass.lacking.get_or_insert_with(|| (share.clone(), estimate.max(1)));
             return (ReaderState::Idle(open), Poll::Pending);
         }
         (request.reading, slot.is_working) = (request.reading + 1, true);

@@ -11,14 +11,14 @@ use broker::api::{Outbox, TopicName, Translator};
 use bytes::{BufMut as _, Bytes};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
-use runtime::HashMap;
 use runtime::clock::since_start;
+use runtime::{HashMap, TaskKind};
 use uuid::Uuid;
 
 use super::cache::{Cache, CacheBudget};
 use crate::names::MAX_FULL_NAME_BYTES;
 use crate::wire::{Decoder, Encoder, text_in};
-use crate::{Code, Cx, Node, Refusal, Sample, Topic};
+use crate::{Code, Cx, Node, Refusal, Sample, Shared, Topic};
 
 /// The interval at which caches are expired, as long as consumers fetch or metrics are read.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -102,6 +102,19 @@ pub(super) struct Counters {
     pub(super) converted_out: AtomicU64,
     pub(super) converting_in_ns: AtomicU64,
     pub(super) converting_out_ns: AtomicU64,
+}
+
+/// Starts the task that empties the caches whenever a consumer waits for their memory.
+pub(super) fn clear_caches_when_reclaimed(shared: &Arc<Shared>) {
+    let (weak, share) = (Arc::downgrade(shared), shared.broker.new_outbox().share().clone());
+    shared.broker.spawn(TaskKind::Critical("caches of Kafka partitions"), move || async move {
+        loop {
+            share.reclaimed().await;
+            let Some(shared) = weak.upgrade() else { return };
+            let all = shared.areas.records.partitions.by_name.lock();
+            all.values().for_each(|(partition, _)| partition.cache.lock().clear());
+        }
+    });
 }
 
 impl TopicKey {

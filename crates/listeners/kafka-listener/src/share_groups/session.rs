@@ -30,7 +30,6 @@ use super::reading::{Records, read};
 use super::window::{Allowance, MAX_LOCKS, Verdict};
 use crate::context::CONSUME;
 use crate::quotas::Direction;
-use crate::records::Held;
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply};
 
 /// The epochs of the requests that open and close a session.
@@ -55,8 +54,6 @@ struct Session {
     partitions: BTreeMap<PartitionId, Option<OpenPartition>>,
     /// The partition that was last served. The next fetch begins after it, so that none is starved.
     last_served: PartitionId,
-    /// Whether an earlier response had records. A client that asks again after that is known to read.
-    has_sent_records: bool,
     /// Charges the tenant of the first partition for the records that are being read.
     read_account: Arc<Outbox>,
 }
@@ -270,7 +267,6 @@ impl Session {
             next_epoch: 1,
             partitions: BTreeMap::new(),
             last_served: PartitionId::default(),
-            has_sent_records: false,
             read_account: cx.broker().new_outbox(),
         })
     }
@@ -307,11 +303,10 @@ impl Session {
             let is_last_try = !self.wait_for_records(min_bytes, deadline, &mut found).await;
             // An error is reported without waiting for memory.
             let until = if found.is_empty() { deadline } else { Instant::now() };
-            let Some(memory) = Held::reserve(&self.read_account, max_bytes, self.has_sent_records, until).await else {
+            let Ok(_memory) = timeout_at(until, self.read_account.share().acquire(max_bytes)).await else {
                 return found;
             };
-            self.acquire(cx, Allowance { bytes: memory.bytes(), ..allowance }, &mut found).await;
-            self.has_sent_records |= found.iter().any(|(_, records)| records.is_ok());
+            self.acquire(cx, Allowance { bytes: max_bytes, ..allowance }, &mut found).await;
             // Another member may have been faster.
             if is_last_try || !found.is_empty() {
                 return found;

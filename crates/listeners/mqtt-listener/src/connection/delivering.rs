@@ -15,6 +15,7 @@ use mqtt_proto::{Id, Publish, Violation};
 use runtime::HashMap;
 use tracing::info;
 
+use super::spilling::Body;
 use super::{Connection, Request};
 use crate::appending::Incoming;
 use crate::calls::{self, Answer, RetainedMessage};
@@ -55,8 +56,6 @@ pub(super) struct Delivering {
     /// The number that the last entry of a non-persistent topic was given.
     last_number: i64,
     aliases: HashMap<String, u16>,
-    has_confirmed_since_tick: bool,
-    was_waiting_at_tick: bool,
     has_logged_forbidden: bool,
 }
 
@@ -64,8 +63,10 @@ pub(super) struct Delivering {
 struct Entry {
     feed: Feed,
     position: Position,
-    bytes: Bytes,
+    body: Body,
     ack_set: Option<Box<[i64]>>,
+    /// The index of its first message that has not been offered.
+    first_index: u32,
     /// What it is charged to the outbox.
     weight: usize,
     /// It is not due to a filter with a later `since_ms`.
@@ -76,6 +77,8 @@ struct Entry {
 struct Current {
     feed: Feed,
     position: Position,
+    /// The entry, unless the messages were joined from chunks.
+    bytes: Option<Bytes>,
     messages: Peekable<Messages>,
     /// The messages that an earlier consumer has not acknowledged, as bits.
     ack_set: Option<Box<[i64]>>,
@@ -108,7 +111,8 @@ impl Delivering {
     /// Queues an entry of the router, whose weight has been charged to the outbox.
     pub(super) fn push_routed(&mut self, feed: Feed, span: Span, bytes: Bytes, weight: usize) {
         let (position, generation) = (span.last, span.stamp.generation);
-        self.entries.push_back(Entry { feed, position, bytes, ack_set: None, weight, generation });
+        let body = Body::Memory(bytes);
+        self.entries.push_back(Entry { feed, position, body, ack_set: None, first_index: 0, weight, generation });
     }
 
     /// Keeps the waiting entries of the session's own consumers from later filters.
@@ -120,15 +124,39 @@ impl Delivering {
 
     /// Copies the waiting entries out of the blocks that they share with others.
     pub(super) fn unpin(&mut self) {
-        self.entries.iter_mut().for_each(|entry| entry.bytes = unpinned(std::mem::take(&mut entry.bytes)));
+        for (body, _) in self.bodies() {
+            if let Body::Memory(bytes) = body {
+                *bytes = unpinned(std::mem::take(bytes));
+            }
+        }
     }
 
-    /// Frees buffers, and returns whether entries have waited since the last tick for a client that confirms nothing.
-    pub(super) fn tick(&mut self, has_routed: bool) -> bool {
+    /// Returns the waiting entries in their order, each with its weight.
+    pub(super) fn bodies(&mut self) -> impl Iterator<Item = (&mut Body, usize)> {
+        self.entries.iter_mut().map(|entry| (&mut entry.body, entry.weight))
+    }
+
+    /// Whether an entry waits in memory. Those that are spilled are adjacent.
+    #[inline]
+    pub(super) fn holds_entries(&self) -> bool {
+        let is_held = |entry: &Entry| !matches!(entry.body, Body::Spilled(_));
+        self.current.is_some() || self.entries.front().is_some_and(is_held) || self.entries.back().is_some_and(is_held)
+    }
+
+    /// Lets the rest of the entry that is being offered wait like the others.
+    pub(super) fn put_back_current(&mut self) {
+        if let Some(mut current) = self.current.take_if(|current| current.bytes.is_some()) {
+            let first_index = current.messages.peek().map_or(u32::MAX, |(index, _)| *index);
+            let Current { feed, position, bytes, ack_set, weight, generation, .. } = current;
+            let body = Body::Memory(bytes.unwrap_or_default());
+            self.entries.push_front(Entry { feed, position, body, ack_set, first_index, weight, generation });
+        }
+    }
+
+    /// Frees buffers.
+    pub(super) fn tick(&mut self) {
         self.entries.shrink_to_fit();
         self.retained.shrink_to_fit();
-        let was_waiting = std::mem::replace(&mut self.was_waiting_at_tick, has_routed || !self.entries.is_empty());
-        !std::mem::take(&mut self.has_confirmed_since_tick) && was_waiting && self.was_waiting_at_tick
     }
 }
 
@@ -155,7 +183,8 @@ impl Connection {
             entry.entry = unpinned(entry.entry);
         }
         let OutgoingMessage { position, entry: bytes, ack_set, .. } = entry;
-        self.delivering.entries.push_back(Entry { feed, position, bytes, ack_set, weight, generation: UNROUTED });
+        let (body, generation) = (Body::Memory(bytes), UNROUTED);
+        self.delivering.entries.push_back(Entry { feed, position, body, ack_set, first_index: 0, weight, generation });
     }
 
     pub(super) fn on_confirmation(
@@ -166,7 +195,7 @@ impl Connection {
         if session.flights.is_mismatched(&event) {
             return Err(Violation::protocol_error("an acknowledgement has the wrong type for its message"));
         }
-        self.delivering.has_confirmed_since_tick = true;
+        self.spilling.failures = 0;
         self.apply(session, event);
         Ok(())
     }
@@ -181,6 +210,7 @@ impl Connection {
         if self.ending.is_some() || is_subscribing {
             return;
         }
+        self.return_withheld_permits();
         for _ in 0..STEPS_PER_TURN {
             if session.flights.is_caught_up() {
                 self.delivering.held_bytes = 0;
@@ -203,7 +233,9 @@ impl Connection {
             {
                 // The router's entries take turns with those of groups.
             } else if let Some(entry) = self.delivering.entries.pop_front() {
-                self.unpack(entry);
+                if !self.unpack(entry) {
+                    return self.read_first_entry();
+                }
             } else {
                 return;
             }
@@ -215,7 +247,8 @@ impl Connection {
     pub(super) fn poll_retained(&mut self, session: &Session, cx: &mut Context<'_>) -> bool {
         let reads_ahead = matches!(self.request, Some(Request::Scanning(_))) && self.delivering.must_read_ahead();
         let Delivering { scans, page, retained, .. } = &mut self.delivering;
-        let Some((subscription, after)) = scans.front_mut().filter(|_| retained.is_empty() || reads_ahead) else {
+        let is_needed = reads_ahead || retained.is_empty() && (page.is_some() || !self.transport.is_backlogged());
+        let Some((subscription, after)) = scans.front_mut().filter(|_| is_needed) else {
             return false;
         };
         let fetch = page.get_or_insert_with(|| {
@@ -261,28 +294,51 @@ impl Connection {
     pub(super) fn drop_entries(&mut self, is_dropped: impl Fn(&Feed) -> bool) {
         let mut weights =
             self.delivering.current.take_if(|current| is_dropped(&current.feed)).map_or(0, |of| of.weight);
-        self.delivering.entries.retain(|Entry { feed, weight, .. }| {
-            weights += if is_dropped(feed) { *weight } else { 0 };
-            !is_dropped(feed)
+        let outbox = self.transport.outbox();
+        self.delivering.entries.retain(|Entry { feed, body, weight, .. }| {
+            match (is_dropped(feed), body) {
+                (false, _) => return true,
+                (true, Body::Spilled(_)) => outbox.written_from_spill(*weight),
+                (true, _) => weights += *weight,
+            }
+            false
         });
-        self.transport.outbox().written(weights);
+        outbox.written(weights);
     }
 
-    fn unpack(&mut self, Entry { feed, position, bytes: entry, ack_set, weight, generation }: Entry) {
+    /// Returns false if the entry is not in memory. It is then the first one again.
+    fn unpack(&mut self, entry: Entry) -> bool {
+        let Entry {
+            feed,
+            position,
+            body: Body::Memory(bytes) | Body::Writing(bytes, _),
+            ack_set,
+            first_index,
+            weight,
+            generation,
+        } = entry
+        else {
+            self.delivering.entries.push_front(entry);
+            return false;
+        };
         let limit_bytes = self.shared.max_unpacked_bytes();
-        let messages = match gateway::unpack(&entry, limit_bytes) {
-            Unpacked::Messages(messages) => Some(messages),
-            Unpacked::Chunk(chunk) => self.join(&feed, chunk, entry, position, limit_bytes),
+        let (messages, bytes) = match gateway::unpack(&bytes, limit_bytes) {
+            Unpacked::Messages(messages) => (Some(messages), Some(bytes)),
+            Unpacked::Chunk(chunk) => (self.join(&feed, chunk, bytes, position, limit_bytes), None),
         };
         let Some(messages) = messages else {
             self.return_permits(&feed, 1);
-            return self.transport.outbox().written(weight);
+            self.transport.outbox().written(weight);
+            return true;
         };
         // A topic charges only the messages of a batch that are not acknowledged.
         let unacknowledged = ack_set.as_deref().map(|words| words.iter().map(|word| word.count_ones()).sum());
         let permits = unacknowledged.unwrap_or(messages.batch_size()).max(1);
+        let mut messages = messages.peekable();
+        while first_index > 0 && messages.next_if(|(index, _)| *index < first_index).is_some() {}
         self.delivering.current =
-            Some(Current { feed, position, messages: messages.peekable(), ack_set, permits, weight, generation });
+            Some(Current { feed, position, bytes, messages, ack_set, permits, weight, generation });
+        true
     }
 
     fn join(

@@ -53,6 +53,8 @@ pub(super) struct Feeds {
     is_in_doubt: bool,
     /// The number of feeds that stayed when the idle ones were last forgotten.
     busy: usize,
+    /// Whether a consumer has not been given permits because the client does not read.
+    has_withheld_permits: bool,
 }
 
 /// The consumer of one feed.
@@ -222,6 +224,11 @@ impl Reader {
     fn add(&mut self, subscription: &Arc<Subscription>) {
         self.subscriptions.retain(|other| other.filter.text() != subscription.filter.text());
         self.subscriptions.push(Arc::clone(subscription));
+    }
+
+    fn take_due_permits(&mut self) -> Option<(ConsumerId, u32)> {
+        let State::Open(consumer) = self.state else { return None };
+        (self.used_permits >= self.permits.div_ceil(2)).then(|| (consumer, std::mem::take(&mut self.used_permits)))
     }
 
     fn has_only_wildcards(&self) -> bool {
@@ -435,10 +442,19 @@ impl Connection {
         let Some(reader) = self.feeds.reader(feed) else { return };
         reader.waiting_entries -= 1;
         reader.used_permits = reader.used_permits.saturating_add(messages);
-        if let State::Open(consumer) = reader.state
-            && reader.used_permits >= reader.permits.div_ceil(2)
-        {
-            self.links.flow(consumer, std::mem::take(&mut reader.used_permits));
+        if self.transport.is_backlogged() {
+            self.feeds.has_withheld_permits = true;
+        } else if let Some((consumer, permits)) = reader.take_due_permits() {
+            self.links.flow(consumer, permits);
+        }
+    }
+
+    #[inline]
+    pub(super) fn return_withheld_permits(&mut self) {
+        if self.feeds.has_withheld_permits && !self.transport.is_backlogged() {
+            self.feeds.has_withheld_permits = false;
+            let due = self.feeds.readers.values_mut().filter_map(|reader| reader.take_due_permits());
+            due.for_each(|(consumer, permits)| self.links.flow(consumer, permits));
         }
     }
 

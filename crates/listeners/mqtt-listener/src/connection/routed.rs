@@ -70,6 +70,12 @@ impl Routed {
         self.backlog == StoredBacklog::Present
     }
 
+    /// Whether entries of a span have been read, and wait.
+    #[inline]
+    pub(super) fn has_page(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.page.is_empty())
+    }
+
     /// Notes the topics that a new filter was authorized for. Other grants apply from now on too.
     pub(super) fn permit(&self, topics: &[TopicName]) {
         if let Some((verdicts, _)) = &self.permissions {
@@ -105,6 +111,14 @@ impl Connection {
         (routed.backlog, routed.step) = (StoredBacklog::Needed(if must_hold { KeepStep::Hold } else { step }), None);
         let dropped = routed.scan.take().into_iter().flat_map(|scan| scan.page).chain(routed.head.take());
         self.transport.outbox().written(dropped.map(|item| weight_of(&item)).sum());
+    }
+
+    /// Drops the entries of a span that have been read. They are read again when the client has room.
+    pub(super) fn drop_page(&mut self) {
+        if let Some(scan) = self.routed.as_mut().and_then(|routed| routed.scan.as_mut()) {
+            self.transport.outbox().written(scan.page.iter().map(weight_of).sum());
+            scan.drop_page();
+        }
     }
 
     /// Returns whether a step has ended.
@@ -148,12 +162,22 @@ impl Connection {
         let Some(routed) = self.routed.as_mut().filter(|routed| routed.step.is_none() && routed.has_backlog()) else {
             return false;
         };
+        if self.transport.is_backlogged() {
+            return false;
+        }
         if let Some(scan) = routed.scan.take_if(|scan| scan.page.is_empty()) {
             self.continue_scan(session, scan);
             return true;
         }
-        let scanned = routed.head.take().or_else(|| routed.scan.as_mut()?.page.pop_front());
-        let Some(item) = scanned.or_else(|| routed.membership.inbox.lock().pop()) else {
+        let mut next = routed.head.take().or_else(|| routed.scan.as_mut()?.page.pop_front());
+        if next.is_none() {
+            let mut inbox = routed.membership.inbox.lock();
+            if inbox.next_weight().is_some_and(|weight| !self.spilling.take_memory(self.transport.outbox(), weight)) {
+                return false;
+            }
+            next = inbox.pop();
+        }
+        let Some(item) = next else {
             routed.holders.drain().for_each(|(_, consumer)| self.links.close_consumer(consumer));
             self.forget_idle_topics(session);
             return false;
@@ -273,10 +297,10 @@ impl Connection {
         }
     }
 
-    /// Frees memory, and returns whether entries wait for the client.
-    pub(super) fn tick_routed(&mut self, session: &Session) -> bool {
-        let Some(routed) = &mut self.routed else { return false };
-        let has_entries = routed.membership.inbox.lock().tick() && routed.step.is_none() || routed.scan.is_some();
+    /// Frees memory.
+    pub(super) fn tick_routed(&mut self, session: &Session) {
+        let Some(routed) = &mut self.routed else { return };
+        routed.membership.inbox.lock().tick();
         if let Some((verdicts, _)) = routed.permissions.as_ref().filter(|(all, _)| all.lock().len() > MAX_VERDICTS)
             && routed.scan.is_none()
             && routed.step.is_none()
@@ -285,7 +309,6 @@ impl Connection {
             // A topic that was denied must not be continued in the middle.
             self.ask_for_backlog(session, KeepStep::Resume);
         }
-        has_entries
     }
 }
 

@@ -18,6 +18,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::debug;
 
 use super::backlog::start_after;
+use super::inbox::SharedEntry;
 use super::reading::{OwnLinks, for_each_path};
 use super::table::{Audience, Link, Member, Permission, Table};
 use super::{holder_name, may_any_keep};
@@ -377,7 +378,8 @@ impl Driver {
             self.matched.dedup();
         }
         if !table.unused.contains(&id) {
-            table.route(topic, *position, entry, weight, &self.matched);
+            let mut entry = SharedEntry::new(entry, weight, self.shared.broker.memory());
+            table.route(topic, *position, &mut entry, &self.matched);
         }
     }
 

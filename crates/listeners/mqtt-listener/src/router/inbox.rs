@@ -1,10 +1,13 @@
 //! What the router has found for one connection, in the order of delivery. The router never waits for a client: one
 //! that has fallen behind gets spans instead of entries, and reads them itself.
+//!
+//! An entry is charged to its tenant once, however many inboxes have it. A connection needs memory for consumers only when
+//! it takes the entry out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker::api::{Outbox, Position, TopicName, unpinned};
+use broker::api::{Account, Charge, Outbox, Position, Purpose, TenantBudget, TopicName, unpinned};
 use bytes::Bytes;
 use runtime::HashMap;
 
@@ -13,7 +16,7 @@ use super::backlog::{Backlog, Span};
 /// A client has fallen behind when its connection holds this many bytes.
 const MAX_BYTES: usize = 512 << 10;
 
-/// The memory of a consumer. A topic's entries that take less are queued even then.
+/// The memory of a consumer. A topic's entries that take less are queued even then, and so much is not charged.
 const CONSUMER_BYTES: usize = 4 << 10;
 
 /// With this many spans of one topic, the last one also grows across a change of the rules or of the filters.
@@ -23,12 +26,14 @@ pub(crate) struct Inbox {
     /// The role list of the connection.
     pub(super) roles: Option<Arc<str>>,
     outbox: Arc<Outbox>,
+    /// The account of the tenant whose entry was the first to be charged.
+    account: Option<Account>,
     items: VecDeque<Item>,
+    /// The weight of the entries in `items`.
+    bytes: usize,
     /// The number of items that have been taken.
     taken: usize,
     lags: HashMap<TopicName, Lag>,
-    /// Whether a span waits or is being read. The entries behind it must leave the memory that its reading needs.
-    has_spans: bool,
     /// The topics whose stored backlog reaches further than the router has read, and how far.
     ahead: HashMap<TopicName, Position>,
     /// The topics in which a span has begun, and where.
@@ -38,16 +43,17 @@ pub(crate) struct Inbox {
 pub(crate) struct Item {
     pub(crate) topic: TopicName,
     pub(crate) span: Span,
-    /// The only entry of the span, and its weight, which is charged to the outbox.
+    /// The only entry of the span, and its weight.
     pub(crate) entry: Option<(Bytes, usize)>,
+    pub(super) _memory: Option<Arc<Charge>>,
 }
 
 /// An entry that is being handed to inboxes.
 pub(super) struct SharedEntry<'a> {
     entry: &'a Bytes,
     weight: usize,
-    /// Returns the number of inboxes that want the entry.
-    receivers: &'a dyn Fn() -> usize,
+    budget: &'a TenantBudget,
+    memory: Option<Arc<Charge>>,
     /// What the inboxes hold, once one has taken the entry. They may hold it for long, so it is outside its block.
     copy: Option<Bytes>,
 }
@@ -62,8 +68,17 @@ struct Lag {
 }
 
 impl<'a> SharedEntry<'a> {
-    pub(super) fn new(entry: &'a Bytes, weight: usize, receivers: &'a dyn Fn() -> usize) -> Self {
-        SharedEntry { entry, weight, receivers, copy: None }
+    pub(super) fn new(entry: &'a Bytes, weight: usize, budget: &'a TenantBudget) -> Self {
+        SharedEntry { entry, weight, budget, memory: None, copy: None }
+    }
+
+    /// Returns whether the entry is charged now.
+    fn charge(&mut self, account: &mut Option<Account>, topic: &TopicName) -> bool {
+        if self.memory.is_none() {
+            let account = account.get_or_insert_with(|| self.budget.account(topic.tenant(), Purpose::Deliveries));
+            self.memory = account.try_charge(self.weight).ok().map(Arc::new);
+        }
+        self.memory.is_some()
     }
 
     fn share(&mut self) -> Bytes {
@@ -74,7 +89,7 @@ impl<'a> SharedEntry<'a> {
 impl Inbox {
     pub(super) fn new(roles: Option<Arc<str>>, outbox: Arc<Outbox>) -> Inbox {
         let (items, lags, ahead, fallen_behind) = Default::default();
-        Inbox { roles, outbox, items, taken: 0, lags, has_spans: false, ahead, fallen_behind }
+        Inbox { roles, outbox, account: None, items, bytes: 0, taken: 0, lags, ahead, fallen_behind }
     }
 
     pub(super) fn push(&mut self, topic: &TopicName, span: Span, entry: &mut SharedEntry<'_>) {
@@ -82,12 +97,9 @@ impl Inbox {
             return;
         }
         self.outbox.set_tenant(topic.tenant());
-        let (weight, held) = (entry.weight, self.outbox.bytes());
-        // Each inbox is charged in full, but those that share their entries take less memory than consumers would.
-        let is_shared = || !self.has_spans && (held + weight) / (entry.receivers)().max(1) <= CONSUMER_BYTES;
-        let lacks_room = self.outbox.room(false) < weight && !is_shared();
-        let is_contended = held > 0 && self.outbox.is_budget_contended() || lacks_room;
-        let is_behind = is_contended || held > MAX_BYTES;
+        let weight = entry.weight;
+        let lacks_memory = self.bytes + weight > CONSUMER_BYTES && !entry.charge(&mut self.account, topic);
+        let is_behind = lacks_memory || self.outbox.bytes() + self.bytes > MAX_BYTES;
         let mut is_span = false;
         if is_behind || self.lags.contains_key(topic) {
             let lag = self.lags.entry(topic.clone()).or_default();
@@ -98,27 +110,32 @@ impl Inbox {
                     return item.span = Span { after: item.span.after, ..span };
                 }
                 Some(_) => is_span = true,
-                None => (is_span, lag.spans) = (is_contended || is_behind && lag.bytes > CONSUMER_BYTES, 0),
+                None => (is_span, lag.spans) = (lacks_memory || is_behind && lag.bytes > CONSUMER_BYTES, 0),
             }
             if is_span {
                 (lag.last, lag.spans) = (Some(self.taken + self.items.len()), lag.spans + 1);
                 self.fallen_behind.push((topic.clone(), span.after));
             }
         }
-        self.has_spans |= is_span;
-        if !is_span {
-            self.outbox.charge(weight);
-        }
         if is_span || self.items.is_empty() {
             self.outbox.wake();
         }
         self.items.reserve_exact(usize::from(self.items.is_empty()));
-        self.items.push_back(Item { topic: topic.clone(), span, entry: (!is_span).then(|| (entry.share(), weight)) });
+        let (entry, _memory) =
+            if is_span { (None, None) } else { (Some((entry.share(), weight)), entry.memory.clone()) };
+        self.bytes += if is_span { 0 } else { weight };
+        self.items.push_back(Item { topic: topic.clone(), span, entry, _memory });
     }
 
-    /// Takes the next item. The span of the previous one must have been read.
+    /// Returns the weight of the next item, if that is an entry.
+    #[inline]
+    pub(crate) fn next_weight(&self) -> Option<usize> {
+        self.items.front()?.entry.as_ref().map(|(_, weight)| *weight)
+    }
+
+    /// Takes the next item.
     pub(crate) fn pop(&mut self) -> Option<Item> {
-        self.has_spans &= !self.items.is_empty();
+        self.bytes -= self.next_weight().unwrap_or(0);
         let item = self.items.pop_front()?;
         self.taken += 1;
         if self.items.is_empty() && !self.lags.is_empty() {
@@ -127,10 +144,9 @@ impl Inbox {
         Some(item)
     }
 
-    /// Frees unused memory, and returns whether entries wait.
-    pub(crate) fn tick(&mut self) -> bool {
+    /// Frees unused memory.
+    pub(crate) fn tick(&mut self) {
         self.items.shrink_to_fit();
-        self.items.iter().any(|item| item.entry.is_some())
     }
 
     /// Puts backlogs first, in place of the items that they cover. `read` tells how far the router has read a topic.
@@ -141,7 +157,8 @@ impl Inbox {
     ) {
         let mut items = Vec::new();
         for (topic, backlog) in backlogs {
-            items.extend(backlog.spans.iter().map(|span| Item { topic: topic.clone(), span: *span, entry: None }));
+            let item = |span: &Span| Item { topic: topic.clone(), span: *span, entry: None, _memory: None };
+            items.extend(backlog.spans.iter().map(item));
             self.fallen_behind.extend(backlog.floor().map(|floor| (topic.clone(), floor)));
             if read(topic) < Some(backlog.through) {
                 self.ahead.insert(topic.clone(), backlog.through);
@@ -151,10 +168,9 @@ impl Inbox {
         for item in self.items.drain(..) {
             match item.span.beyond(backlogs.get(&item.topic).map_or(Position::EARLIEST, |backlog| backlog.through)) {
                 Some(span) => items.push(Item { span, ..item }),
-                None => self.outbox.written(item.entry.map_or(0, |(_, weight)| weight)),
+                None => self.bytes -= item.entry.map_or(0, |(_, weight)| weight),
             }
         }
-        self.has_spans = items.iter().any(|item| item.entry.is_none());
         (self.items, self.lags) = (items.into(), HashMap::default());
     }
 }

@@ -519,7 +519,9 @@ mod tests {
     }
 
     fn route(table: &mut Table, audience: Audience, topic: &TopicName, number: i64, key: &SessionKey) {
-        table.route(topic, Position::new(1, number), &Bytes::new(), 0, &[table.id_of(audience, key).unwrap()]);
+        let (entry, budget) = (Bytes::new(), broker::api::TenantBudget::new("test", 0));
+        let mut entry = crate::router::inbox::SharedEntry::new(&entry, 0, &budget);
+        table.route(topic, Position::new(1, number), &mut entry, &[table.id_of(audience, key).unwrap()]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::rules::Rules;
 
 /// The permits of a page are chosen so that it has about this size.
 const PAGE_BYTES: usize = 128 << 10;
-const FIRST_PERMITS: i64 = 4;
+const FIRST_PERMITS: i64 = 1;
 const MAX_PERMITS: i64 = 1000;
 
 /// A span with no more entries than this is read without asking which of them are the session's.
@@ -147,6 +147,14 @@ impl Scan {
         })
     }
 
+    /// Forgets the rest of the page, with which the next one then begins.
+    pub(crate) fn drop_page(&mut self) {
+        if let Some(first) = std::mem::take(&mut self.page).front() {
+            (self.rest.after, self.unindexed) = (first.span.after, first.span.after);
+            (self.consumer, self.own, self.permits) = (None, VecDeque::new(), FIRST_PERMITS);
+        }
+    }
+
     /// Reads the next page. It can be called again after an error.
     pub(crate) async fn read(
         &mut self,
@@ -190,7 +198,7 @@ impl Scan {
             };
             if rest.after < position && position <= rest.last && is_wanted(&entry) {
                 let (span, entry) = (Span::of_entry(position, rest.stamp), Some((unpinned(entry), weight)));
-                self.page.push_back(Item { topic: topic.clone(), span, entry });
+                self.page.push_back(Item { topic: topic.clone(), span, entry, _memory: None });
             }
             (rest.after, bytes) = (position.clamp(rest.after, rest.last), bytes + weight);
         }

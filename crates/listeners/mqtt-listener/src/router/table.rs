@@ -1,12 +1,10 @@
 //! Who wants what, and how far each topic has been routed. No I/O: `driver` opens the consumers that this asks for.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker::api::discarding::{DiscardCounts, Reason, Unit};
 use broker::api::{BrokerError, Position, TenantBudget, TopicName};
-use bytes::Bytes;
 use gateway::ConsumerId;
 use parking_lot::Mutex;
 use runtime::HashMap;
@@ -382,8 +380,7 @@ impl Table {
         &mut self,
         topic: &TopicName,
         position: Position,
-        entry: &Bytes,
-        weight: usize,
+        entry: &mut SharedEntry<'_>,
         members: &[u64],
     ) {
         let Some(source) = self.sources.get_mut(topic) else { return };
@@ -392,15 +389,11 @@ impl Table {
         let is_next = |tap: &&mut Tap| {
             tap.permission == Permission::Granted && tap.through.is_some_and(|at| (read..position).contains(&at))
         };
-        let is_connected = |id: &&u64| self.members.get(*id).is_some_and(|member| member.inbox.is_some());
-        let receivers = LazyCell::new(|| members.iter().filter(is_connected).count());
-        let receivers = || *receivers;
-        let mut entry = SharedEntry::new(entry, weight, &receivers);
         for (id, member) in members.iter().filter_map(|id| Some((*id, self.members.get(id)?))) {
             let Some(tap) = source.tap(member.audience).filter(is_next) else { continue };
             let span = Span::of_entry(position, Stamp { epoch: self.epoch, generation: member.generation() });
             if let Some(inbox) = &member.inbox {
-                inbox.lock().push(topic, span, &mut entry);
+                inbox.lock().push(topic, span, entry);
             } else if let Some(kept) = &mut tap.kept {
                 kept.push(id, span);
             }
