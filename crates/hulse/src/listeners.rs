@@ -195,7 +195,7 @@ pub(crate) fn known_keys() -> KnownKeys {
 /// Returns how much a publish buffer of this size may hold. AMQP has its own rule, because its messages can be larger.
 #[cfg(not(feature = "amqp"))]
 pub(crate) fn peak_publish_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
-    buffer_bytes - max_message_bytes.min(buffer_bytes / 2) + max_message_bytes
+    broker::api::Pool::peak(buffer_bytes, max_message_bytes + network::SMALL_FRAME)
 }
 
 impl Entry {

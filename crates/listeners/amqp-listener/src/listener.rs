@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use authentication::Authenticator;
-use broker::api::{Broker, NamespaceName, TenantBudget};
+use broker::api::{Broker, NamespaceName, Pool, TenantBudget};
 use gateway::Gateway;
 use metadata::MetadataStore;
 use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
@@ -181,10 +181,11 @@ impl Protocol for Shared {
     }
 }
 
-/// Returns how much a publish buffer of this size may hold. That is more than its size because one message may be
-/// larger than the room that it has waited for; see [`Network::acquire`].
+/// Returns how much a publish buffer of this size may hold. Two messages at a time may each be larger than the half for
+/// which they have waited; see [`network::PublishAccount::acquire`].
 pub fn peak_publish_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
-    buffer_bytes - max_message_bytes.min(buffer_bytes / 2) + body_limit_for(max_message_bytes)
+    let unawaited = body_limit_for(max_message_bytes).saturating_sub(buffer_bytes / 2);
+    Pool::peak(buffer_bytes, max_message_bytes + network::SMALL_FRAME) + 2 * unawaited
 }
 
 /// Returns the limit of a published body. An operator who has lowered `maxMessageSize` has lowered this too.

@@ -21,6 +21,7 @@ mod links;
 mod login;
 mod message;
 mod properties;
+pub mod reclaiming;
 mod relay;
 mod releasing;
 mod unpacking;

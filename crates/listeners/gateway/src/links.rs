@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Broker, BrokerError, Consumer, Outbox, Outgoing, OutgoingMessage, Peer, Position, Producer, Session, TopicName,
+    Broker, BrokerError, Consumer, Outbox, Outgoing, OutgoingMessage, Peer, Pool, Position, Producer, Session,
+    TopicName,
 };
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -32,12 +33,14 @@ use self::producer::ProducerLink;
 pub use self::producer::ProducerOptions;
 pub(crate) use self::relayed::Relayed;
 use self::remote::{OwnerClients, RemoteConsumer, RemoteProducer};
+use crate::relay::Pauses;
 
 /// What the links of one listener share: the broker, and the connections to other brokers. Cheap to clone.
 #[derive(Clone)]
 pub struct Gateway {
     broker: Broker,
     owners: Arc<OwnerClients>,
+    pub(crate) pauses: Pauses,
 }
 
 /// The producers and consumers of one connection or background task. Dropping it closes them without waiting.
@@ -99,6 +102,12 @@ struct Context {
     releases_due: bool,
     /// See [`Links::for_copies`].
     stores_copies: bool,
+    /// See [`Links::set_retried`].
+    is_retried: bool,
+    /// The owner is asked to refuse the producer while its topic has a debt.
+    opens_without_debt: bool,
+    /// See [`Links::set_publish_buffer`].
+    publish_buffer: Pool,
 }
 
 /// Receives what does not come from a shard: the outcomes of openings, and the answers of other brokers.
@@ -113,6 +122,10 @@ enum Notice {
     Consumer(Incarnation, Result<OpenedConsumer, BrokerError>),
     /// Its weight is charged to the outbox.
     Remote(Outgoing),
+    /// The producer's topic is blocked, and a smaller tenant waits for the publish buffer.
+    Reclaimed(Incarnation),
+    /// The owner has closed the producer, because it needs the memory of the publishes that a rate limit holds.
+    Dropped(Incarnation),
 }
 
 /// An open producer or consumer.
@@ -130,7 +143,7 @@ struct Incarnation(u64);
 
 impl Gateway {
     pub fn new(broker: Broker) -> Gateway {
-        Gateway { broker, owners: Arc::default() }
+        Gateway { broker, owners: Arc::default(), pauses: Pauses::default() }
     }
 
     pub fn broker(&self) -> &Broker {
@@ -154,6 +167,7 @@ impl<T> Links<T> {
     /// Nobody else may take items from `outbox`. `peer` is shown in the statistics of local topics.
     pub fn new(gateway: &Gateway, session: Session, peer: Peer, outbox: Arc<Outbox>) -> Self {
         let inbox = Arc::new(Inbox { notices: Mutex::default(), overdue: probing::Overdue::default(), outbox });
+        let publish_buffer = gateway.broker.publish_buffer().clone();
         let gateway = gateway.clone();
         Links {
             context: Context {
@@ -164,6 +178,9 @@ impl<T> Links<T> {
                 relayed: None,
                 releases_due: false,
                 stores_copies: false,
+                is_retried: false,
+                opens_without_debt: false,
+                publish_buffer,
             },
             producers: FxHashMap::default(),
             consumers: FxHashMap::default(),
@@ -188,6 +205,18 @@ impl<T> Links<T> {
     pub fn for_copies(mut self) -> Self {
         self.context.stores_copies = true;
         self
+    }
+
+    /// Says whether the client sends the following publishes again if they are refused. Only such publishes
+    /// [give way](crate::reclaiming) to another tenant. By default none does.
+    #[inline]
+    pub fn set_retried(&mut self, is_retried: bool) {
+        self.context.is_retried = is_retried;
+    }
+
+    /// Names the buffer to which the caller charges its publishes, if that is not the broker's.
+    pub fn set_publish_buffer(&mut self, buffer: &Pool) {
+        self.context.publish_buffer = buffer.clone();
     }
 
     pub fn session(&self) -> &Session {
@@ -264,6 +293,8 @@ impl<T> Links<T> {
                 Notice::Producer(id, opened) => self.on_producer_opened(id, opened),
                 Notice::Consumer(id, opened) => self.on_consumer_opened(id, opened),
                 Notice::Remote(item) => released += self.on_item(item),
+                Notice::Reclaimed(id) => self.on_reclaimed(id),
+                Notice::Dropped(id) => self.on_dropped(id),
             }
         }
         let mut taken = std::mem::take(&mut self.taken);

@@ -7,6 +7,7 @@
 mod consumer;
 mod migrated;
 mod numbering;
+mod pauses;
 pub(crate) mod pieces;
 mod producer;
 mod sources;
@@ -22,6 +23,7 @@ use broker::scalable::{Layout, LayoutWatch};
 use runtime::TaskKind;
 
 pub use self::migrated::segment_spelling;
+pub(crate) use self::pauses::Pauses;
 use crate::{Gateway, Links};
 
 /// A relay's end of its client. Dropping it makes the client reconnect, unless the client has left.

@@ -12,7 +12,7 @@ use network::Lease;
 use pulsar_proto::PayloadBlock;
 use runtime::HashMap;
 
-use crate::calls::{self, Request, RetainedMessage, SequencedEntry};
+use crate::calls::{self, Answer, Request, RetainedMessage, SequencedEntry};
 use crate::flights::{Append, Appended, Sequence};
 use crate::listener::{OwnOutbox, Shared};
 use crate::refusal::{is_transient, reason_of, unavailable};
@@ -33,25 +33,30 @@ pub(crate) struct Incoming {
 
 pub(crate) type Outcomes = Vec<(Append<Incoming>, Appended)>;
 
-/// Performs an append of a session's flights. After an error its outcome is unknown.
+/// Performs an append of a session's flights, and also returns how long the rate limits ask the client to pause. After an
+/// error the outcome is unknown.
 pub(crate) async fn append(
     shared: Arc<Shared>,
     role: Option<Arc<str>>,
     version: Version,
     batch: Vec<Append<Incoming>>,
-) -> Result<Outcomes, BrokerError> {
+) -> Result<(Outcomes, Duration), BrokerError> {
     let mut by_topic: HashMap<TopicName, Vec<usize>> = HashMap::default();
     for (at, append) in batch.iter().enumerate() {
         by_topic.entry(append.sequence.topic.clone()).or_default().push(at);
     }
     let mut outcomes = vec![Appended::Skipped; batch.len()];
+    let mut pause_ms = 0;
     for (topic, places) in by_topic {
         let entries: Vec<(usize, SequencedEntry)> = places.into_iter().map(|at| (at, entry_of(&batch[at]))).collect();
         for part in calls::runs_within(&entries, calls::REQUEST_BYTES, |(_, sequenced)| sequenced.entry.len()) {
             let (role, entries) = (role.as_deref().map(str::to_owned), part.iter().map(|(_, of)| of.clone()).collect());
-            let request = Request::Append(calls::Append { role, topic: topic.to_string(), entries });
+            let request = Request::Append(calls::Append { role, topic: topic.to_string(), entries, pauses: true });
             let codes = match calls::ask_owner(&shared, &topic, &request).await {
-                Ok(answer) => answer.codes,
+                Ok(answer) => {
+                    pause_ms = answer.pause_ms.max(pause_ms);
+                    answer.codes
+                }
                 Err(error) if is_transient(&error) => return Err(error),
                 Err(error) => vec![reason_of(&error).0; part.len()],
             };
@@ -81,7 +86,7 @@ pub(crate) async fn append(
             outcomes[at] = Appended::Refused(reason);
         }
     }
-    Ok(batch.into_iter().zip(outcomes).collect())
+    Ok((batch.into_iter().zip(outcomes).collect(), Duration::from_millis(pause_ms)))
 }
 
 fn entry_of(Append { sequence, message, .. }: &Append<Incoming>) -> SequencedEntry {
@@ -91,14 +96,14 @@ fn entry_of(Append { sequence, message, .. }: &Append<Incoming>) -> SequencedEnt
 }
 
 /// Stores entries in a topic of this broker, and returns a code for each. After an error the outcome is unknown.
-pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<Vec<u8>, BrokerError> {
+pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<Answer, BrokerError> {
     let topic = TopicName::parse(&request.topic).map_err(|error| unavailable(error.to_string()))?;
     let (session, outbox) = (shared.session_of(request.role.as_deref().map(Arc::from)), OwnOutbox::new(shared));
     let mut codes = vec![SKIPPED; request.entries.len()];
     let producer = match session.create_producer(shared_producer(topic.clone(), outbox.0.clone())).await {
         Ok((producer, _)) => producer,
         Err(error) if reason_of(&error) == Reason::SERVER_BUSY => return Err(error),
-        Err(error) => return Ok(vec![reason_of(&error).0; codes.len()]),
+        Err(error) => return Ok(Answer { codes: vec![reason_of(&error).0; codes.len()], ..Answer::default() }),
     };
     let (mut unanswered, mut bytes) = (0, 0);
     for (at, SequencedEntry { producer: id, number, entry }) in request.entries.iter().enumerate() {
@@ -151,8 +156,8 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<Ve
         }
     }
     let wait = producer.charge(sent, bytes);
-    if wait > Duration::ZERO {
+    if wait > Duration::ZERO && !request.pauses {
         tokio::time::sleep(wait).await;
     }
-    Ok(codes)
+    Ok(Answer { codes, pause_ms: wait.as_millis() as u64, ..Answer::default() })
 }

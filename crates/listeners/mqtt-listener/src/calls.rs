@@ -207,6 +207,9 @@ pub(crate) struct Append {
     pub(crate) topic: String,
     #[prost(message, repeated, tag = 3)]
     pub(crate) entries: Vec<SequencedEntry>,
+    /// The caller pauses its client for [`Answer::pause_ms`]. Otherwise the answer is delayed for that long.
+    #[prost(bool, tag = 4)]
+    pub(crate) pauses: bool,
 }
 
 #[derive(Clone, Message)]
@@ -347,6 +350,9 @@ pub(crate) struct Answer {
     pub(crate) is_present: bool,
     #[prost(message, optional, tag = 9)]
     pub(crate) positions: Option<Positions>,
+    /// How long the rate limits ask the client of an [`Append`] to wait.
+    #[prost(uint64, tag = 10)]
+    pub(crate) pause_ms: u64,
 }
 
 impl From<LogRecord> for Record {
@@ -593,7 +599,7 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
             let filters = slot(leave.partition)?.open(shared).await?.members.lock().leave(leave);
             Ok(Answer { filters, ..Answer::default() })
         }
-        Request::Append(append) => Ok(Answer { codes: appending::store(shared, append).await?, ..Answer::default() }),
+        Request::Append(append) => appending::store(shared, append).await,
         Request::Announce(Announce { topics }) => {
             shared.index.announce(topics.iter().filter_map(|topic| TopicName::parse(topic).ok()).collect()).await;
             Ok(Answer::default())
@@ -702,7 +708,7 @@ mod tests {
                 b"\x22\x09\x0a\x01s\x12\x01f\x1a\x01a",
             ),
             (
-                Request::Append(Append { role, topic: text("t"), entries }),
+                Request::Append(Append { role, topic: text("t"), entries, pauses: false }),
                 b"\x2a\x0f\x0a\x01r\x12\x01t\x1a\x07\x08\x01\x10\x02\x1a\x01e",
             ),
             (Request::Announce(Announce { topics: vec![text("t")] }), b"\x32\x03\x0a\x01t"),

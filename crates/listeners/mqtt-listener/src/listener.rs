@@ -185,7 +185,7 @@ impl MqttListener {
         let (for_sessions, for_calls) = (Arc::clone(&shared), Arc::clone(&shared));
         let relay = move |opening| handshake::accept_relayed(Arc::clone(&for_sessions), opening);
         let answer = move |request| calls::serve(Arc::clone(&for_calls), request);
-        // A relayed session needs no overdraft, because the broker that passes its bytes on does not charge them.
+        // A relayed session needs no buffer of its own: the broker that passes its bytes on does not charge them.
         listeners.extend(Listener::serve_streams(network, &calls::SESSIONS, offer.clone(), relay));
         listeners.extend(Listener::serve_calls(&network.with_own_buffer(), &calls::CALLS, offer, answer));
         network.add_inspector(crate::inspection::INSPECTOR, &shared);

@@ -70,7 +70,7 @@ const SHUTDOWN_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 const SHUTDOWN_RECEIPTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The oldest protocol version in which the broker can close a single producer or consumer.
-const CLOSE_BY_BROKER: i32 = 5;
+pub(super) const CLOSE_BY_BROKER: i32 = 5;
 /// The oldest protocol version with REACHED_END_OF_TOPIC.
 const END_OF_TOPIC: i32 = 9;
 /// The oldest protocol version with TOPIC_MIGRATED.

@@ -288,10 +288,15 @@ impl Producers {
         self.closed_recently[0].clear();
     }
 
+    /// Makes the connection ignore the SEND commands that are on their way for a producer that the broker closes.
+    pub(super) fn ignore_sends(&mut self, producer_id: u64) {
+        self.closed_recently[0].insert(producer_id);
+    }
+
     /// Handles a producer that the broker has closed. Returns the tenant, the count and the bytes of its publishes that
     /// will never be answered.
     pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (TenantSlot, usize, usize) {
-        self.closed_recently[0].insert(producer_id);
+        self.ignore_sends(producer_id);
         let in_flight = match self.slots.remove(&producer_id) {
             Some(ProducerSlot::Open(open)) => open.in_flight,
             Some(ProducerSlot::Closing(closing)) => {
@@ -379,6 +384,17 @@ impl Connection {
         }
     }
 
+    /// Closes an open producer. `answer` is sent after the outcome of its last publish.
+    pub(super) fn begin_closing(&mut self, producer_id: u64, answer: Command) {
+        let Some(ProducerSlot::Open(open)) = self.producers.slots.remove(&producer_id) else { return };
+        let closing = Closing { in_flight: open.in_flight, closed: None };
+        self.producers.slots.insert(producer_id, ProducerSlot::Closing(closing));
+        self.start(async move {
+            open.handle.close().await;
+            RequestOutcome::ProducerClosed { producer_id, answer }
+        });
+    }
+
     /// Completes the close of a producer once none of its publishes is pending. A client must receive the outcome of
     /// its messages before it learns that the producer is closed.
     pub(super) fn finish_closing(&mut self, producer_id: u64) {
@@ -417,6 +433,7 @@ impl Connection {
                         self.producers.slots.insert(producer_id, ProducerSlot::Open(open));
                     }
                     (true, Err(reason)) => {
+                        self.discard_held_publishes(producer_id);
                         self.producers.slots.remove(&producer_id);
                         self.answer(replies::refused(request_id, reason));
                     }

@@ -38,7 +38,7 @@ pub(crate) struct Origin {
     pub(crate) host: SocketAddr,
     /// The connection is from another broker, on behalf of a client of that one.
     pub(crate) is_relayed: bool,
-    /// The connection's own handle, so that the messages of a relay count against its overdraft.
+    /// The connection's own handle, so that the messages of a relay count against the buffer of the relays.
     pub(crate) network: Network,
     /// The account of the tenant of the latest send. The connection charges the bodies of all its requests to it.
     pub(crate) account: RefCell<PublishAccount>,
@@ -89,7 +89,8 @@ impl Client {
         let shared = Arc::clone(&origin.port.shared);
         let session = shared.broker.session(principal.caller.clone());
         let peer = principal.peer(&format!("RocketMQ-{}-{}", first.language_name(), first.version));
-        let publisher = Publisher::new(&shared.gateway, session.clone(), peer.clone(), Arc::clone(&origin.outbox));
+        let mut publisher = Publisher::new(&shared.gateway, session.clone(), peer.clone(), Arc::clone(&origin.outbox));
+        publisher.links.set_publish_buffer(origin.network.publish_buffer());
         let home = shared.broker.roles().home_of(&principal.caller);
         Client {
             namespace: home.unwrap_or_else(|| shared.settings.namespace.clone()),
@@ -126,7 +127,7 @@ impl Client {
     }
 
     /// Returns the response to a request.
-    pub(crate) async fn serve(&self, request: &Command) -> Result<Command, Refusal> {
+    pub(crate) async fn serve(&self, request: &mut Command) -> Result<Command, Refusal> {
         // Each handler is boxed, so that a request takes only the memory of its own.
         let handler: futures_util::future::LocalBoxFuture<'_, _> = match request.code {
             code if sending::is_send(code) => Box::pin(sending::send(self, request)),

@@ -330,6 +330,10 @@ impl Connection {
             if !client.group_queues.is_empty() || !client.relays.owners().is_empty() {
                 return None;
             }
+            // The broker that relays the frame holds it too, and only a refusal lets it give way there.
+            if client.origin.is_relayed && sending::is_retried(client, &Command::decode_header(start).ok()??.0) {
+                return None;
+            }
             let (topic, queue) = queue_of(start)?;
             let wait = publisher.links.remaining_wait(topic.tenant());
             let admitted = publisher.links.until_admitted(topic, queue);
@@ -398,7 +402,7 @@ impl Connection {
         self.transport.mark_established();
     }
 
-    fn start(&mut self, request: Command) {
+    fn start(&mut self, mut request: Command) {
         self.last_request = Instant::now();
         if sending::is_send(request.code) && !self.transport.has_tenant() {
             self.guess_tenant(&request);
@@ -412,7 +416,7 @@ impl Connection {
         self.is_sending = sending::is_send(request.code);
         self.running_bytes += bytes;
         self.running.push(Box::pin(async move {
-            let response = client.serve(&request).await.unwrap_or_else(|refusal| {
+            let response = client.serve(&mut request).await.unwrap_or_else(|refusal| {
                 debug!(request = request.code, code = refusal.code, reason = refusal.remark, "request refused");
                 refusal.into()
             });

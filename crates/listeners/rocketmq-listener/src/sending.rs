@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
+use bytes::Bytes;
 use futures_util::future::Either;
 use gateway::now_ms;
+use gateway::reclaiming::{self, LONG_WAIT, give_way};
 use prost::Message as _;
 use tokio::sync::MutexGuard;
 
@@ -40,6 +42,9 @@ const DELAY_SECONDS: &str = "TIMER_DELAY_SEC";
 const DELAY_MS: &str = "TIMER_DELAY_MS";
 const DELIVER_AT_MS: &str = "TIMER_DELIVER_MS";
 
+/// The field with which a relay says that its client waits for the response. A relayed request is never one-way.
+const AWAITED: &str = "hulseAwaited";
+
 const RETRY_TOPIC: &str = "RETRY_TOPIC";
 const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
 
@@ -52,6 +57,15 @@ struct Header<'a> {
     topic: &'a str,
     system_flags: i32,
     is_batch: bool,
+}
+
+/// What the request says about the memory of its message.
+#[derive(Clone, Copy, Default)]
+struct Terms {
+    /// What the connection has charged to the publish buffer for the body.
+    charged_bytes: usize,
+    /// Whether the message may give way to another tenant.
+    is_retried: bool,
 }
 
 /// Where an entry goes.
@@ -78,9 +92,15 @@ pub(crate) fn queue_of(request: &Command) -> usize {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Stores a message or a batch, and answers when it is durable.
-pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, Refusal> {
+/// Whether a client that is told of a refusal has sent the request. It need not have its body yet.
+pub(crate) fn is_retried(client: &Client, request: &Command) -> bool {
+    !request.is_one_way && (!client.origin.is_relayed || request.fields.get(AWAITED).is_some())
+}
+
+/// Stores a message or a batch, and answers when it is durable. It takes the body out of the request.
+pub(crate) async fn send(client: &Client, request: &mut Command) -> Result<Command, Refusal> {
     let order = client.send_order.lock().await;
+    let terms = Terms { charged_bytes: request.body.len(), is_retried: is_retried(client, request) };
     let (header, shared) = (Header::of(request)?, &client.shared);
     let (topic, queue_id) = match header.dead_letter_topic()? {
         Some(dead_letters) => (dead_letters.into(), 0),
@@ -93,7 +113,10 @@ pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, 
     if let Some(owner) =
         client.other_owner(if is_transactional { &shared.held.halves.name } else { &partition }).await?
     {
-        let with_queue = request.clone().with(header.name("queueId", "e"), queue_id);
+        let mut with_queue = request.clone().with(header.name("queueId", "e"), queue_id);
+        if terms.is_retried {
+            with_queue.fields.push(AWAITED, true);
+        }
         let relay = Box::pin(client.relay_to(&owner)).await?;
         let response = relay.send(&with_queue).await?;
         drop(order);
@@ -112,15 +135,17 @@ pub(crate) async fn send(client: &Client, request: &Command) -> Result<Command, 
         return Err(Malformed("a batch can be neither delayed nor transactional").into());
     }
     if matches!(route, Route::Now) {
-        wait_for_rate_limits(client, partition.tenant()).await;
+        wait_for_rate_limits(client, partition.tenant(), terms).await?;
     }
     let unique_key = properties.get(mapping::UNIQUE_KEY).filter(|_| is_transactional).map(str::to_owned);
     let entry = header.entry(properties)?;
     let messages = u64::from(entry.metadata.num_messages_in_batch().unsigned_abs());
     let transaction = if let Route::Undecided(envelope) = &route { envelope.transaction_id() } else { None };
-    let offset = store(client, &partition, entry, route, order).await?;
-
     let is_retry = topic.starts_with(RETRY_PREFIX);
+    // The charge of the body stands for the entry from now on, which is a copy.
+    request.body = Bytes::new();
+    let offset = store(client, &partition, entry, route, terms, order).await?;
+
     let id = |index| {
         let physical = offset.map(|offset| PhysicalOffset { is_retry, queue_id, offset: offset + index }.encode());
         message_id(client.origin.host, physical.or(transaction).unwrap_or(u64::MAX >> 1))
@@ -167,20 +192,26 @@ pub(crate) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     if matches!(route, Route::Now) {
         client.sends_to(target.tenant());
         let _memory = client.origin.account.borrow().lease(message.body.len());
-        wait_for_rate_limits(client, target.tenant()).await;
+        wait_for_rate_limits(client, target.tenant(), Terms::default()).await?;
     }
-    store(client, &target, mapping::entry(message), route, order).await?;
+    store(client, &target, mapping::entry(message), route, Terms::default(), order).await?;
     Ok(Command::success())
 }
 
 /// Waits for the debt of the connection's earlier messages to a tenant. The caller holds [`Client::send_order`].
-async fn wait_for_rate_limits(client: &Client, tenant: &str) {
+async fn wait_for_rate_limits(client: &Client, tenant: &str, terms: Terms) -> Result<(), Refusal> {
     loop {
         let wait = client.publisher.borrow().links.remaining_wait(tenant);
         if wait.is_zero() {
-            return;
+            return Ok(());
         }
-        tokio::time::sleep(wait.min(RATE_CHECK_INTERVAL)).await;
+        let reclaimed = async { give_way(client.origin.network.publish_buffer().share(tenant)).await };
+        // Neither branch has anything to lose.
+        runtime::select! {
+            biased;
+            () = reclaimed, if terms.is_retried && wait >= LONG_WAIT => return Err(reclaiming::refusal().into()),
+            () = tokio::time::sleep(wait.min(RATE_CHECK_INTERVAL)) => {}
+        }
     }
 }
 
@@ -191,19 +222,24 @@ async fn store(
     partition: &TopicName,
     entry: Entry,
     route: Route,
+    terms: Terms,
     order: MutexGuard<'_, ()>,
 ) -> Result<Option<u64>, Refusal> {
     let (shared, bytes) = (&client.shared, entry.payload.len());
     let _room = client.unconfirmed.acquire_many((bytes as u32).min(MAX_UNCONFIRMED_BYTES)).await;
     client.sends_to(partition.tenant());
-    let _memory = client.origin.account.borrow().lease(bytes);
+    let _memory = client.origin.account.borrow().lease(bytes.saturating_sub(terms.charged_bytes));
     let held = match route {
         Route::Now => None,
         Route::At(due_ms) => Some(Envelope::new(partition, due_ms)),
         Route::Undecided(envelope) => Some(envelope),
     };
     let durable = match held {
-        None => Either::Left(client.publisher.borrow_mut().submit(partition, entry)),
+        None => {
+            let mut publisher = client.publisher.borrow_mut();
+            publisher.links.set_retried(terms.is_retried);
+            Either::Left(publisher.submit(partition, entry))
+        }
         Some(envelope) => {
             Box::pin(check_later_publish(client, partition, &entry)).await?;
             shared.broker.usage_sharing().count_until(partition.tenant(), bytes, envelope.due_ms);

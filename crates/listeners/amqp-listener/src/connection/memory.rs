@@ -35,9 +35,6 @@ const KEPT_BYTES_OF_GETS: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(30);
 const PATIENCE_OF_HOLDERS: Duration = Duration::from_secs(5);
 
-/// How often a message that exceeds the tenant's share checks whether it is the only one.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The memory of one connection.
 pub(super) struct Memory {
     /// The bytes of incomplete messages, at their announced size, and of uncommitted transactions.
@@ -126,13 +123,14 @@ impl Connection {
         while let Err(exceeded) = self.memory.publishes.try_resize(needed) {
             let account = self.memory.publishes.account().clone();
             // One message at a time may exceed the share, or else a large one would never pass.
-            if is_only_message && account.used() == held {
+            let is_alone = || is_only_message && account.used() == held;
+            if is_alone() {
                 self.memory.publishes.force_resize(needed);
                 break;
             }
             // Without room in the publish buffer, those who hold the memory wait for that. The acknowledgements of a
-            // consumer wait behind its message, and may be what frees it.
-            if holds_nothing && self.consumers.is_empty() && !self.transport.account().has_room_for(needed) {
+            // consumer wait behind its message, and may be what frees it. Each tick leads here.
+            if holds_nothing && self.consumers.is_empty() && !self.transport.account().share().would_grant(needed) {
                 deadline = Instant::now() + PATIENCE;
             }
             if Instant::now() >= deadline {
@@ -141,8 +139,8 @@ impl Connection {
             self.advance_and_check().await;
             // Both branches are cancel-safe, and only wake this loop.
             runtime::select! {
-                outcome = self.wait(Intake::Paused, Some(deadline.min(Instant::now() + RECHECK_INTERVAL))) => outcome?,
-                () = account.wait_for_room(needed - held) => {}
+                outcome = self.wait(Intake::Paused, Some(deadline)) => outcome?,
+                () = account.wait_until(|| is_alone() || account.room() >= needed - held) => {}
             }
         }
         Ok(())

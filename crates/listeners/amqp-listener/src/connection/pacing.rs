@@ -66,15 +66,12 @@ impl Connection {
     /// Returns the room for the next copy. After `None`, ask again for the same copy when the outbox is woken.
     pub(super) fn take_room(&mut self, bytes: usize) -> Option<Lease> {
         self.transport.update_budget();
-        let mut room = match &mut self.pacing.awaited {
+        let room = match &mut self.pacing.awaited {
             Some(awaited) => Some(awaited.try_recv().ok()?),
             None => self.transport.account().try_acquire(bytes),
         };
-        match &mut room {
-            Some(room) => {
-                self.transport.take_over(room);
-                self.pacing = Pacing::default();
-            }
+        match room {
+            Some(_) => self.pacing = Pacing::default(),
             None => self.start_waiting_for_room(bytes),
         }
         room

@@ -481,6 +481,9 @@ impl Connection {
             None => self.open_producer(topic, queue, exchange, is_copy),
         };
         let token = Token { purpose, queue: queue.cloned(), has_expiration: message.expires_at_ms().is_some() };
+        // Only a nack makes a client publish again. A dead letter that fails would close its channel.
+        let is_confirmed = |channel| self.channels.get(&channel).is_some_and(|of| matches!(of.mode, Mode::Confirming));
+        self.links.set_retried(matches!(purpose, Purpose::Publish { channel, .. } if is_confirmed(channel)));
         let stored_bytes = match queue {
             Some(queue) => queue.publish(&mut self.links, producer, message, token),
             None => self.links.publish(producer, message, token),

@@ -1,6 +1,7 @@
 //! The producer link: it opens on demand, and keeps each publish until the topic has answered it.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use broker::api::{
 use pulsar_proto::PayloadBlock;
 use rate_limit::Limit;
 use runtime::{TaskKind, random};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::opening::{FIRST_DELAY, PATIENCE, Task, is_transient, persist};
@@ -20,6 +21,7 @@ use super::remote::RemoteProducer;
 use super::send_queue::SendQueue;
 use super::{Context, Incarnation, LinkEvent, Links, Notice, Opened, ProducerId};
 use crate::Message;
+use crate::reclaiming::{self, LONG_WAIT};
 
 /// For how long after the start of an opening [`Links::check_producer`] waits for it.
 const CHECK_PATIENCE: Duration = Duration::from_secs(3);
@@ -44,6 +46,8 @@ pub(super) struct ProducerLink<T> {
     session: Option<Session>,
     /// See [`Links::use_for_copies`].
     stores_copies: bool,
+    /// Whether [`Links::set_retried`] holds for every publish since the queue was last empty.
+    is_retried: bool,
     /// The bytes and the first error of the answered chunks of a message whose last chunk is unanswered.
     answered_chunks: Option<Box<(usize, Option<BrokerError>)>>,
     incarnation: Incarnation,
@@ -64,6 +68,14 @@ struct Unconfirmed<T> {
 
 /// The position of a stored entry and the index of its first message, or why it is not stored.
 type Answer = Result<(Position, Option<u64>), BrokerError>;
+
+/// Why an opening takes long. One that is only slow is not blocked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Blocked {
+    /// The topic may be back in a moment.
+    Unavailable,
+    ByPolicy,
+}
 
 enum State {
     /// The next publish opens the producer.
@@ -90,6 +102,7 @@ impl<T> Links<T> {
             is_internal: false,
             session: None,
             stores_copies: false,
+            is_retried: false,
             answered_chunks: None,
             incarnation: Incarnation::first(id),
             state: State::Closed,
@@ -161,6 +174,7 @@ impl<T> Links<T> {
         let mut chunks = message.pack_in_chunks(metadata, max_bytes);
         let last = chunks.pop().expect("a message has at least one entry");
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
+        link.note_publish(&self.context);
         for block in chunks {
             link.queue.push(sequence_id, Unconfirmed { block, messages: 1, is_chunk: false, token: None });
         }
@@ -186,6 +200,7 @@ impl<T> Links<T> {
         let (PublishHeader { sequence_id, messages, is_chunk, .. }, block) = build(&link.name, link.next_sequence_id);
         link.next_sequence_id = sequence_id.saturating_add(u64::from(messages));
         let bytes = block.bytes().len();
+        link.note_publish(&self.context);
         link.queue.push(sequence_id, Unconfirmed { block, messages, is_chunk, token: Some(token) });
         match link.state {
             State::Closed => link.open(&self.context, Duration::ZERO),
@@ -214,6 +229,11 @@ impl<T> Links<T> {
         }
         let of_tenant = self.producers.values().filter(|link| link.topic.tenant() == tenant);
         of_tenant.filter_map(|link| link.local()).map(Producer::remaining_wait).max().unwrap_or_default()
+    }
+
+    /// Returns the longest wait that the rate limits of this broker ask of any producer.
+    pub(crate) fn debt(&self) -> Duration {
+        self.producers.values().filter_map(|link| link.local()).map(Producer::remaining_wait).max().unwrap_or_default()
     }
 
     /// Closes a producer unless it has unanswered publishes, and returns whether it is closed.
@@ -270,6 +290,26 @@ impl<T> Links<T> {
         self.on_answer(id, 0, Err(closed));
     }
 
+    pub(super) fn on_reclaimed(&mut self, id: Incarnation) {
+        let link = self.producers.get(&ProducerId(id.link())).filter(|link| link.incarnation == id);
+        let Some(link) = link.filter(|link| link.is_retried && !link.queue.is_empty()) else { return };
+        if let State::Open(Opened::Remote(producer)) = &link.state {
+            producer.take_back();
+        }
+        self.on_producer_opened(id, Err(reclaiming::refusal()));
+    }
+
+    pub(super) fn on_dropped(&mut self, id: Incarnation) {
+        let link = self.producers.get_mut(&ProducerId(id.link())).filter(|link| link.incarnation == id);
+        let Some(link) = link else { return };
+        // The topic has been available all along.
+        link.deadline = None;
+        // Otherwise the same publishes would travel back and forth for as long as the debt lasts.
+        let context = Context { opens_without_debt: true, ..self.context.clone() };
+        link.interrupt(&context, &reclaiming::refusal());
+        link.report(&mut self.events);
+    }
+
     pub(super) fn on_limits(&mut self, id: Incarnation, new: Arc<[Arc<Limit>]>) {
         let link = self.producers.get_mut(&ProducerId(id.link())).filter(|link| link.incarnation == id);
         match link.map(|link| &mut link.state) {
@@ -287,6 +327,12 @@ impl<T> ProducerLink<T> {
 
     pub(super) fn shrink(&mut self) {
         self.queue.shrink();
+    }
+
+    /// Call it before a publish is queued.
+    #[inline]
+    fn note_publish(&mut self, context: &Context) {
+        self.is_retried = context.is_retried && (self.is_retried || self.queue.is_empty());
     }
 
     /// Sends what is unsent, and returns how long the rate limits ask the client to wait.
@@ -345,6 +391,7 @@ impl<T> ProducerLink<T> {
             *self.deadline.get_or_insert_with(|| Instant::now() + context.inbox.overdue.patience_for(&self.topic));
         let (mut context, id, topic, name) = (context.clone(), self.incarnation, self.topic.clone(), self.name.clone());
         context.stores_copies |= self.stores_copies;
+        context.is_retried = self.is_retried;
         if self.is_internal {
             context.session = context.gateway.broker.internal_session().session();
         } else if let Some(session) = &self.session {
@@ -361,15 +408,65 @@ impl<T> ProducerLink<T> {
             &[BrokerErrorKind::ProducerBusy, BrokerErrorKind::ProducerBlockedQuotaExceeded]
         };
         let task = Task::spawn(TaskKind::Critical("opening a producer link"), async move {
-            let opened = persist(delay, Some(deadline), also, || open(&context, id, &topic, &name, must_exist)).await;
-            if let Ok((Opened::Local(producer), _)) = &opened
-                && !context.releases_due
-            {
-                wait_for_rate_limits(producer).await;
-            }
+            let (blocked, why_blocked) = watch::channel(None);
+            let attempt = || async {
+                let opened = open(&context, id, &topic, &name, must_exist).await;
+                if let Err(error) = &opened {
+                    blocked.send_replace(Some(Blocked::after(error, delay)));
+                }
+                opened
+            };
+            let opening = async {
+                let opened = persist(delay, Some(deadline), also, attempt).await;
+                if let Ok((Opened::Local(producer), _)) = &opened
+                    && !context.releases_due
+                {
+                    if producer.remaining_wait() >= LONG_WAIT {
+                        blocked.send_replace(Some(Blocked::ByPolicy));
+                    }
+                    wait_for_rate_limits(producer).await;
+                }
+                opened
+            };
+            // The second branch never ends, and has nothing to lose.
+            let opened = runtime::select! {
+                biased;
+                opened = opening => opened,
+                never = report_reclaims(&context, id, &topic, why_blocked) => match never {},
+            };
             context.inbox.push(Notice::Producer(id, opened.map(|(producer, _)| producer)));
         });
         self.state = State::Opening { _task: task, limits: None, checks: Vec::new() };
+    }
+}
+
+impl Blocked {
+    /// `delay` is that of the opening. It is not zero if the previous producer may still have the name.
+    fn after(refusal: &BrokerError, delay: Duration) -> Blocked {
+        match refusal.kind {
+            BrokerErrorKind::ProducerBlockedQuotaExceeded => Blocked::ByPolicy,
+            BrokerErrorKind::ProducerBusy if delay.is_zero() => Blocked::ByPolicy,
+            _ => Blocked::Unavailable,
+        }
+    }
+}
+
+/// Tells a link each time that its blocked publishes should give way. Only the link knows whether they may.
+async fn report_reclaims(
+    context: &Context,
+    id: Incarnation,
+    topic: &TopicName,
+    mut blocked: watch::Receiver<Option<Blocked>>,
+) -> Infallible {
+    // The sender outlives this future.
+    let _ = blocked.changed().await;
+    let share = context.publish_buffer.share(topic.tenant());
+    let mut is_due = *blocked.borrow() == Some(Blocked::ByPolicy) && share.is_reclaimed();
+    loop {
+        if !std::mem::take(&mut is_due) {
+            share.reclaimed().await;
+        }
+        context.inbox.push(Notice::Reclaimed(id));
     }
 }
 

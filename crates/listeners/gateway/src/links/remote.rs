@@ -12,20 +12,21 @@ use broker::api::{
 use bytes::BytesMut;
 use client::{RawConsumer, RawConsumerEvent, RawEvent, RequestError};
 use parking_lot::Mutex;
-use pulsar_proto::PayloadBlock;
-use pulsar_proto::frame::{FRAME_OVERHEAD_BYTES, encode_payload_command};
+use pulsar_proto::frame::{FRAME_OVERHEAD_BYTES, encode_command, encode_payload_command};
 use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::command_subscribe::{self, SubType};
 use pulsar_proto::proto::{
-    self, CommandAck, CommandProducer, CommandSend, CommandSubscribe, IntRange, KeySharedMeta, KeyValue, MessageIdData,
-    ServerError,
+    self, CommandAck, CommandCloseProducer, CommandProducer, CommandSend, CommandSubscribe, IntRange, KeySharedMeta,
+    KeyValue, MessageIdData, ServerError,
 };
+use pulsar_proto::{NO_REQUEST, PayloadBlock};
 use runtime::{HashMap, TaskKind};
 
 use super::opening::Task;
 use super::relayed::Admission;
 use super::window::{Sender, Windows};
 use super::{Context, Inbox, Incarnation, Notice};
+use crate::reclaiming::{HELD, NO_PUBLISH, RELEASED, RESENDS, WITHOUT_DEBT};
 
 /// More than a SEND frame has besides the metadata and the payload.
 const SEND_BYTES: usize = 64;
@@ -74,11 +75,23 @@ impl RemoteProducer {
         let (inbox, producer_id) = (Arc::downgrade(&context.inbox), request.producer_id);
         let closed = move || Outgoing::CloseProducer { producer_id, moved: None, is_sealed: false };
         let sender = client.windows.sender(&request.topic);
-        let for_events = sender.clone();
+        let link = context.is_retried.then(|| (Weak::clone(&inbox), Incarnation(producer_id)));
+        let (for_events, buffer) = (sender.clone(), context.publish_buffer.clone());
         let on_event = move |event: RawEvent| {
-            match event {
+            match &event {
+                RawEvent::Refused { sequence_id: NO_PUBLISH, message, .. } if message == HELD => {
+                    return for_events.on_held(&buffer);
+                }
+                RawEvent::Refused { sequence_id: NO_PUBLISH, message, .. } if message == RELEASED => {
+                    return for_events.on_released();
+                }
                 RawEvent::Stored { .. } | RawEvent::Refused { .. } => for_events.on_answer(),
-                RawEvent::Closed => for_events.on_closed(),
+                RawEvent::Closed => {
+                    let was_held = for_events.on_closed();
+                    if was_held && let Some(inbox) = inbox.upgrade() {
+                        return inbox.push(Notice::Dropped(Incarnation(producer_id)));
+                    }
+                }
             }
             let item = match event {
                 RawEvent::Stored { sequence_id, position } => Outgoing::Receipt {
@@ -95,19 +108,24 @@ impl RemoteProducer {
             };
             pass_on(&inbox, item);
         };
+        let mut metadata = request.options.to_metadata(request.metadata);
+        metadata.remove(RESENDS);
+        if context.is_retried {
+            metadata.insert(RESENDS.to_owned(), if context.opens_without_debt { WITHOUT_DEBT } else { "" }.to_owned());
+        }
         let request = CommandProducer {
             topic: request.topic.to_string(),
             producer_name: request.name,
             encrypted: request.encrypted.then_some(true),
             schema: request.schema.map(Into::into),
             initial_subscription_name: request.initial_subscription,
-            metadata: with_client(request.options.to_metadata(request.metadata), &context.peer),
+            metadata: with_client(metadata, &context.peer),
             ..CommandProducer::default()
         };
         let (raw, answer) = client.client.raw_producer_with(request, on_event).await.map_err(error_of)?;
         let schema_version = answer.schema_version().try_into().ok().map(i64::from_be_bytes);
         let (id, max_message_bytes) = (raw.id(), raw.max_message_bytes());
-        sender.on_opened(raw);
+        sender.on_opened(raw, link);
         let _on_revocation = on_revocation(context, &grant, closed());
         let producer = RemoteProducer { sender, id, max_message_bytes, grant, _on_revocation, client };
         Ok((producer, Admission { last_sequence_id: answer.last_sequence_id(), schema_version }))
@@ -136,6 +154,14 @@ impl RemoteProducer {
             self.sender.send(frame.freeze());
         }
         Ok(())
+    }
+
+    /// Drops the frames that wait here, and asks the owner to drop those that it holds. Send nothing afterwards.
+    pub(super) fn take_back(&self) {
+        let mut frame = BytesMut::new();
+        let close = CommandCloseProducer { producer_id: self.id, request_id: NO_REQUEST, ..Default::default() };
+        encode_command(close, &mut frame);
+        self.sender.take_back(frame.freeze(), &self.client);
     }
 }
 

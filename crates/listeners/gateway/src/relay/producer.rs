@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::pieces::{Chunked, Cuts, Piece, Place, cut, uncut};
 use super::{ClientEnd, current, refusal};
 use crate::links::{PATIENCE, Relayed};
+use crate::reclaiming::{self, LONG_WAIT, give_way};
 use crate::{Gateway, LinkEvent, Links, ProducerId, now_ms};
 
 /// No publish is cut while pieces of this weight are unconfirmed. The listener has charged the publishes themselves.
@@ -142,6 +143,7 @@ pub(super) async fn start(
     if request.is_replicator() {
         return Err(refusal(&request.topic, "it cannot be the target of replication"));
     }
+    gateway.pauses.wait(&request.topic).await;
     let relayed = Relayed {
         schema: request.schema.clone(),
         encrypted: request.encrypted,
@@ -174,6 +176,7 @@ pub(super) async fn start(
         finishes_until: None,
         journalling: Journalling::Off,
     };
+    relay.links.set_retried(true);
     if relay.request.name.is_none() {
         // No segment knows a new name.
         relay
@@ -187,6 +190,8 @@ pub(super) async fn start(
         }
         relay.journalling = Journalling::Unneeded(None);
     }
+    // A client gains nothing by connecting again.
+    relay.paused_until = Instant::now() + relay.links.debt();
     let created = ProducerCreated {
         name: relay.name.clone(),
         schema_version,
@@ -201,8 +206,12 @@ pub(super) async fn start(
     let producer = session.relayed_producer(relay.client.mailbox.clone(), &created);
     relay.client.close =
         Some(Outgoing::CloseProducer { producer_id: relay.request.producer_id, moved: None, is_sealed: false });
+    let pauses = gateway.pauses.clone();
     runtime::spawn(TaskKind::Job("relay of a producer"), async move {
         let closed = relay.finish().await;
+        if closed.as_ref().is_err_and(reclaiming::is_refusal) {
+            pauses.begin(relay.request.topic.clone());
+        }
         // The name must be free before the client's close is answered, which dropping the sender does.
         drop(relay);
         if let Err(error) = closed {
@@ -338,11 +347,16 @@ impl Relay {
             self.client.pass_probes(&self.links);
             let is_answered = matches!(self.journalling, Journalling::Before(end) if end <= self.first);
             let idle_at = journal.idle_at().filter(|_| is_answered);
+            let is_blocked = self.has_unsent() && self.shorten_pause() >= LONG_WAIT && self.may_give_way();
+            let (buffer, tenant) = (self.links.session().broker().publish_buffer(), self.request.topic.tenant());
             // Each branch is cancel-safe, and the loop looks at everything.
             runtime::select! {
                 () = self.client.mailbox.posted() => {}
                 () = self.links.outbox().ready() => {}
                 () = sleep_until(self.paused_until), if self.has_unsent() => {}
+                () = async { give_way(buffer.share(tenant)).await }, if is_blocked && closing.is_none() => {
+                    self.failure = Some(reclaiming::refusal());
+                }
                 () = sleep_until(self.finishes_until.unwrap_or(self.paused_until)), if self.finishes_until.is_some() => {}
                 () = sleep_until(idle_at.unwrap_or(self.paused_until)), if idle_at.is_some() => journal.clear_idle().await,
             }
@@ -351,6 +365,19 @@ impl Relay {
 
     fn has_unsent(&self) -> bool {
         self.failure.is_none() && self.sent < self.unanswered.len() && self.window_bytes < WINDOW_BYTES
+    }
+
+    /// Follows a rate limit that has been raised, and returns what is left of the pause.
+    fn shorten_pause(&mut self) -> Duration {
+        let now = Instant::now();
+        self.paused_until = self.paused_until.min(now + self.links.debt());
+        self.paused_until.saturating_duration_since(now)
+    }
+
+    /// Whether the client would send the unanswered publishes again. Those of a journal would be replayed instead, and
+    /// so pass the rate limits.
+    fn may_give_way(&self) -> bool {
+        self.finishes_until.is_none() && matches!(self.journalling, Journalling::Off | Journalling::Unneeded(_))
     }
 
     async fn look_up(&mut self, missing: Missing, journal: &mut Journal<'_>) -> Result<Option<Cuts>, BrokerError> {
@@ -534,6 +561,7 @@ impl Relay {
         let (messages, is_chunk) = (indexes.len().max(1) as u32, chunk.is_some());
         let header = PublishHeader { sequence_id, messages, is_chunk, ..PublishHeader::default() };
         let token = (self.first + self.sent as u64, indexes);
+        self.links.set_retried(self.may_give_way());
         let bytes = self.links.publish_with(self.active[&segment], token, |_, _| (header, block));
         self.window_bytes += bytes + PIECE_OVERHEAD_BYTES;
         self.unanswered[self.sent].pieces += 1;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Outbox, Outgoing, TopicName};
+use broker::api::{BrokerError, BrokerErrorKind, Outbox, Outgoing, Pool, TopicName};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::{self, ApiKey};
@@ -33,6 +33,10 @@ const FIRST_VERSION: i16 = 3;
 /// The longest pause for a rate limit. Clients give a request 30 s, and have up to five in flight. A batch that would
 /// have to wait for longer is refused with an error that they retry.
 const MAX_THROTTLE: Duration = Duration::from_secs(5);
+
+/// A batch does not wait for this long in a publish buffer of which other tenants hold more than half. It is refused, and
+/// its client pauses for the debt.
+const LONG_WAIT: Duration = Duration::from_millis(200);
 
 /// The pause between the attempts of a producer that a backlog quota holds.
 const QUOTA_PAUSE: Duration = Duration::from_secs(1);
@@ -206,12 +210,18 @@ impl Producing {
                     continue;
                 }
             }
-            if let Some(wait) = self.requests[self.submitted].wait_for_rate_limits() {
-                // The end of the pause polls the connection again.
-                state.throttle(wait);
-                break;
+            let request = &self.requests[self.submitted];
+            match request.wait_for_rate_limits() {
+                None => self.submit_next(state, MAX_THROTTLE),
+                Some(wait) if wait >= LONG_WAIT && request.must_give_way(state.shared.broker.publish_buffer()) => {
+                    self.submit_next(state, Duration::ZERO);
+                }
+                Some(wait) => {
+                    // The end of the pause polls the connection again.
+                    state.throttle(wait);
+                    break;
+                }
             }
-            self.submit_next(state);
         }
         Ok(())
     }
@@ -238,7 +248,8 @@ impl Producing {
         std::mem::take(&mut self.early).into_iter().for_each(|answer| self.on_answer(answer));
     }
 
-    fn submit_next(&mut self, state: &mut ConnectionState) {
+    /// A batch is refused if its producer has more debt than `max_debt`.
+    fn submit_next(&mut self, state: &mut ConnectionState, max_debt: Duration) {
         let request = &mut self.requests[self.submitted];
         self.submitted += 1;
         // The memory that is charged for the frame now stands for the converted batches, so nothing may pin the frame.
@@ -250,8 +261,8 @@ impl Producing {
             part.stage = match (std::mem::replace(&mut part.stage, Stage::Sent), &part.target) {
                 (Stage::Ready(_), Some(target)) if target.is_closed.load(Relaxed) => Stage::failed(Failure::moved()),
                 (Stage::Ready(_), _) if follows_failure(&mut self.failed, part) => Stage::failed(behind_failure()),
-                (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > MAX_THROTTLE => {
-                    request.throttle = request.throttle.max(MAX_THROTTLE);
+                (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > max_debt => {
+                    request.throttle = request.throttle.max(target.producer.remaining_wait().min(MAX_THROTTLE));
                     Stage::failed(Failure::new(
                         HELD_BY_QUOTA,
                         "the publish rate is exceeded: send the batch again later",
@@ -370,6 +381,14 @@ impl Request {
         let waits = self.parts.iter().filter_map(|part| Some(part.target.as_ref()?.producer.remaining_wait()));
         let longest = waits.filter(|wait| *wait <= MAX_THROTTLE || !self.wants_answer).max()?;
         (!longest.is_zero()).then_some(longest.min(MAX_THROTTLE))
+    }
+
+    /// Whether the request is refused instead of waiting; see [`LONG_WAIT`].
+    #[cold]
+    fn must_give_way(&self, buffer: &Pool) -> bool {
+        let Some(target) = self.parts.iter().find_map(|part| part.target.as_ref()) else { return false };
+        let held = buffer.share(target.partition.name.tenant()).held();
+        self.wants_answer && buffer.used().saturating_sub(held) > buffer.limit() / 2
     }
 
     fn into_reply(self) -> Reply {

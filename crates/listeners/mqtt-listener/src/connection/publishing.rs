@@ -77,7 +77,7 @@ pub(super) struct Publishing {
     /// The numbers of the stored messages that wait to be retained.
     to_retain: Vec<u64>,
     retaining: Option<BoxFuture<'static, (Vec<u64>, RetainOutcome)>>,
-    appending: Option<BoxFuture<'static, Result<Outcomes, BrokerError>>>,
+    appending: Option<BoxFuture<'static, AppendOutcome>>,
     /// The flights wait for an append whose outcome they will not be told.
     has_failed: bool,
     /// The rules have changed. A message could overtake those that are on their way to another topic, so it waits.
@@ -85,6 +85,7 @@ pub(super) struct Publishing {
     throttled_until: Option<Instant>,
 }
 
+type AppendOutcome = Result<(Outcomes, Duration), BrokerError>;
 type RetainOutcome = Result<Vec<Reason>, BrokerError>;
 
 #[derive(Default)]
@@ -451,6 +452,7 @@ impl Connection {
         let number = publishing.answered + publishing.pending.len() as u64;
         publishing.pending_at_least_once += usize::from(id != 0);
         publishing.pending.push_back(Pending { id, bytes, retain, outcome: None });
+        links.set_retried(id != 0);
         self.transport.charge_memory(links.publish(producer, &message, number));
         Ok(())
     }
@@ -524,7 +526,8 @@ impl Connection {
         if let Some(Poll::Ready(outcomes)) = publishing.appending.as_mut().map(|of| of.as_mut().poll(cx)) {
             (publishing.appending, has_news) = (None, true);
             let is_refused = |(_, outcome): &(_, Appended)| matches!(outcome, Appended::Refused(_));
-            match outcomes {
+            publishing.throttle(outcomes.as_ref().map_or(Duration::ZERO, |(_, pause)| *pause));
+            match outcomes.map(|(outcomes, _)| outcomes) {
                 // The client cannot be told, so it sends the messages again, and their sequences must be kept.
                 Ok(outcomes) if self.client.version != Version::V5 && outcomes.iter().any(is_refused) => {
                     publishing.has_failed = true;

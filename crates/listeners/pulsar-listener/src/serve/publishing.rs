@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use broker::api::{
-    Access, AccessMode, DroppedPublish, NewProducer, Producer, ProducerSequence, PublishHeader, PublishOptions,
-    PublishRefusal, REST_PRODUCER, ValidPublish,
+    Access, AccessMode, BrokerError, BrokerErrorKind, DroppedPublish, NewProducer, Producer, ProducerSequence,
+    PublishHeader, PublishOptions, PublishRefusal, REST_PRODUCER, ValidPublish,
 };
-use pulsar_proto::PayloadBlock;
+use gateway::reclaiming::LONG_WAIT;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::transaction::TxnId;
+use pulsar_proto::{NO_REQUEST, PayloadBlock};
 use tokio::sync::oneshot;
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
 use super::super::replies;
-use super::super::resources::{Closing, PUBLISH_OVERHEAD, ProducerSlot, RequestOutcome, still_opening};
+use super::super::resources::{PUBLISH_OVERHEAD, ProducerSlot, RequestOutcome, still_opening};
 use super::properties;
 use super::schemas::schema_of;
 
@@ -65,6 +66,8 @@ impl Connection {
                     open.send(publish);
                     self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                     self.published();
+                } else {
+                    self.note_wait(producer_id);
                 }
                 self.transport.charge_memory(bytes);
             }
@@ -130,7 +133,8 @@ impl Connection {
             AccessMode::Shared | AccessMode::Exclusive | AccessMode::ExclusiveWithFencing => (None, None),
         };
         let has_transactions = request.txn_enabled();
-        let metadata = properties(std::mem::take(&mut request.metadata));
+        let mut metadata = properties(std::mem::take(&mut request.metadata));
+        let refuses_debt = self.publish_pause.note_producer(producer_id, &mut metadata);
         let mut new = NewProducer {
             topic,
             producer_id,
@@ -171,7 +175,12 @@ impl Connection {
                     session.authorize(&Access::of_producer(&new)).await?;
                     Box::pin(session.broker().transactions().announce_transactions(&new.topic)).await?;
                 }
-                shared.gateway.create_producer(&session, new).await
+                let (producer, created) = shared.gateway.create_producer(&session, new).await?;
+                if refuses_debt && producer.remaining_wait() >= LONG_WAIT {
+                    let why = "the publish rate of the topic is exceeded";
+                    return Err(BrokerError::new(BrokerErrorKind::ProducerBlockedQuotaExceeded, why));
+                }
+                Ok((producer, created))
             };
             // Cancellation leaks nothing: the broker notices when the new producer has no receiver.
             runtime::select! {
@@ -191,23 +200,19 @@ impl Connection {
 
     pub(super) fn close_producer(&mut self, close: proto::CommandCloseProducer) {
         let proto::CommandCloseProducer { producer_id, request_id, .. } = close;
+        if request_id == NO_REQUEST && self.publish_pause.is_for_broker() {
+            return self.give_back(producer_id);
+        }
         self.forward_all_publishes(producer_id);
-        match self.producers.slots.remove(&producer_id) {
-            Some(ProducerSlot::Open(open)) => {
-                let closing = Closing { in_flight: open.in_flight, closed: None };
-                self.producers.slots.insert(producer_id, ProducerSlot::Closing(closing));
-                self.start(async move {
-                    open.handle.close().await;
-                    RequestOutcome::ProducerClosed { producer_id, answer: replies::success(request_id) }
-                });
-            }
-            Some(closing @ ProducerSlot::Closing(_)) => {
-                self.producers.slots.insert(producer_id, closing);
-                self.answer(replies::success(request_id));
-            }
+        match self.producers.slots.get(&producer_id) {
+            Some(ProducerSlot::Open(_)) => self.begin_closing(producer_id, replies::success(request_id)),
+            Some(ProducerSlot::Closing(_)) => self.answer(replies::success(request_id)),
             // A producer that is still opening has its request cancelled, or is closed as soon as it opens. An unknown
             // producer is already closed.
-            Some(ProducerSlot::Opening { .. }) | None => self.close_absent_producer(producer_id, request_id),
+            Some(ProducerSlot::Opening { .. }) | None => {
+                self.producers.slots.remove(&producer_id);
+                self.close_absent_producer(producer_id, request_id);
+            }
         }
     }
 }
