@@ -1,13 +1,16 @@
-//! A tenant whose consumers do not read does not delay the consumers of another.
+//! Consumers that do not read delay no others. They stay connected, and get all their messages when they read again.
+
+mod history;
 
 use std::net::SocketAddr;
 
-use futures_util::future::join;
+use bytes::{Buf as _, Bytes};
 use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::simulation::protocols::mqtt::{Device, Login, Message};
+use crate::simulation::protocols::patiently;
 use crate::simulation::script::*;
 
 const STALLED: &str = "persistent://stalled/ns/t";
@@ -17,6 +20,7 @@ const QUIET: &str = "persistent://quiet/ns/t";
 const CONNECT: u8 = 2;
 const CONNECTED: u8 = 3;
 const SUBSCRIBE: u8 = 4;
+const MESSAGE: u8 = 9;
 const FLOW: u8 = 11;
 const SUCCESS: u8 = 13;
 
@@ -36,13 +40,36 @@ async fn send(socket: &mut TcpStream, kind: u8, fields: &[Vec<u8>]) {
     socket.write_all(&[&(size + 4).to_be_bytes()[..], &size.to_be_bytes()[..], &command[..]].concat()).await.unwrap();
 }
 
-async fn expect(socket: &mut TcpStream, kind: u8) {
-    let mut frame = vec![0; socket.read_u32().await.unwrap() as usize];
+/// Returns what follows the command in the next frame.
+async fn expect(socket: &mut TcpStream, kind: u8) -> Bytes {
+    let mut frame = vec![0; patiently("a frame of Pulsar", socket.read_u32()).await.unwrap() as usize];
     socket.read_exact(&mut frame).await.unwrap();
     assert_eq!(frame[4..6], integer(1, kind));
+    let mut frame = Bytes::from(frame);
+    let command_bytes = frame.get_u32();
+    frame.split_off(command_bytes as usize)
 }
 
-/// Subscribes exclusively and grants permits. Nothing reads the returned socket.
+async fn payloads(socket: &mut TcpStream, count: usize) -> Vec<String> {
+    let mut payloads = Vec::new();
+    for _ in 0..count {
+        // The magic number and the checksum come first.
+        let mut block = expect(socket, MESSAGE).await.slice(6..);
+        let metadata_bytes = block.get_u32();
+        payloads.push(String::from_utf8_lossy(&block[metadata_bytes as usize..]).into_owned());
+    }
+    payloads
+}
+
+/// Returns a text in which a piece that is lost, repeated or out of place shows.
+fn text_of_length(bytes: usize) -> String {
+    const PATTERN: &str = "0123456789abcdefghijklmnopqrstuvwxyz-";
+    let mut text = PATTERN.repeat(bytes.div_ceil(PATTERN.len()));
+    text.truncate(bytes);
+    text
+}
+
+/// Subscribes exclusively and grants permits.
 async fn stalled_consumer(server: &Server, topic: &str, subscription: usize) -> TcpStream {
     let mut socket = TcpStream::connect(SocketAddr::new(server.host(), 6650)).await.unwrap();
     send(&mut socket, CONNECT, &[field(1, b"stalled"), integer(4, 19)]).await;
@@ -76,14 +103,10 @@ fn stalled_consumers_of_rocketmq_do_not_delay_a_new_consumer_of_another_tenant()
         join_all(stalled.iter_mut().map(|consumer| timeout(SECOND, consumer.receive(TOPIC, 1, 1)))).await;
         producer.send(TOPIC, &large, Value::Null).await;
         expect_prompt_delivery(&server, &large).await;
-
-        // A consumer of the same tenant gets the message when memory is free again.
-        let leaving = async move {
-            wait(2 * SECOND).await;
-            drop(stalled);
-        };
-        let (bodies, ()) = join(producer.bodies(TOPIC, 1, 1), leaving).await;
-        assert!(bodies == [large]);
+        assert!(producer.bodies(TOPIC, 1, 1).await == [large.as_str()]);
+        wait(12 * SECOND).await;
+        let bodies = join_all(stalled.iter_mut().map(|consumer| consumer.bodies(TOPIC, 1, 1))).await;
+        assert!(bodies == vec![vec![large]; 30]);
     });
 }
 
@@ -101,6 +124,34 @@ fn stalled_routed_sessions_of_mqtt_do_not_delay_a_new_consumer_of_another_tenant
             }
             expect_prompt_delivery(&server, &large).await;
             assert!(join_all(stalled.iter_mut().map(Device::receive)).await == [large.as_str(); 30]);
+        });
+    }
+}
+
+#[test]
+fn entries_that_wait_for_a_receive_maximum_do_not_delay_a_new_consumer_of_another_tenant() {
+    // Each device has a consumer of its own, or reads what the router has found.
+    for filter in [STALLED, "persistent://stalled/ns/#"] {
+        script(async move || {
+            let (server, large) = with_quiet_backlog("--mqtt --kafka").await;
+            server.subscribe(STALLED, "s").await.close().await;
+            let connect = async |_| {
+                let mut device = server.mqtt(Login { receive_maximum: Some(1), ..Login::clean("") }).await;
+                device.subscribe(filter).await;
+                device
+            };
+            let mut stalled = join_all((0..30).map(connect)).await;
+            // The devices stop in the middle of the batch.
+            let mut expected = Vec::from_iter((0..4).map(|number| large[number..number + 120_000].to_owned()));
+            let records = Vec::from_iter(expected.iter().map(|value| ("k", value)));
+            server.kafka().await.produce("stalled/ns/t", &records).await;
+            expected.extend([large.clone(), "last".to_owned()]);
+            server.publish(STALLED, &expected[4..]).await;
+            expect_prompt_delivery(&server, &large).await;
+            wait(2 * MINUTE).await;
+            assert!(server.metric("hulse_spilled_bytes", &[]).await > 0.0);
+            assert!(join_all(stalled.iter_mut().map(|device| device.take(6))).await == vec![expected; 30]);
+            assert_eq!(server.metric("hulse_spilled_bytes", &[]).await, 0.0);
         });
     }
 }
@@ -156,22 +207,27 @@ fn check_neighbour_of_stalled_consumers(creating: Option<&'static str>) {
         if let Some(path) = creating {
             server.put(path, ()).await;
         }
-        let _sockets = join_all((0..30).map(|number| stalled_consumer(&server, STALLED, number))).await;
-        server.publish(STALLED, [&large, &large]).await;
+        let mut sockets = join_all((0..30).map(|number| stalled_consumer(&server, STALLED, number))).await;
+        let expected = [large.as_str(), &large[1..], "last"];
+        server.publish(STALLED, expected).await;
         expect_prompt_delivery(&server, &large).await;
+        wait(12 * SECOND).await;
+        assert!(server.metric("hulse_spilled_bytes", &[]).await > 0.0);
+        assert!(join_all(sockets.iter_mut().map(|socket| payloads(socket, 3))).await == [expected; 30]);
+        assert_eq!(server.metric("hulse_spilled_bytes", &[]).await, 0.0);
     });
 }
 
 /// Returns a server with both tenants, and the large message that waits in the quiet one's subscription.
 async fn with_quiet_backlog(settings: &str) -> (Server, String) {
-    // Messages for consumers have 6 MiB, so nine of these fill the share of connections that do not read.
+    // Messages for consumers have 6 MiB, so eleven of these fill the share of a tenant.
     let server = standalone(&format!("--memory-limit=64M {settings}")).await;
     let large = add_quiet_backlog(&server).await;
     (server, large)
 }
 
 async fn add_quiet_backlog(server: &Server) -> String {
-    let (clusters, large) = (server.get("clusters").await, "x".repeat(500_000));
+    let (clusters, large) = (server.get("clusters").await, text_of_length(500_000));
     let one_bundle = json!({"bundles": {"boundaries": ["0x00000000", "0xffffffff"], "numBundles": 1}});
     for tenant in ["stalled", "quiet"] {
         server.put(&format!("tenants/{tenant}"), json!({"allowedClusters": clusters})).await;

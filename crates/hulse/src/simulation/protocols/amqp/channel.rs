@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use bytes::{Buf as _, Bytes};
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{frame, method, open_channel, read_frame, read_rest, short};
 use crate::simulation::protocols::{Socket, long, patiently, poll_byte};
@@ -189,6 +189,17 @@ impl Channel {
             self.keep_delivery(frame).await;
         }
         self.early.drain(..).collect()
+    }
+
+    /// Reads until the connection ends, and returns the bodies that have come whole. Each must fit into one frame.
+    pub(crate) async fn bodies_until_end(mut self) -> Vec<String> {
+        let mut bodies = Vec::from_iter(self.early.into_iter().map(|delivery| delivery.content.body));
+        while let Ok(kind) = patiently("the end of an AMQP connection", self.socket.read_u8()).await
+            && let Ok(frame) = read_rest(&mut self.socket).await
+        {
+            bodies.extend((kind == 3).then(|| String::from_utf8_lossy(&frame).into_owned()));
+        }
+        bodies
     }
 
     pub(crate) async fn acknowledge(&mut self, tag: u64) {
