@@ -51,6 +51,16 @@ class Stalled:
         self.connection.subscribe(f"persistent://public/default/{topic}", subscription, shared=False, earliest=earliest)
         self.connection.flow(1_000_000)
 
+    def read_again(self, count, payload):
+        """Requires that the first messages come whole and in order."""
+        ledger, entry = -1, -1
+        for _ in range(count):
+            _, message, rest = self.connection.read()
+            position = wire.position(message)
+            assert position == (ledger, entry + 1) or (position[0] > ledger and position[1] == 0)
+            assert rest.endswith(payload)
+            ledger, entry = position
+
 
 def _with_small_window(made):
     made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 * 1024)
@@ -140,8 +150,8 @@ def thousand_producers(server, topics, rounds):
 @pytest.mark.release
 @pytest.mark.parametrize("limit_mb", [128, 512])
 def test_the_limit_holds(configured, limit_mb):
-    server = configured("--memory-limit", f"{limit_mb}MB")
-    server.announce("the peer has stopped reading")
+    # A consumer that does not read answers no ping.
+    server = configured("--memory-limit", f"{limit_mb}MB", keepAliveIntervalSeconds=3600)
     memory = Memory(server, limit_mb)
     memory.phase("idle")
     assert memory.peaks["idle"][0] < 30
@@ -180,6 +190,11 @@ def test_the_limit_holds(configured, limit_mb):
         client.close()
     for consumer in [healthy, large, *backlogs]:
         consumer.stop()
+    assert server.metric("hulse_spilled_bytes") > 0
+    for consumer in stalled[:20]:
+        consumer.read_again(10_000, b"x" * 1000)
+    for consumer in stalled[20:26]:
+        consumer.read_again(2, b"x" * (5 * MIB - 1024))
     for consumer in stalled:
         consumer.connection.close()
     memory.phase("after all")

@@ -174,7 +174,6 @@ def slow_workers(server):
 def websocket_sessions(server):
     """Readers of a backlog that read nothing, until the tenant gets no more sessions."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    server.announce("the peer has stopped reading")
     sessions = []
     with pytest.raises(Refused) as refused:
         for _ in range(2000):

@@ -152,9 +152,8 @@ def test_a_share_group_drops_no_message_of_the_pulsar_consumers_on_its_subscript
 
 
 @pytest.mark.long
-def test_share_consumers_that_do_not_read_are_closed_when_others_need_their_memory(kafka):  # noqa: F811
+def test_share_consumers_that_do_not_read_stay_connected_and_leave_their_memory_to_others(kafka):  # noqa: F811
     server = kafka("--memory-limit", "128MB")
-    server.announce("connection closed")
     server.create_topic("jobs")
     admin, reader = server.admin(), Wire(server.kafka_port)
     value = bytes(900_000)
@@ -170,8 +169,11 @@ def test_share_consumers_that_do_not_read_are_closed_when_others_need_their_memo
             start_at_earliest(admin, group)
             for _ in range(10):
                 member.send_share_fetch(group, topic_id, 0, 600_000)
-    until(lambda: Wire(server.kafka_port).fetch("jobs", 0, wait_ms=200).records == [], what="the memory to be used up")
-    assert Wire(server.kafka_port).fetch("jobs", 1, wait_ms=50_000).records == [(1, value)]
+    until(lambda: server.metric("hulse_spilled_bytes") > 0, what="the memory to be used up")
+    assert Wire(server.kafka_port).fetch("jobs", 1, wait_ms=200).records == [(1, value)]
+    for member in stopped:
+        for _ in range(5):
+            assert value in member.answer().data
 
 
 @pytest.mark.parametrize("is_partitioned", [True, False])

@@ -484,19 +484,23 @@ def test_ten_consumers_cost_one_conversion(clients):
 
 
 @pytest.mark.long
-def test_consumers_that_do_not_read_are_closed_when_others_need_their_memory(kafka):  # noqa: F811
+def test_consumers_that_do_not_read_stay_connected_and_leave_their_memory_to_others(kafka):  # noqa: F811
     server = kafka("--memory-limit", "128MB")
-    server.announce("connection closed")
     clients = Clients(server, [server.kafka_port])
     with clients.cleanup:
         topic, producer = clients.topic(), clients.producer()
         for _ in range(2):
             send(producer, topic, bytes(900_000))
-        for stopped in [clients.wire() for _ in range(25)]:
+        stopped = [clients.wire() for _ in range(25)]
+        for wire in stopped:
             for _ in range(20):
-                stopped.send_fetch(topic, [0], wait_ms=600_000)
-        until(lambda: clients.wire().fetch(topic, 0, wait_ms=200).records == [], what="the memory to be used up")
-        assert clients.wire().fetch(topic, 1, wait_ms=50_000).records == [(1, bytes(900_000))]
+                wire.send_fetch(topic, [0], wait_ms=600_000)
+        until(lambda: server.metric("hulse_spilled_bytes") > 0, what="the memory to be used up")
+        assert clients.wire().fetch(topic, 1, wait_ms=200).records == [(1, bytes(900_000))]
+        for wire in stopped:
+            for _ in range(20):
+                assert wire.fetched()[0].records == [(0, bytes(900_000))]
+        until(lambda: server.metric("hulse_spilled_bytes") == 0, what="the files to be closed")
 
 
 def test_the_entry_format_kafka_is_read_under_any_setting(own):

@@ -26,6 +26,7 @@
 //! | what a session takes from its tenant | `session::share` |
 //! | PUBLISH from a client | `connection::publishing`, and `appending` for QoS 2 |
 //! | SUBSCRIBE, and PUBLISH to a client | `connection::subscribing`, `connection::feeds`, `connection::delivering` |
+//! | what becomes of entries that wait for a Receive Maximum | `connection::spilling` |
 //! | the names of the subscriptions of sessions and groups | `subscription_names` |
 //! | when a shared subscription ends | `groups` |
 //! | how a session comes to its client's broker | `session::lending` |
