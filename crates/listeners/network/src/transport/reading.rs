@@ -310,6 +310,10 @@ impl<F: Framing> Transport<F> {
         input.prepare();
         let spare = input.bytes.capacity() - input.bytes.len();
         let read = pin!(self.stream.read_buf(&mut input.bytes)).poll(cx);
+        if read.is_pending() {
+            // The socket only seemed readable. An idle connection must not keep what it was granted for a small read.
+            self.reading.finished_frame = None;
+        }
         match ready!(read).map_err(Closed::Lost)? {
             0 => Poll::Ready(Err(Closed::ByPeer)),
             read => {
