@@ -374,6 +374,8 @@ impl<F: Framing> Transport<F> {
     /// Ready when the pool has granted the memory for the next read.
     fn poll_memory(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<()> {
         let Some(wanted) = self.reading.input.large_frame_bytes() else { return self.poll_small_read(intake, cx) };
+        // The connection may have queued before this frame came to the front.
+        self.reading.small_read = None;
         let frame = self.front_frame_len().unwrap_or(wanted);
         let room = self.reading.frame.take().unwrap_or_else(|| Box::new(self.account().begin_frame()));
         self.reading.frame.insert(room).poll_grow(wanted, frame, cx)
