@@ -417,7 +417,15 @@ impl<T> ProducerLink<T> {
                 opened
             };
             let opening = async {
-                let opened = persist(delay, Some(deadline), also, attempt).await;
+                let opened = persist(delay, Some(deadline), also, attempt).await.map_err(|error| {
+                    // Some clients take an exceeded quota for final, but this one may only stand for a long debt.
+                    let is_quota = error.kind == BrokerErrorKind::ProducerBlockedQuotaExceeded;
+                    if is_quota && context.opens_without_debt && context.is_retried {
+                        reclaiming::refusal()
+                    } else {
+                        error
+                    }
+                });
                 if let Ok((Opened::Local(producer), _)) = &opened
                     && !context.releases_due
                 {
