@@ -326,11 +326,11 @@ impl Outboxes {
     fn hand_over(&mut self, index: usize) {
         // A slot may have been released after it became dirty.
         if let Some(slot) = &mut self.slots[index] {
+            let is_used = slot.turn.is_some() && slot.items.iter().any(|item| matches!(item, Outgoing::Message(_)));
             slot.outbox.push_all(&mut slot.items);
-            let bytes = std::mem::take(&mut slot.bytes);
-            self.bytes -= bytes;
+            self.bytes -= std::mem::take(&mut slot.bytes);
             // The outbox has been charged for the message instead.
-            slot.turn.take_if(|turn| bytes > 0 && matches!(**turn, Turn::Granted { .. }));
+            slot.turn.take_if(|turn| is_used && matches!(**turn, Turn::Granted { .. }));
         }
     }
 }

@@ -115,6 +115,22 @@ fn a_connection_that_has_waited_keeps_its_grant_only_while_its_topic_reads() {
 }
 
 #[test]
+fn a_grant_outlasts_other_output_while_its_topic_reads() {
+    let mut fixture = Fixture::new(10 * MIB);
+    let ((stalled, first), (waiting, second)) = (fixture.connection("a"), fixture.connection("a"));
+    assert_eq!([fixture.fill(first, 5 * MIB), fixture.fill(second, 5 * MIB)], [1, 0]);
+    fixture.end_iteration(false);
+    stalled.spilled(5 * MIB);
+    assert_eq!(fixture.resumed(), [waiting.id()]);
+    assert!(fixture.out.admits(second, 5 * MIB, TOPIC));
+
+    fixture.out.push(second, Outgoing::ReachedEnd { consumer_id: 2 });
+    fixture.end_iteration(true);
+    waiting.written(waiting.bytes());
+    assert_eq!(fixture.budget.used_bytes(), 5 * MIB);
+}
+
+#[test]
 fn a_connection_is_charged_to_its_first_tenant_from_then_on() {
     let budget = Arc::new(OutboundBudget::new(1000, Arc::from([])));
     let outbox = Outbox::new(1, budget.clone());
