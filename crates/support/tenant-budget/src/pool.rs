@@ -310,10 +310,16 @@ impl Share {
         }
     }
 
-    /// Whether another tenant waits that holds less than this one.
+    /// Whether another tenant waits that holds less than this one. Or this one waits, and tenants that came later have
+    /// left it less than it holds: its blocked holders would then stop all its others.
     pub fn is_reclaimed(&self) -> bool {
-        let is_smaller = |other: &Share| !other.is_same(self) && other.held() < self.held();
-        self.pool().is_wanted() && self.pool().0.queue.lock().waiting().any(is_smaller)
+        let pool = self.pool();
+        let is_displaced = || {
+            let held = self.held();
+            pool.share_left(held, pool.used()) == 0 && held < pool.share_left(0, 0)
+        };
+        let claims = |other: &Share| if other.is_same(self) { is_displaced() } else { other.held() < self.held() };
+        pool.is_wanted() && pool.0.queue.lock().waiting().any(claims)
     }
 
     /// Ends when [`Self::is_reclaimed`], but not within [`MIN_AGE`]. A holder runs it while it is blocked.

@@ -146,6 +146,16 @@ async fn only_old_holdings_are_reclaimed_and_only_for_a_smaller_tenant() {
 }
 
 #[test]
+fn a_tenant_that_later_ones_have_displaced_gives_way_to_itself() {
+    let pool = Pool::new(1000);
+    let (share, _held) = (pool.share("a"), pool.share("a").force(800));
+    let _own = queued(share.acquire(150));
+    assert!(!share.is_reclaimed());
+    let _later = pool.share("b").force(200);
+    assert!(share.is_reclaimed());
+}
+
+#[test]
 #[should_panic(expected = "1 released, but only 0 held")]
 fn usage_never_goes_below_zero() {
     Pool::new(10).share("a").release(1);
