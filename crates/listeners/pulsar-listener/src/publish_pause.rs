@@ -18,7 +18,7 @@ use std::time::Duration;
 use broker::api::ValidPublish;
 use futures_util::future::BoxFuture;
 use gateway::reclaiming::{HELD, LONG_WAIT, NO_PUBLISH, RELEASED, RESENDS, WITHOUT_DEBT, give_way};
-use network::{Network, SMALL_FRAME, TenantSlot};
+use network::{Lease, Network, SMALL_FRAME, TenantSlot, Transport};
 use pulsar_proto::proto::ServerError;
 use rate_limit::{Limit, ThrottledQueues};
 use runtime::clock::since_start;
@@ -35,7 +35,7 @@ const MAX_HELD_BYTES: usize = 256 * 1024;
 
 /// The held publishes and the rate limits of the producers of one connection.
 pub(super) struct PublishPause {
-    queues: ThrottledQueues<ValidPublish>,
+    queues: ThrottledQueues<Held>,
     /// Timer for the earliest time at which a held publish may proceed, and the time that it is set to.
     timer: Option<(Duration, Pin<Box<Sleep>>)>,
     /// The limits of the producers that have any.
@@ -44,6 +44,13 @@ pub(super) struct PublishPause {
     resending: Option<FxHashSet<u64>>,
     /// `None` while no producer is blocked.
     blocked: Option<Box<Blocked>>,
+}
+
+struct Held {
+    publish: ValidPublish,
+    /// On a connection from another broker, its memory. It does not count as the connection's, which must go on reading
+    /// for other topics while the tenant has room.
+    lease: Option<Lease>,
 }
 
 /// The producers whose held publishes wait for [`LONG_WAIT`] or more, and would be sent again.
@@ -97,8 +104,14 @@ impl PublishPause {
         self.queues.holds(producer_id)
     }
 
-    /// Returns the publish if the rate limits let it proceed now. Otherwise holds it and returns `None`.
-    pub(super) fn admit_or_hold(&mut self, producer_id: u64, publish: ValidPublish) -> Option<ValidPublish> {
+    /// Returns the publish if the rate limits let it proceed now. Otherwise holds it, charges its memory to the
+    /// selected tenant, and returns `None`.
+    pub(super) fn admit_or_hold(
+        &mut self,
+        producer_id: u64,
+        publish: ValidPublish,
+        transport: &mut Transport,
+    ) -> Option<ValidPublish> {
         if self.queues.is_empty() {
             return Some(publish);
         }
@@ -117,7 +130,13 @@ impl PublishPause {
         if self.queues.try_charge(now, producer_id, messages, bytes) {
             return Some(publish);
         }
-        self.queues.hold(producer_id, publish.unpinned(), messages, bytes);
+        let lease = if self.is_for_broker() {
+            Some(transport.network().clone().account(transport.account().tenant()).lease(PUBLISH_OVERHEAD + bytes))
+        } else {
+            transport.charge_memory(PUBLISH_OVERHEAD + bytes);
+            None
+        };
+        self.queues.hold(producer_id, Held { publish: publish.unpinned(), lease }, messages, bytes);
         None
     }
 
@@ -209,9 +228,14 @@ impl Connection {
     }
 
     /// Forwards a publish to its topic.
-    fn forward_publish(&mut self, producer_id: u64, publish: ValidPublish) {
+    fn forward_publish(&mut self, producer_id: u64, Held { publish, lease }: Held) {
         // Only an open producer can send. The code that closes a producer handles its held publishes.
         if let Some(ProducerSlot::Open(open)) = self.producers.slots.get_mut(&producer_id) {
+            if lease.is_some() {
+                self.transport.select_tenant(open.in_flight.tenant);
+                self.transport.charge_memory(PUBLISH_OVERHEAD + publish.payload.len());
+                self.transport.update_budget();
+            }
             open.send(publish);
             self.producers.non_persistent += usize::from(open.created.is_non_persistent);
             self.published();
@@ -306,7 +330,9 @@ impl Connection {
     pub(super) fn discard_held_publishes(&mut self, producer_id: u64) {
         let (count, bytes) = self.publish_pause.queues.discard_sender(producer_id);
         self.forget_pause(producer_id);
-        if let Some(ProducerSlot::Open(open)) = self.producers.slots.get(&producer_id) {
+        if let Some(ProducerSlot::Open(open)) = self.producers.slots.get(&producer_id)
+            && !self.publish_pause.is_for_broker()
+        {
             self.settle(open.in_flight.tenant, 0, count * PUBLISH_OVERHEAD + bytes);
         }
     }

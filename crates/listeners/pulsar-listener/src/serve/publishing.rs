@@ -62,14 +62,14 @@ impl Connection {
         match publish {
             Ok(publish) => {
                 let bytes = PUBLISH_OVERHEAD + publish.payload.len();
-                if let Some(publish) = self.publish_pause.admit_or_hold(producer_id, publish) {
+                if let Some(publish) = self.publish_pause.admit_or_hold(producer_id, publish, &mut self.transport) {
                     open.send(publish);
                     self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                     self.published();
+                    self.transport.charge_memory(bytes);
                 } else {
                     self.note_wait(producer_id);
                 }
-                self.transport.charge_memory(bytes);
             }
             Err((error, message)) => {
                 if error == ServerError::ChecksumError {
