@@ -2,6 +2,7 @@
 
 mod buffer;
 mod forwarding;
+mod giving_way;
 mod tenants;
 
 use std::net::SocketAddr;
@@ -17,9 +18,9 @@ use crate::simulation::protocols::amqp::{self, Content, DURABLE};
 use crate::simulation::protocols::mqtt;
 use crate::simulation::script::*;
 
-/// What a held tenant sends. It is more than the tenants' part of the publish buffer.
-const FLOOD_BYTES: usize = 5 << 20;
-const NODE_FLOOD_BYTES: usize = 8 << 20;
+/// What a held tenant sends. It is more than the publish buffer.
+const FLOOD_BYTES: usize = 9 << 20;
+const NODE_FLOOD_BYTES: usize = 13 << 20;
 
 /// A protocol, what holds it back, and the number of messages into which the flood is divided.
 type Held = (Protocol, Hold, usize);
@@ -34,11 +35,8 @@ async fn check(servers: &[Server], quiet: Protocol, held: &[Held]) {
         let tenant = Tenant::create(server, &format!("held{number}"), protocol).await;
         if servers.len() > 1 {
             // Kafka's clients and REST go to the owner.
-            let owner = servers[if matches!(protocol, Kafka | Rest) { at } else { (at + 1) % servers.len() }].host();
-            let moving = format!("0x00000000_0xffffffff/unload?destinationBroker={owner}:8080");
-            if servers[tenant.owner(servers).await].host() != owner {
-                server.put(&tenant.policy(&moving), ()).await;
-            }
+            let owner = if matches!(protocol, Kafka | Rest) { at } else { (at + 1) % servers.len() };
+            tenant.move_to(servers, &servers[owner]).await;
         }
         let publishers = tenant.publishers(server, count).await;
         let rival = tenant.hold(server, hold).await;
@@ -225,7 +223,7 @@ fn a_held_topic_does_not_stop_the_other_connections_of_its_tenant_and_its_wait_i
             let tenant = [r#"tenant="held""#];
             assert!(server.metric("hulse_publish_buffer_wait_seconds_total", &tenant).await > 2.0);
             let bytes = server.metric("hulse_publish_buffer_bytes", &tenant).await;
-            assert!((3e6..3.5e6).contains(&bytes), "{bytes}");
+            assert!((3.5e6..4e6).contains(&bytes), "{bytes}");
             let shown = server.get("tenants/held/usage").await["publishBufferBytes"].clone();
             assert!(shown["isReached"] == true && shown["waitedSeconds"].as_f64() > Some(2.0), "{shown}");
             assert_eq!(shown["used"].as_f64(), Some(bytes));
@@ -441,11 +439,12 @@ fn the_held_queues_of_a_tenant_do_not_delay_the_delayed_rocketmq_messages_of_ano
     });
 }
 
+fn draw<T: Copy>(choices: &[T]) -> T {
+    choices[random::value::<u32>() as usize % choices.len()]
+}
+
 /// A quiet tenant beside one to three that are held in drawn ways, on a standalone or on three nodes.
 async fn history() {
-    fn draw<T: Copy>(choices: &[T]) -> T {
-        choices[random::value::<u32>() as usize % choices.len()]
-    }
     let is_cluster = draw(&[false, false, true]);
     let held = Vec::from_iter((0..draw(&[1, 1, 2, 3])).map(|_| {
         let protocol = draw(&[Pulsar, Scalable, Kafka, Mqtt, Amqp, RocketMq, Rest]);

@@ -180,14 +180,16 @@ fn listeners_share_one_publish_buffer() {
         BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
     with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let other = super::fixture::listen(&fixture.network, PulsarListenerConfig::default());
-        let mut first = Client::handshake(fixture.address).await;
+        let mut firsts = [Client::handshake(fixture.address).await, Client::handshake(fixture.address).await];
         let mut second = Client::handshake(other.local_addresses()[0]).await;
-        first.open_producer(1, "t").await;
+        for first in &mut firsts {
+            first.open_producer(1, "t").await;
+        }
         second.open_producer(1, "t").await;
         fixture.bookie.hold_adds();
         // One listener can use more than half of the buffer, and then the other one waits.
-        for sequence_id in 0..2 {
-            first.publish(1, sequence_id, &vec![7; 140_000]).await;
+        for first in &mut firsts {
+            first.publish(1, 0, &vec![7; 140_000]).await;
         }
         until("both are read", async || fixture.bookie.held_adds() == 2).await;
         second.publish(1, 0, &vec![7; 140_000]).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broker::BrokerConfig;
 use broker::api::{NamespaceName, TopicName};
+use futures_util::FutureExt as _;
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::{Command, proto};
 use serde_json::json;
@@ -176,6 +177,45 @@ fn a_topic_that_closes_leaves_nothing_behind() {
         client.publish(1, 1, b"a").await;
         assert_eq!(client.receipts(1).await, [(1, 1)]);
         assert_eq!(fixture.entries(SLOW).await, 1);
+    });
+}
+
+#[test]
+fn held_publishes_give_way_to_a_smaller_tenant_after_the_receipts_and_the_debt_stays() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        fixture.limit(1).await;
+        let mut client = Client::handshake(fixture.address).await;
+        client.open_producer(1, SLOW).await;
+        client.publish(1, 0, b"first").await;
+        assert_eq!(client.receipts(1).await, [(1, 0)]);
+        fixture.bookie.hold_adds();
+        let batch = proto::CommandSend { num_messages: Some(900), ..send(1, 1) };
+        client.send_with_payload(batch, block(b"many").bytes()).await;
+        client.publish(1, 901, &[7; 10_000]).await;
+        until("one is stored and one is held", async || {
+            fixture.bookie.held_adds() == 1 && fixture.network.used_bytes() > 10_000
+        })
+        .await;
+
+        let buffer = fixture.network.publish_buffer();
+        let (half, mut all) =
+            (buffer.share("large").force(buffer.limit() / 2), buffer.acquire("small", buffer.limit()));
+        assert!((&mut all).now_or_never().is_none());
+        until("the held one is dropped", async || buffer.share("public").held() < 10_000).await;
+        drop((all, half));
+        client.publish(1, 902, b"on its way").await;
+        client.assert_silent(Duration::from_millis(50)).await;
+        fixture.bookie.resume_adds();
+        assert_eq!(client.receipts(1).await, [(1, 1)]);
+        assert_eq!(client.next_type().await, Some(Type::CloseProducer));
+
+        client.open_producer(1, SLOW).await;
+        client.publish(1, 901, b"again").await;
+        client.assert_silent(Duration::from_millis(50)).await;
+        assert_eq!(fixture.entries(SLOW).await, 2);
+        fixture.limit(-1).await;
+        assert_eq!(client.receipts(1).await, [(1, 901)]);
+        until("all memory is free", async || fixture.network.used_bytes() == 0).await;
     });
 }
 

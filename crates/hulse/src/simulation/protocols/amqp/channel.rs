@@ -75,7 +75,8 @@ impl Channel {
         channel
     }
 
-    async fn open(broker: IpAddr, virtual_host: &str) -> Channel {
+    /// Nothing confirms a publish.
+    pub(crate) async fn open(broker: IpAddr, virtual_host: &str) -> Channel {
         let socket = patiently("a channel of AMQP", open_channel(broker, virtual_host)).await.unwrap();
         Channel { socket, is_confirming: false, early: VecDeque::new() }
     }
@@ -131,7 +132,7 @@ impl Channel {
             ((body.len() as u64).to_be_bytes(), expiration.as_deref().map_or_else(Vec::new, short));
         let mut frames = method(1, [60, 40], &[vec![0, 0], short(exchange), short(key), vec![1]].concat());
         frames.extend(frame(2, 1, &[&[0, 60, 0, 0][..], &size, &flags, &headers, &[2], &expiration].concat()));
-        frames.extend(body.as_bytes().chunks(100_000).flat_map(|piece| frame(3, 1, piece)));
+        body.as_bytes().chunks(100_000).for_each(|piece| frames.extend_from_slice(&frame(3, 1, piece)));
         self.socket.write_all(&frames).await.unwrap();
         if self.is_confirming { self.answer([60, 80]).await.map(drop) } else { Ok(()) }
     }

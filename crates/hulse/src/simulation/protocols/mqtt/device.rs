@@ -173,6 +173,18 @@ impl Device {
         code
     }
 
+    /// Publishes at QoS 1, and returns the reason code of the `PUBACK`, or as an error that of a `DISCONNECT`.
+    pub(crate) async fn publish_or_lose_connection(&mut self, message: &Message) -> Result<u8, u8> {
+        self.send(message).await;
+        loop {
+            match self.read().await {
+                (PUBACK, body) => return Ok(body.get(2).copied().unwrap_or(0)),
+                (DISCONNECT, body) => return Err(body[0]),
+                delivery => self.early.push_back(delivery),
+            }
+        }
+    }
+
     /// Publishes at QoS 1 without waiting in between, and requires success.
     pub(crate) async fn publish_all(&mut self, messages: impl IntoIterator<Item = Message>) {
         let mut count = 0;

@@ -80,6 +80,12 @@ impl Connection {
         self.ask(SEND, send_fields(topic, queue, &properties), body.as_bytes()).await.code
     }
 
+    pub(crate) async fn send_one_way(&mut self, topic: &str, body: &str) {
+        let mut header = header(SEND, send_fields(topic, 0, &Value::Null));
+        header["flag"] = json!(2);
+        write(&mut self.socket, &header, body.as_bytes()).await.unwrap();
+    }
+
     pub(crate) async fn send_batch(&mut self, topic: &str, bodies: &[&str]) {
         let encode = |body: &&str| {
             let head = [22 + body.len() as u32, 0, 0, 0, body.len() as u32].map(u32::to_be_bytes);

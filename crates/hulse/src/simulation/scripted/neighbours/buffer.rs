@@ -23,19 +23,14 @@ async fn held_after_use(
     let mut publishers = join_all((0..count).map(|_| tenant.connect(server))).await;
     tenant.flood(&mut publishers, 10).await;
     for publisher in &mut publishers {
-        if let tenants::Publisher::Mqtt(device) = publisher {
-            device.subscribe("earlier").await;
-        } else if let tenants::Publisher::Amqp(channel) = publisher {
-            channel.declare("replies", Value::Null).await;
-            channel.consume("replies").await;
-        }
+        tenant.consume(publisher).await;
     }
     tenant.hold(server, Quota).await;
     (tenant, publishers)
 }
 
 /// Requires that `work` takes less than a second, two seconds from now.
-async fn check_is_prompt(work: impl Future<Output = ()>) {
+pub(super) async fn check_is_prompt(work: impl Future<Output = ()>) {
     wait(2 * SECOND).await;
     let began = Instant::now();
     work.await;
@@ -49,7 +44,7 @@ async fn of_tenant(server: &Server, metric: &str, tenant: &str) -> u64 {
     line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap() as u64)
 }
 
-async fn buffered(server: &Server, tenant: &str) -> u64 {
+pub(super) async fn buffered(server: &Server, tenant: &str) -> u64 {
     of_tenant(server, "hulse_publish_buffer_bytes", tenant).await
 }
 
@@ -101,7 +96,7 @@ fn a_held_tenant_leaves_room_for_a_huge_kafka_request() {
 }
 
 #[test]
-fn five_held_tenants_whose_large_messages_are_read_leave_half_of_the_default_buffer() {
+fn five_held_tenants_whose_large_messages_are_read_keep_no_other_topic_waiting() {
     const BYTES: usize = 5_000_000;
     script(async || {
         runtime::simulation::speed_up_network();
@@ -117,10 +112,11 @@ fn five_held_tenants_whose_large_messages_are_read_leave_half_of_the_default_buf
         });
         let watching = async {
             check_is_prompt(server.publish("quiet", ["x".repeat(BYTES)])).await;
-            check_is_prompt(server.publish("held0/ns/other", ["x".repeat(60_000)])).await;
-            for (number, messages) in [5, 1, 1, 1, 1].into_iter().enumerate() {
+            for (number, messages) in [16, 1, 1, 1, 1].into_iter().enumerate() {
                 assert_eq!(buffered(&server, &format!("held{number}")).await / BYTES as u64, messages);
             }
+            // The later tenants have left the first less than it holds.
+            check_is_prompt(server.publish("held0/ns/other", ["x".repeat(60_000)])).await;
             for tenant in &tenants {
                 tenant.lift(&server, Quota).await;
             }
@@ -137,7 +133,7 @@ fn a_held_tenant_whose_large_messages_are_read_leaves_room_for_a_huge_kafka_requ
     for protocol in [Scalable, Mqtt, Amqp] {
         script(async move || {
             runtime::simulation::speed_up_network();
-            // The tenants share 22 MiB.
+            // The buffer has 27 MiB.
             let server = standalone(&SETTINGS.replace("64M", "160M")).await;
             let (tenant, mut publishers) = held_after_use(&server, "held", protocol, 20).await;
             let mut kafka = server.kafka().await;
@@ -172,7 +168,7 @@ fn a_connection_of_two_tenants_does_not_wait_for_the_large_messages_of_the_one_t
         send("held/ns/other", 10).await;
         let watching = async {
             check_is_prompt(send("public/default/quiet", 1 << 20)).await;
-            assert_eq!(buffered(&server, "held").await >> 20, 7);
+            assert_eq!(buffered(&server, "held").await >> 20, 10);
             tenant.lift(&server, Quota).await;
         };
         tokio::join!(tenant.flood(&mut publishers, 1 << 20), watching);
@@ -188,7 +184,7 @@ fn the_refusals_of_held_messages_earn_their_tenant_no_more_of_the_buffer() {
         let watching = async {
             for _ in 0..2 {
                 wait(20 * SECOND).await;
-                assert_eq!(buffered(&server, "held").await >> 20, 7);
+                assert_eq!(buffered(&server, "held").await >> 20, 20);
             }
             tenant.lift(&server, Quota).await;
         };
@@ -200,7 +196,7 @@ fn the_refusals_of_held_messages_earn_their_tenant_no_more_of_the_buffer() {
 #[test]
 fn a_busy_tenant_whose_large_messages_arrive_slowly_gets_more_than_a_third_of_the_buffer() {
     script(async || {
-        // The tenants share 14 MiB.
+        // The buffer has 19 MiB.
         let server = standalone(&SETTINGS.replace("64M", "128M")).await;
         let tenant = Tenant::create(&server, "busy", Mqtt).await;
         server.publish("earlier", ["small"]).await;
@@ -255,12 +251,6 @@ fn a_message_that_waits_in_its_socket_is_refused_in_the_usual_time() {
     }
 }
 
-/// Limits the bytes that a tenant may publish in a second, until [`Tenant::lift`].
-async fn limit_bytes(server: &Server, tenant: &Tenant, bytes: usize) {
-    server.post(&tenant.policy("publishRate"), json!({"publishThrottlingRateInByte": bytes})).await;
-    wait(2 * SECOND).await;
-}
-
 #[test]
 fn a_rate_limit_answers_a_send_of_rocketmq_at_once_and_leaves_the_next_in_its_socket() {
     const BYTES: usize = 1_000_000;
@@ -270,7 +260,7 @@ fn a_rate_limit_answers_a_send_of_rocketmq_at_once_and_leaves_the_next_in_its_so
         let (mut client, text) = (server.rocketmq().await, "x".repeat(BYTES));
         client.send("public|default%quiet", "small", Value::Null).await;
         client.send("held|ns%t", "small", Value::Null).await;
-        limit_bytes(&server, &tenant, BYTES / 10).await;
+        tenant.limit_bytes(&server, BYTES / 10).await;
 
         let began = Instant::now();
         client.send("held|ns%t", &text, Value::Null).await;
@@ -294,7 +284,7 @@ fn a_rate_limit_leaves_a_kafka_request_without_acks_in_its_socket_until_it_is_li
         let tenant = Tenant::create(&server, "held", Kafka).await;
         let mut client = server.kafka().await;
         let first = client.produce("held/ns/t", &[("k", "small")]).await;
-        limit_bytes(&server, &tenant, BYTES / 100).await;
+        tenant.limit_bytes(&server, BYTES / 100).await;
         let sending = async move {
             client.produce_without_answer("held/ns/t", &"x".repeat(BYTES)).await;
             wait(SECOND).await;
@@ -318,7 +308,7 @@ fn kafka_requests_without_acks_wait_for_a_rate_limit_after_their_client_has_left
     script(async || {
         let server = standalone(SETTINGS).await;
         let tenant = Tenant::create(&server, "held", Kafka).await;
-        limit_bytes(&server, &tenant, 50).await;
+        tenant.limit_bytes(&server, 50).await;
         let mut client = server.kafka().await;
         for _ in 0..4 {
             client.produce_without_answer("held/ns/t", &"x".repeat(1000)).await;

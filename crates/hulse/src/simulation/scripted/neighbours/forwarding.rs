@@ -72,6 +72,28 @@ fn a_rate_that_is_set_while_producers_are_open_stops_no_other_topic_and_keeps_th
 }
 
 #[test]
+fn a_held_message_that_takes_most_of_the_buffer_of_its_owner_stops_no_other_topic() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let (owner, server) = owner_and_forwarder().await;
+        let mut device = with_open_producer(&server, HELD).await;
+        server.post(RATE, json!({"publishThrottlingRateInByte": 1000})).await;
+        wait(2 * SECOND).await;
+        let watching = async {
+            wait(2 * SECOND).await;
+            assert!(owner.metric("hulse_publish_buffer_bytes", &[r#"tenant="held""#]).await > 1e6);
+            let began = Instant::now();
+            let mut other = with_open_producer(&server, "persistent://held/ns/other").await;
+            other.publish("persistent://held/ns/other", &"large".repeat(20_000)).await;
+            assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+            server.delete(RATE).await;
+        };
+        tokio::join!(device.publish_all([padded(0, 0, 20_000), padded(0, 1, 1_000_000)]), watching);
+        expect_in_order(&owner, 1, 2).await;
+    });
+}
+
+#[test]
 fn messages_without_receipts_are_stored_although_their_client_leaves_while_their_topic_is_held() {
     script(async || {
         let (owner, server) = owner_and_forwarder().await;

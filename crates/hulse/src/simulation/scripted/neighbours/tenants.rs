@@ -1,6 +1,6 @@
 //! Tenants that publish to their topic `t` in any protocol, and the ways in which one is held back.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -9,11 +9,14 @@ use client::{Producer, ProducerOptions};
 use crate::simulation::protocols::{amqp, kafka, mqtt, rocketmq};
 use crate::simulation::script::*;
 
-/// The tenants share 4 MiB of the publish buffer. The largest message of a flood fits into a request of REST.
+/// The publish buffer has 8 MiB. The largest message of a flood fits into a request of REST.
 pub(super) const SETTINGS: &str = "--memory-limit=64M --kafka --mqtt --amqp rocketmqListeners=rocketmq://HOST:9876
-    backlogQuotaCheckIntervalInSeconds=1 httpMaxRequestSize=2000000";
+    backlogQuotaCheckIntervalInSeconds=1 httpMaxRequestSize=2500000";
 
-/// They share 7 MiB on a node, whose smallest limit is higher.
+/// The reason of the `DISCONNECT` after which an MQTT client sends its message again.
+const SERVER_BUSY: u8 = 0x89;
+
+/// It has 12 MiB on a node, whose smallest limit is higher.
 pub(super) async fn small_nodes<const COUNT: usize>() -> [Server; COUNT] {
     announce("connection lost");
     nodes(&SETTINGS.replace("64M", "128M")).await
@@ -43,8 +46,12 @@ pub(super) enum Hold {
 
 /// A tenant with the namespace `ns`, its topic `t` and the subscription `s`.
 pub(super) struct Tenant {
-    name: String,
-    protocol: Protocol,
+    pub(super) name: String,
+    pub(super) protocol: Protocol,
+    /// Whether new publishers also consume, so that their long messages are not left in the socket.
+    consumes: bool,
+    /// The number of sends that have failed.
+    pub(super) refused: Cell<usize>,
     /// The numbers of the confirmed messages.
     confirmed: RefCell<BTreeSet<usize>>,
     next_number: RefCell<std::ops::RangeFrom<usize>>,
@@ -53,7 +60,7 @@ pub(super) struct Tenant {
 pub(super) enum Publisher {
     Pulsar(Rc<Producer>),
     Kafka(kafka::Connection),
-    Mqtt(mqtt::Device),
+    Mqtt(mqtt::Device, Server),
     Amqp(amqp::Channel),
     RocketMq(rocketmq::Connection),
     Rest(Server),
@@ -72,13 +79,23 @@ impl Tenant {
         if protocol == Protocol::Scalable {
             server.put(&format!("scalable/{name}/ns/t"), ()).await;
         }
-        let tenant =
-            Tenant { name: name.to_owned(), protocol, confirmed: RefCell::default(), next_number: (0..).into() };
+        let tenant = Tenant {
+            name: name.to_owned(),
+            protocol,
+            consumes: false,
+            refused: Cell::new(0),
+            confirmed: RefCell::default(),
+            next_number: (0..).into(),
+        };
         server.subscribe(&tenant.topic(), "s").await.close().await;
         if protocol == Protocol::Amqp {
             amqp::Channel::confirming(server.host(), &format!("{name}/ns")).await.declare("t", Value::Null).await;
         }
         tenant
+    }
+
+    pub(super) fn consuming(self, consumes: bool) -> Tenant {
+        Tenant { consumes, ..self }
     }
 
     pub(super) fn topic(&self) -> String {
@@ -101,18 +118,35 @@ impl Tenant {
     }
 
     pub(super) async fn connect(&self, server: &Server) -> Publisher {
-        match self.protocol {
+        let mut publisher = match self.protocol {
             Protocol::Pulsar | Protocol::Scalable => {
                 let options = ProducerOptions { batching: None, send_timeout: None, ..ProducerOptions::default() };
                 Publisher::Pulsar(server.pulsar().producer(&self.topic(), options).await.unwrap().into())
             }
             Protocol::Kafka => Publisher::Kafka(server.kafka().await),
-            Protocol::Mqtt => Publisher::Mqtt(server.mqtt(mqtt::Login::clean("")).await),
+            Protocol::Mqtt => Publisher::Mqtt(server.mqtt(mqtt::Login::clean("")).await, server.clone()),
             Protocol::Amqp => {
                 Publisher::Amqp(amqp::Channel::confirming(server.host(), &format!("{}/ns", self.name)).await)
             }
             Protocol::RocketMq => Publisher::RocketMq(server.rocketmq().await),
             Protocol::Rest => Publisher::Rest(server.clone()),
+        };
+        if self.consumes {
+            self.consume(&mut publisher).await;
+        }
+        publisher
+    }
+
+    /// Makes a publisher of MQTT, AMQP or RocketMQ a consumer that gets nothing.
+    pub(super) async fn consume(&self, publisher: &mut Publisher) {
+        match publisher {
+            Publisher::Mqtt(device, _) => device.subscribe("earlier").await,
+            Publisher::Amqp(channel) => {
+                channel.declare("replies", Value::Null).await;
+                channel.consume("replies").await;
+            }
+            Publisher::RocketMq(client) => client.commit(&format!("{}|ns%t", self.name), 0).await,
+            Publisher::Pulsar(_) | Publisher::Kafka(_) | Publisher::Rest(_) => {}
         }
     }
 
@@ -123,7 +157,15 @@ impl Tenant {
         let is_confirmed = match publisher {
             Publisher::Pulsar(producer) => producer.send(message(&text)).await.is_ok(),
             Publisher::Kafka(client) => client.try_produce(&format!("{name}/ns/t"), 1, &[("k", text)]).await.is_ok(),
-            Publisher::Mqtt(device) => device.try_publish(&mqtt::Message::new(&self.topic(), &text)).await == 0,
+            Publisher::Mqtt(device, server) => {
+                let message = mqtt::Message { payload: text, ..mqtt::Message::new(&self.topic(), "") };
+                let answer = device.publish_or_lose_connection(&message).await;
+                if let Err(reason) = answer {
+                    assert_eq!(reason, SERVER_BUSY);
+                    *publisher = self.connect(&server.clone()).await;
+                }
+                answer == Ok(0)
+            }
             Publisher::Amqp(channel) => channel.try_publish("", "t", &amqp::Content::new(&text)).await.is_ok(),
             Publisher::RocketMq(client) => client.try_send(&format!("{name}|ns%t"), 0, &text, Value::Null).await == 0,
             Publisher::Rest(server) => {
@@ -133,6 +175,7 @@ impl Tenant {
             }
         };
         self.confirmed.borrow_mut().extend(is_confirmed.then_some(number));
+        self.refused.set(self.refused.get() + usize::from(!is_confirmed));
         is_confirmed
     }
 
@@ -167,6 +210,20 @@ impl Tenant {
         server.post(&self.path_of(hold), hold.value()).await;
         wait(2 * SECOND).await;
         rival
+    }
+
+    /// Limits the bytes that the topic takes in a second, until [`Self::lift`] of [`Hold::Rate`].
+    pub(super) async fn limit_bytes(&self, server: &Server, bytes: usize) {
+        server.post(&self.policy("publishRate"), json!({"publishThrottlingRateInByte": bytes})).await;
+        wait(2 * SECOND).await;
+    }
+
+    /// Makes `owner` the owner of the topic.
+    pub(super) async fn move_to(&self, servers: &[Server], owner: &Server) {
+        let host = owner.host();
+        if servers[self.owner(servers).await].host() != host {
+            owner.put(&self.policy(&format!("0x00000000_0xffffffff/unload?destinationBroker={host}:8080")), ()).await;
+        }
     }
 
     pub(super) async fn lift(&self, server: &Server, hold: Hold) {
