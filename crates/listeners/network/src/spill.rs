@@ -3,6 +3,7 @@
 //! The file has the bytes as they were encoded. So this works in the middle of a frame and in every protocol, and needs
 //! neither the topic nor the message to exist any longer. The file has no name, and so leaves nothing behind.
 
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::fs::File;
 use std::io;
@@ -23,12 +24,16 @@ use crate::shared::Network;
 /// All files together may have this fraction of the space that is free, so that they do not fill a bookie's disk.
 const FREE_SPACE_DIVISOR: u64 = 10;
 
+/// A file of this size is not appended to. Otherwise that of a peer that never catches up would grow for ever.
+const FULL_FILE_BYTES: u64 = 8 << 20;
+
 const READ_BYTES: usize = 128 << 10;
 
 /// What stays in memory while the socket is full. Only a write tells when it has room again.
 const KEPT_BYTES: usize = 4 << 10;
 
-/// A message that has left the memory before it could be encoded, because it waits for a window of its protocol.
+/// Bytes in a file: a part of the output, or a message that cannot be encoded yet because it waits for a window of its
+/// protocol.
 #[derive(Clone)]
 pub struct Spilled {
     file: Arc<SpillFile>,
@@ -47,13 +52,12 @@ pub(crate) struct SpillFolder {
 /// The oldest part of a connection's output. Nothing that is newer may be written while it has bytes or is appending.
 pub(crate) struct Spill {
     folder: Arc<SpillFolder>,
-    file: Option<Arc<SpillFile>>,
-    /// The offset of the first byte that the socket has not accepted, and the end of the file.
-    start: u64,
-    end: u64,
-    /// A copy of the bytes from `start` on.
+    /// What the socket has not accepted, and its size. No part is empty.
+    parts: VecDeque<Spilled>,
+    len: usize,
+    /// A copy of the beginning of the first part.
     front: Bytes,
-    appending: Option<Task<io::Result<Appended>>>,
+    appending: Option<Task<io::Result<Spilled>>>,
     reading: Option<Task<io::Result<Bytes>>>,
 }
 
@@ -64,20 +68,14 @@ struct SpillFile {
     bytes: AtomicU64,
 }
 
-struct Appended {
-    file: Arc<SpillFile>,
-    bytes: usize,
-}
-
 impl Spilled {
     /// Writes messages to the file of `earlier`, or to a new one. Only one write to a file may be in progress. It returns
     /// `None` after a failure, which is logged.
     pub async fn write(network: Network, earlier: Option<Spilled>, messages: Vec<Bytes>) -> Option<Vec<Spilled>> {
-        let (folder, file) = (network.spill_folder(), earlier.map(|earlier| earlier.file));
-        let mut end = file.as_ref().map_or(0, |file| file.bytes.load(Relaxed));
+        let folder = network.spill_folder();
         let (own, sizes) = (Arc::clone(folder), Vec::from_iter(messages.iter().map(Bytes::len)));
-        let writing = runtime::blocking("spilling messages", move || own.write(file, end, &messages));
-        let Appended { file, .. } = folder.report(writing.await)?;
+        let writing = runtime::blocking("spilling messages", move || own.write(earlier, &messages));
+        let Spilled { file, offset: mut end, .. } = folder.report(writing.await)?;
         let spilled = sizes.into_iter().map(|bytes| {
             end += bytes as u64;
             Spilled { file: Arc::clone(&file), offset: end - bytes as u64, bytes }
@@ -108,7 +106,7 @@ impl SpillFolder {
     }
 
     /// Takes the outcome of a job that has called [`Self::write`], and logs the first of a series of failures.
-    fn report(&self, outcome: Result<io::Result<Appended>, impl Display>) -> Option<Appended> {
+    fn report(&self, outcome: Result<io::Result<Spilled>, impl Display>) -> Option<Spilled> {
         let outcome = outcome.unwrap_or_else(|error| Err(io::Error::other(error.to_string())));
         if let (false, Err(error)) = (self.is_failing.swap(outcome.is_err(), Relaxed), &outcome) {
             let folder = self.path.display();
@@ -117,8 +115,8 @@ impl SpillFolder {
         outcome.ok()
     }
 
-    /// Writes `pieces` at `offset` of a file, or of a new one. It blocks.
-    fn write(self: Arc<Self>, file: Option<Arc<SpillFile>>, offset: u64, pieces: &[Bytes]) -> io::Result<Appended> {
+    /// Appends `pieces` to the file of `earlier`, or to a new one. It blocks.
+    fn write(self: Arc<Self>, earlier: Option<Spilled>, pieces: &[Bytes]) -> io::Result<Spilled> {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         let space = rustix::fs::statvfs(&self.path)?;
         if self.used_bytes() + bytes as u64 > space.f_bavail.saturating_mul(space.f_frsize) / FREE_SPACE_DIVISOR {
@@ -127,44 +125,44 @@ impl SpillFolder {
                 "they would take more than a tenth of the free space",
             ));
         }
-        let file = match file {
+        let file = match earlier.map(|earlier| earlier.file).filter(|file| file.bytes.load(Relaxed) < FULL_FILE_BYTES) {
             Some(file) => file,
             None => {
                 let file = tempfile::tempfile_in(&self.path)?;
                 Arc::new(SpillFile { file, folder: Arc::clone(&self), bytes: AtomicU64::new(0) })
             }
         };
-        let end = offset + bytes as u64;
-        self.used_bytes.fetch_add(end.saturating_sub(file.bytes.fetch_max(end, Relaxed)), Relaxed);
+        let offset = file.bytes.fetch_add(bytes as u64, Relaxed);
+        self.used_bytes.fetch_add(bytes as u64, Relaxed);
         let mut at = offset;
         for piece in pieces {
             file.file.write_all_at(piece, at)?;
             at += piece.len() as u64;
         }
-        Ok(Appended { file, bytes })
+        Ok(Spilled { file, offset, bytes })
     }
 }
 
 impl Spill {
     pub(crate) fn new(folder: Arc<SpillFolder>) -> Self {
-        Self { folder, file: None, start: 0, end: 0, front: Bytes::new(), appending: None, reading: None }
+        Self { folder, parts: VecDeque::new(), len: 0, front: Bytes::new(), appending: None, reading: None }
     }
 
-    /// The bytes in the file that the socket has not accepted.
+    /// The spilled bytes that the socket has not accepted.
     #[inline]
     pub(crate) fn len(&self) -> usize {
-        (self.end - self.start) as usize
+        self.len
     }
 
     pub(crate) fn is_appending(&self) -> bool {
         self.appending.is_some()
     }
 
-    /// Starts to append. The caller keeps the bytes until [`Self::poll_appended`].
+    /// Starts to append at least one byte. The caller keeps the bytes until [`Self::poll_appended`].
     pub(crate) fn append(&mut self, pieces: Vec<Bytes>) {
         assert!(!self.is_appending(), "the output is appended twice");
-        let (folder, file, offset) = (Arc::clone(&self.folder), self.file.clone(), self.end);
-        self.appending = Some(runtime::blocking("spilling output", move || folder.write(file, offset, &pieces)));
+        let (folder, earlier) = (Arc::clone(&self.folder), self.parts.back().cloned());
+        self.appending = Some(runtime::blocking("spilling output", move || folder.write(earlier, &pieces)));
     }
 
     /// Ready with the number of bytes that have been appended, which is 0 after a failure.
@@ -172,20 +170,19 @@ impl Spill {
         let Some(appending) = &mut self.appending else { return Poll::Pending };
         let outcome = ready!(appending.poll_unpin(cx));
         self.appending = None;
-        let Some(Appended { file, bytes }) = self.folder.report(outcome) else { return Poll::Ready(0) };
-        self.file = Some(file);
-        self.end += bytes as u64;
+        let Some(part) = self.folder.report(outcome) else { return Poll::Ready(0) };
+        let bytes = part.bytes;
+        self.len += bytes;
+        self.parts.push_back(part);
         Poll::Ready(bytes)
     }
 
     /// Returns the next bytes for the socket. There must be some.
     pub(crate) fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
         if self.front.is_empty() {
-            let (file, offset, bytes) = (&self.file, self.start, self.len().min(READ_BYTES));
-            let reading = self.reading.get_or_insert_with(|| {
-                let file = Arc::clone(file.as_ref().expect("the bytes are in a file"));
-                Spilled { file, offset, bytes }.begin_read()
-            });
+            let first = self.parts.front().expect("there are spilled bytes");
+            let next = || Spilled { bytes: first.bytes.min(READ_BYTES), ..first.clone() }.begin_read();
+            let reading = self.reading.get_or_insert_with(next);
             let outcome = ready!(reading.poll_unpin(cx));
             self.reading = None;
             self.front = outcome.map_err(|error| io::Error::other(error.to_string()))??;
@@ -196,7 +193,11 @@ impl Spill {
     /// Discards the bytes of [`Self::poll_front`] that the socket has accepted.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.front.advance(bytes);
-        self.start += bytes as u64;
+        self.len -= bytes;
+        let first = self.parts.front_mut().expect("the front is a part of it");
+        first.offset += bytes as u64;
+        first.bytes -= bytes;
+        self.parts.pop_front_if(|first| first.bytes == 0);
     }
 
     /// Frees most of what was read, because the socket is full.
@@ -244,9 +245,24 @@ mod tests {
             spill.shrink();
         }
         assert!(written == bytes);
-        assert_eq!((folder.used_bytes(), std::fs::read_dir(directory.path()).unwrap().count()), (900_000, 0));
-        drop(spill);
-        assert_eq!(folder.used_bytes(), 0);
+        assert_eq!((folder.used_bytes(), std::fs::read_dir(directory.path()).unwrap().count()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn the_files_of_a_peer_that_never_catches_up_do_not_grow() {
+        const MIB: usize = 1 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        let folder = Arc::new(SpillFolder::new(directory.path().to_owned()));
+        let (mut spill, bytes, mut most) = (Spill::new(Arc::clone(&folder)), vec![7; MIB], 0);
+        for _ in 0..20 {
+            append(&mut spill, &bytes).await;
+            most = folder.used_bytes().max(most);
+            while spill.len() > MIB {
+                let read = poll_fn(|cx| spill.poll_front(cx).map_ok(<[u8]>::len)).await.unwrap();
+                spill.advance(read);
+            }
+        }
+        assert_eq!(most, 9 << 20);
     }
 
     #[tokio::test]

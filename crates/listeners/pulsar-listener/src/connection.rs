@@ -54,6 +54,10 @@ const MAX_MOVED_PRODUCERS_AND_CONSUMERS: usize = 64;
 /// reading.
 const MAX_UNREAD_ANSWERS: usize = 1024 * 1024;
 
+/// This much spilled output does not count for that. A peer that is not read for its messages could not be told from a
+/// frozen one.
+const MAX_SPILLED_BYTES: usize = 64 << 20;
+
 /// Capacity, in items, that the outbox buffers retain between uses.
 const RETAINED_BATCH_CAPACITY: usize = 1024;
 
@@ -399,7 +403,7 @@ impl Connection {
         !self.has_too_many_publishes()
             && self.large_requests < MAX_LARGE_REQUESTS
             && self.requests.len() < MAX_REQUESTS + self.long_lived_requests()
-            && self.transport.output_len()
+            && self.transport.output_len().saturating_sub(self.transport.spilled_len().min(MAX_SPILLED_BYTES))
                 < OUTPUT_HIGH_WATERMARK + MAX_UNREAD_ANSWERS + self.shared.broker.config().max_message_bytes
     }
 

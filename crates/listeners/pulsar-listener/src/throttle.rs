@@ -25,7 +25,7 @@ pub(super) struct Throttle {
     pending: usize,
     /// The number of pending publishes when reading stopped, or 0.
     stopped_at: usize,
-    /// It holds the whole steps of `pending`.
+    /// It holds the whole steps of `pending`. A connection that serves several tenants keeps the first.
     tenant: Option<Share>,
 }
 
@@ -46,7 +46,7 @@ impl Throttle {
         if !self.pending.is_multiple_of(STEP) {
             return;
         }
-        if self.pending == STEP {
+        if self.pending == STEP && self.tenant.is_none() {
             self.tenant = tenant();
         }
         if let Some(tenant) = &self.tenant {

@@ -310,14 +310,11 @@ impl Share {
         }
     }
 
-    /// Whether another tenant waits that holds less than this one. Or this one waits, and tenants that came later have
-    /// left it less than it holds: its blocked holders would then stop all its others.
+    /// Whether another tenant waits that holds less than this one. The tenant's own waiters count only once others have
+    /// taken the pool beyond its limit: its blocked holders would then stop the rest of them for good.
     pub fn is_reclaimed(&self) -> bool {
         let pool = self.pool();
-        let is_displaced = || {
-            let held = self.held();
-            pool.share_left(held, pool.used()) == 0 && held < pool.share_left(0, 0)
-        };
+        let is_displaced = || pool.used() > pool.limit() && self.held() < pool.share_left(0, 0);
         let claims = |other: &Share| if other.is_same(self) { is_displaced() } else { other.held() < self.held() };
         pool.is_wanted() && pool.0.queue.lock().waiting().any(claims)
     }

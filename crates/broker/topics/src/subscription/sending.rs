@@ -43,6 +43,8 @@ impl Subscription {
         if entries == 0 {
             return None;
         }
+        // The refused message may be gone, and its consumers must not go on queueing for memory.
+        self.refused_weight = 0;
         let entries = if batch > 1 { entries.div_ceil(batch) } else { entries };
         let may_read_on =
             !self.retries.is_backing_off(ReadKind::Next) && !self.waits_for_index() && !self.has_read_far_ahead();

@@ -34,8 +34,8 @@ const FIRST_VERSION: i16 = 3;
 /// have to wait for longer is refused with an error that they retry.
 const MAX_THROTTLE: Duration = Duration::from_secs(5);
 
-/// A batch does not wait for this long in a publish buffer of which other tenants hold more than half. It is refused, and
-/// its client pauses for the debt.
+/// A batch does not wait for this long while its memory is reclaimed, or the publish buffer is beyond its limit. It is
+/// refused, and its client pauses for the debt.
 const LONG_WAIT: Duration = Duration::from_millis(200);
 
 /// The pause between the attempts of a producer that a backlog quota holds.
@@ -387,8 +387,8 @@ impl Request {
     #[cold]
     fn must_give_way(&self, buffer: &Pool) -> bool {
         let Some(target) = self.parts.iter().find_map(|part| part.target.as_ref()) else { return false };
-        let held = buffer.share(target.partition.name.tenant()).held();
-        self.wants_answer && buffer.used().saturating_sub(held) > buffer.limit() / 2
+        let is_reclaimed = || buffer.share(target.partition.name.tenant()).is_reclaimed();
+        self.wants_answer && (buffer.used() > buffer.limit() || is_reclaimed())
     }
 
     fn into_reply(self) -> Reply {

@@ -107,6 +107,12 @@ impl<F: Framing> Transport<F> {
         self.writing.len()
     }
 
+    /// The part of [`Self::output_len`] that is not in memory.
+    #[inline]
+    pub fn spilled_len(&self) -> usize {
+        self.writing.len() - self.writing.output.len()
+    }
+
     /// Whether no further messages may be encoded. Spilled output does not count, because a message that a protocol has
     /// queued can leave the memory only through the output.
     #[inline]

@@ -96,7 +96,11 @@ impl Queue {
         if try_charge(lane) {
             return Some(at);
         }
-        self.lanes.iter().position(|lane| matches!(lane.first().0, Place::Rest { .. }) && try_charge(lane))
+        // A tenant whose share is used up keeps no tenant waiting that holds nothing.
+        let is_holder = lane.share().held() > 0;
+        let may_pass =
+            |lane: &Lane| matches!(lane.first().0, Place::Rest { .. }) || is_holder && lane.share().held() == 0;
+        self.lanes.iter().position(|lane| may_pass(lane) && try_charge(lane))
     }
 
     fn lane_of(&self, share: &Share) -> Option<usize> {

@@ -68,6 +68,14 @@ fn the_tenant_that_would_hold_least_is_served_first_and_equal_ones_take_turns() 
 }
 
 #[test]
+fn a_tenant_at_its_share_does_not_keep_the_larger_request_of_a_new_one_waiting() {
+    let pool = Pool::new(1000);
+    let _held = [("a", 10), ("b", 990)].map(|(name, amount)| pool.share(name).force(amount));
+    let _first = queued(pool.acquire("a", 5));
+    assert!(granted(&mut pool.acquire("c", 100)).is_some());
+}
+
+#[test]
 fn small_requests_pass_a_large_one_of_their_tenant_but_not_for_ever() {
     let pool = Pool::new(1000);
     let (share, _stuck) = (pool.share("a"), pool.share("a").force(200));
@@ -151,7 +159,7 @@ fn a_tenant_that_later_ones_have_displaced_gives_way_to_itself() {
     let (share, _held) = (pool.share("a"), pool.share("a").force(800));
     let _own = queued(share.acquire(150));
     assert!(!share.is_reclaimed());
-    let _later = pool.share("b").force(200);
+    let _later = pool.share("b").force(201);
     assert!(share.is_reclaimed());
 }
 
