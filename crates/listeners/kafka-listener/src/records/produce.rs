@@ -34,8 +34,8 @@ const FIRST_VERSION: i16 = 3;
 /// have to wait for longer is refused with an error that they retry.
 const MAX_THROTTLE: Duration = Duration::from_secs(5);
 
-/// A batch does not wait for this long while its memory is reclaimed, or the publish buffer is beyond its limit. It is
-/// refused, and its client pauses for the debt.
+/// A batch that must wait this long is blocked. It is refused when a smaller tenant waits for the publish buffer, and its
+/// client pauses for the debt.
 const LONG_WAIT: Duration = Duration::from_millis(200);
 
 /// The pause between the attempts of a producer that a backlog quota holds.
@@ -52,6 +52,8 @@ pub(super) struct Producing {
     submitted: usize,
     /// Prepares the parts of the first request that has not been passed on.
     preparing: Option<BoxFuture<'static, Option<Vec<Part>>>>,
+    /// Ends when that request must give way, while it is blocked; see [`LONG_WAIT`].
+    reclaimed: Option<BoxFuture<'static, ()>>,
     /// What topics have said about the producers that `preparing` is opening.
     early: Vec<Outgoing>,
     next_ticket: u64,
@@ -139,6 +141,7 @@ impl Producing {
             requests: VecDeque::new(),
             submitted: 0,
             preparing: None,
+            reclaimed: None,
             early: Vec::new(),
             next_ticket: 0,
             failed: FailedBatches::default(),
@@ -210,10 +213,9 @@ impl Producing {
                     continue;
                 }
             }
-            let request = &self.requests[self.submitted];
-            match request.wait_for_rate_limits() {
+            match self.requests[self.submitted].wait_for_rate_limits() {
                 None => self.submit_next(state, MAX_THROTTLE),
-                Some(wait) if wait >= LONG_WAIT && request.must_give_way(state.shared.broker.publish_buffer()) => {
+                Some(wait) if wait >= LONG_WAIT && self.must_give_way(state.shared.broker.publish_buffer(), cx) => {
                     self.submit_next(state, Duration::ZERO);
                 }
                 Some(wait) => {
@@ -224,6 +226,20 @@ impl Producing {
             }
         }
         Ok(())
+    }
+
+    /// Whether the next request is refused instead of waiting. Otherwise the task is woken when it is.
+    #[cold]
+    fn must_give_way(&mut self, buffer: &Pool, cx: &mut Context<'_>) -> bool {
+        let request = &self.requests[self.submitted];
+        let target = request.parts.iter().find_map(|part| part.target.as_ref());
+        let Some(target) = target.filter(|_| request.wants_answer) else { return false };
+        let share = buffer.share(target.partition.name.tenant());
+        if share.is_reclaimed() {
+            return true;
+        }
+        let reclaimed = self.reclaimed.get_or_insert_with(|| Box::pin(async move { share.reclaimed().await }));
+        reclaimed.as_mut().poll(cx).is_ready()
     }
 
     /// Whether the last request that was passed on has filled the window of one of its partitions.
@@ -252,6 +268,7 @@ impl Producing {
     fn submit_next(&mut self, state: &mut ConnectionState, max_debt: Duration) {
         let request = &mut self.requests[self.submitted];
         self.submitted += 1;
+        self.reclaimed = None;
         // The memory that is charged for the frame now stands for the converted batches, so nothing may pin the frame.
         (request.call.client_id, request.transactional_id) = (StrBytes::default(), None);
         for part in &mut request.parts {
@@ -381,14 +398,6 @@ impl Request {
         let waits = self.parts.iter().filter_map(|part| Some(part.target.as_ref()?.producer.remaining_wait()));
         let longest = waits.filter(|wait| *wait <= MAX_THROTTLE || !self.wants_answer).max()?;
         (!longest.is_zero()).then_some(longest.min(MAX_THROTTLE))
-    }
-
-    /// Whether the request is refused instead of waiting; see [`LONG_WAIT`].
-    #[cold]
-    fn must_give_way(&self, buffer: &Pool) -> bool {
-        let Some(target) = self.parts.iter().find_map(|part| part.target.as_ref()) else { return false };
-        let is_reclaimed = || buffer.share(target.partition.name.tenant()).is_reclaimed();
-        self.wants_answer && (buffer.used() > buffer.limit() || is_reclaimed())
     }
 
     fn into_reply(self) -> Reply {
