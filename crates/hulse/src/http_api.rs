@@ -11,6 +11,7 @@ use broker::Broker;
 use client::{ClientOptions, UrlError};
 use hulse_config::memory::Budget;
 use hulse_config::{HttpAuthentication, ServingKeys};
+use network::Network;
 use pulsar_listener::LocalPort;
 use telemetry::{Page, Sample};
 pub(crate) use web_console::keep_log_line;
@@ -89,7 +90,7 @@ impl HttpApi {
     ) -> Result<(Admin, Option<WebSockets>), AnyError> {
         let (keys, broker) = (services.serving, services.network.broker());
         let sockets = (services.local_port.take().filter(|_| deployment.web_sockets))
-            .map(|local| sockets(keys, budget, broker, local, services.to_brokers.clone()))
+            .map(|local| sockets(keys, budget, services.network, local, services.to_brokers.clone()))
             .transpose()?;
         let console = Console::new(
             web_console::Settings { protocols, ..self.console },
@@ -149,7 +150,7 @@ pub(crate) fn authentication(settings: HttpAuthentication) -> admin::Authenticat
 fn sockets(
     keys: &ServingKeys,
     budget: &Budget,
-    broker: &Broker,
+    network: &Network,
     local: LocalPort,
     options: ClientOptions,
 ) -> Result<WebSockets, UrlError> {
@@ -162,12 +163,8 @@ fn sockets(
             .map(Duration::from_secs),
         shared_memory_bytes: budget.web_sockets(),
     };
-    let config = broker.config();
+    let config = network.broker().config();
     let own_url = config.service_url_tls.as_ref().filter(|_| options.tls.is_some()).unwrap_or(&config.service_url);
     let connect = Box::new(move |caller| local.connect(caller));
-    Ok(WebSockets::new(
-        websocket::Brokers { own_url: own_url.parse()?, connect, options },
-        broker.session_memory().clone(),
-        settings,
-    ))
+    Ok(WebSockets::new(websocket::Brokers { own_url: own_url.parse()?, connect, options }, network.clone(), settings))
 }

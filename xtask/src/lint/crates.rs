@@ -32,7 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("http-client", &["tls"]),
     ("traces", &["tls", "pulsar-proto", "http-client"]),
     ("avro", &[]),
-    ("client", &["avro", "tls", "pulsar-proto", "http-client", "java-properties", "lenient-json"]),
+    ("client", &["avro", "tls", "pulsar-proto", "http-client", "java-properties", "lenient-json", "tenant-budget"]),
     ("cli-common", &["client"]),
     ("bookkeeper-proto", &["checksum"]),
     ("metadata", &["tls", "disk"]),
@@ -184,7 +184,16 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "websocket",
-        &["authorization", "lenient-json", "pulsar-proto", "client", "rate-limit", "broker-types", "tenant-budget"],
+        &[
+            "authorization",
+            "lenient-json",
+            "pulsar-proto",
+            "client",
+            "rate-limit",
+            "broker-types",
+            "tenant-budget",
+            "network",
+        ],
     ),
     (
         "admin",

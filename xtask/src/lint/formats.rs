@@ -33,6 +33,7 @@ const NOT_STORED: &[(&str, &str)] = &[
     ("hulse.function.Launcher", "a Java class"),
     ("hulse.gapless", "a property of a producer"),
     ("hulse.replay", "the name of an ordinary subscription"),
+    ("hulse.resends", "a property of a producer"),
     ("hulse.reserve", "a request that the creator of a ledger removes from its metadata"),
     ("hulse/contexts", "a directory of the user's configuration"),
     ("hulse/java-runtime-4.0.1", "a directory of downloads"),

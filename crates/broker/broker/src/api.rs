@@ -81,7 +81,7 @@ pub use topics::{
 pub use topics::{AckReceipt, Traffic, TrafficWatch, claims, time_index, work_queue};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
-    Published, Sequencing,
+    Published, Sequencing, read_for_index,
 };
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,

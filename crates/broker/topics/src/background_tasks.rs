@@ -14,12 +14,13 @@ pub(crate) mod pool;
 use bookkeeper_proto::LedgerId;
 use ledger::LedgerError;
 use managed_ledger::{Context, Position};
+use tenant_budget::Pool;
 
 use self::compacted::{CompactedEntries, CompactedError, CompactedLedger, CountCompacted, Counted, ReadCompacted};
 use self::compacting::{CompactingError, CompactionJob, CompactionResult};
 use self::delayed::{DelayTask, DelayTaskResult};
 use self::expiring::{ExpiryJob, ExpiryResult};
-use self::pool::CompactionPool;
+use self::pool::{CompactionPool, Turn};
 
 /// Work that a topic asks its shard to run in the background.
 pub(crate) enum BackgroundTask {
@@ -62,15 +63,31 @@ impl BackgroundTask {
         clippy::disallowed_methods,
         reason = "the newest state of the compaction cursor calls the ledger obsolete"
     )]
-    pub(crate) async fn run(self, context: &Context, pool: &CompactionPool) -> BackgroundTaskResult {
+    pub(crate) async fn run(
+        self,
+        context: Context,
+        permits: &Pool,
+        pool: &CompactionPool,
+        tenant: &str,
+    ) -> BackgroundTaskResult {
         let ledgers = &*context.ledgers;
+        let turn = || async {
+            Turn { permit: permits.acquire(tenant, 1).await, context: context.clone(), memory: pool.shares(tenant) }
+        };
         match self {
-            BackgroundTask::Delays(task) => BackgroundTaskResult::Delays(Box::new(task.run(context).await)),
+            BackgroundTask::Delays(task) => BackgroundTaskResult::Delays(Box::new(task.run(&context).await)),
             BackgroundTask::AllocateLedgerId => BackgroundTaskResult::LedgerIdAllocated(ledgers.allocate_id().await),
-            BackgroundTask::Compact(job) => BackgroundTaskResult::Compacted(job.run(context, pool).await.map(Box::new)),
+            BackgroundTask::Compact(job) => {
+                let turn = turn().await;
+                BackgroundTaskResult::Compacted(
+                    on_own_thread("topic compaction", async move { job.run(&turn).await }).await,
+                )
+            }
             BackgroundTask::Expire(job) => {
-                let _share = pool.share(1).await;
-                BackgroundTaskResult::Expired(job.run(context).await.map(Box::new))
+                let turn = turn().await;
+                BackgroundTaskResult::Expired(
+                    on_own_thread("expiry of records", async move { job.run(&turn).await }).await,
+                )
             }
             BackgroundTask::Open { ledger, mark_delete } => {
                 BackgroundTaskResult::Opened { ledger, result: compacted::open(ledgers, ledger, mark_delete).await }
@@ -84,4 +101,16 @@ impl BackgroundTask {
             }
         }
     }
+}
+
+/// Runs a job that is too CPU-heavy for the thread that serves the other topics. That thread keeps driving the sockets and
+/// timers for both.
+async fn on_own_thread<T: Send + 'static>(
+    name: &'static str,
+    job: impl Future<Output = Result<T, CompactingError>> + Send + 'static,
+) -> Result<Box<T>, CompactingError> {
+    ::runtime::blocking_future(name, job)
+        .await
+        .map_err(|error| CompactingError::Broken(error.to_string()))?
+        .map(Box::new)
 }

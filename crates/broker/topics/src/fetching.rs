@@ -24,7 +24,7 @@ use crate::idempotence::ProducerState;
 use crate::mailbox::Reply;
 use crate::time_index::{TimeIndex, TimeKind};
 
-pub use self::handle::{LogHandle, OpenedLog, Published};
+pub use self::handle::{LogHandle, OpenedLog, Published, read_for_index};
 pub(crate) use self::shared::{LogStatus, SharedLog};
 
 /// Which messages of transactions a reader gets.

@@ -106,7 +106,7 @@ pub use self::consuming::{
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogHandle, LogOffsets, LogReplication,
-    OpenedLog, Published,
+    OpenedLog, Published, read_for_index,
 };
 pub use self::formats::properties::RESERVED_PROPERTY_PREFIX;
 pub use self::idempotence::{ProducerSequence, ProducerState, Sequencing};

@@ -3,9 +3,12 @@
 //! A *link* is one producer in a remote cluster. A topic holds one end ([`Link`]) and the broker's task the other
 //! ([`LinkRequest`]). Dropping the topic's end closes the producer.
 
+use std::cell::Cell;
+use std::pin::Pin;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Wake};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -82,7 +85,11 @@ pub struct LinkEvents(Arc<Shared>);
 pub(crate) struct Link {
     commands: mpsc::UnboundedSender<LinkCommand>,
     shared: Arc<Shared>,
+    /// Wakes the topic after [`Room::Contended`].
+    freed: Cell<Option<Freed>>,
 }
+
+type Freed = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 struct Shared {
     mailbox: Arc<Mailbox>,
@@ -107,7 +114,7 @@ pub(crate) enum Room {
     Bytes(usize),
     /// The topic is woken when the link's own frames have been written.
     Full,
-    /// Other links to the cluster leave nothing of the tenant's share, and nothing announces when they free it.
+    /// Other links to the cluster leave nothing of the tenant's share. The topic is woken when they have freed some.
     Contended,
 }
 
@@ -157,7 +164,7 @@ impl Link {
         let request = LinkRequest { topic, cluster, remote_topic, producer_name, may_create, shard, commands, events };
         // The queue is closed only while the broker stops.
         let _ = env.remotes.tasks.send(RemoteTask::Link(Box::new(request)));
-        Self { commands: sender, shared }
+        Self { commands: sender, shared, freed: Cell::new(None) }
     }
 
     /// Moves the events so far into the empty `events`.
@@ -184,9 +191,20 @@ impl Link {
         shared.wants_room.store(true, SeqCst);
         match free() {
             0 if shared.unwritten.load(SeqCst) > 0 => Room::Full,
-            0 => Room::Contended,
+            0 => self.await_room(),
             bytes => Room::Bytes(bytes),
         }
+    }
+
+    #[cold]
+    fn await_room(&self) -> Room {
+        let share = self.shared.tenant_unwritten.clone();
+        let mut freed = Box::pin(async move { share.until_room(MIN_READ_BYTES).await });
+        if freed.as_mut().poll(&mut Context::from_waker(&self.shared.clone().into())).is_ready() {
+            return Room::Bytes(MIN_READ_BYTES);
+        }
+        self.freed.set(Some(freed));
+        Room::Contended
     }
 
     pub(crate) fn send(&self, frames: Bytes) {
@@ -218,7 +236,7 @@ impl LinkEvents {
         }
         drop(events);
         if was_empty {
-            self.0.wake();
+            self.0.wake_topic();
         }
     }
 
@@ -228,8 +246,14 @@ impl LinkEvents {
     }
 }
 
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        self.wake_topic();
+    }
+}
+
 impl Shared {
-    fn wake(&self) {
+    fn wake_topic(&self) {
         self.mailbox.post(Command::Dispatch { topic: self.topic });
     }
 }
@@ -245,7 +269,7 @@ impl Drop for Unwritten {
         self.shared.unwritten.fetch_sub(self.frames.len(), SeqCst);
         self.shared.tenant_unwritten.release(self.frames.len());
         if self.shared.wants_room.swap(false, SeqCst) {
-            self.shared.wake();
+            self.shared.wake_topic();
         }
     }
 }

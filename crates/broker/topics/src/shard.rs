@@ -48,8 +48,6 @@ use self::opening::{FailedOpening, OpenedStorage};
 use self::rounds::{RoundOperation, Rounds};
 pub use self::runtime::{ShardRuntime, run_shard, start_shard};
 use crate::ack_log::{self, AckLogEvent};
-use crate::background_tasks::compacting::CompactingError;
-use crate::background_tasks::pool::CompactionPool;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::deleting::ClosedTopic;
 use crate::mailbox::{Command, Mailbox, OwnershipGrant, Reply, TopicRequest};
@@ -472,7 +470,7 @@ impl<G: ShardRuntime> Shard<G> {
             let (pool, pin, name) = (self.env.compaction_pool.clone(), topic.pin.clone(), topic.name.clone());
             // The task ends by itself or with the runtime. Its result is dropped if the topic is closed.
             self.runtime.spawn(TaskKind::Critical("background task of a topic"), async move {
-                let done = run(task, context, pool, &turns, name.tenant()).await;
+                let done = task.run(context, &turns, &pool, name.tenant()).await;
                 // Until here, a topic that is opened again must wait for the same turns.
                 drop(pin);
                 completions.push(Completion::BackgroundTask { topic: key, done });
@@ -676,23 +674,4 @@ impl<G: ShardRuntime> Shard<G> {
             }
         }
     }
-}
-
-async fn run(
-    task: BackgroundTask,
-    context: Context,
-    pool: Arc<CompactionPool>,
-    turns: &Pool,
-    tenant: &str,
-) -> BackgroundTaskResult {
-    let (name, failed): (_, fn(CompactingError) -> BackgroundTaskResult) = match task {
-        BackgroundTask::Compact(_) => ("topic compaction", |error| BackgroundTaskResult::Compacted(Err(error))),
-        BackgroundTask::Expire(_) => ("expiry of records", |error| BackgroundTaskResult::Expired(Err(error))),
-        _ => return task.run(&context, &pool).await,
-    };
-    let _permit = turns.acquire(tenant, 1).await;
-    // These are CPU-heavy, so they must not run on the thread that serves the other topics. That thread keeps driving
-    // the sockets and timers for both.
-    let done = ::runtime::blocking_future(name, async move { task.run(&context, &pool).await });
-    done.await.unwrap_or_else(|error| failed(CompactingError::Broken(error.to_string())))
 }

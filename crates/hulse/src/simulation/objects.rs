@@ -21,6 +21,7 @@ pub(super) struct Objects {
     stored: Arc<InMemory>,
     is_down: Arc<AtomicBool>,
     was_read: Arc<AtomicBool>,
+    hangs: Arc<AtomicBool>,
 }
 
 impl Objects {
@@ -28,6 +29,11 @@ impl Objects {
         self.is_down.store(true, Ordering::Relaxed);
         sleep(time).await;
         self.is_down.store(false, Ordering::Relaxed);
+    }
+
+    /// Requests get no answer while this is set.
+    pub(super) fn set_hanging(&self, hangs: bool) {
+        self.hangs.store(hangs, Ordering::Relaxed);
     }
 
     pub(super) async fn names(&self) -> Vec<String> {
@@ -41,6 +47,9 @@ impl Objects {
 
     async fn travel(&self) -> Result<()> {
         sleep(Duration::from_millis(5 + random::value::<u64>() % 100)).await;
+        while self.hangs.load(Ordering::Relaxed) {
+            sleep(Duration::from_secs(1)).await;
+        }
         match self.is_down.load(Ordering::Relaxed) {
             true => Err(object_store::Error::Generic { store: "simulated", source: "it is down".into() }),
             false => Ok(()),

@@ -125,6 +125,17 @@ impl Header {
 
     /// Overwrites the first [`HEADER_BYTES`] of `batch`, whose records are in place, including size and checksum.
     pub(crate) fn write(&self, batch: &mut [u8]) {
+        self.write_fields(batch);
+        let checksum = checksum::of_payload(&batch[CHECKED_FROM..]);
+        batch[MAGIC_AT + 1..CHECKED_FROM].copy_from_slice(&checksum.to_be_bytes());
+    }
+
+    /// Like [`Self::write`], for a copy of a parsed batch. It makes no pass over the records.
+    pub(crate) fn rewrite(&self, batch: &mut [u8]) {
+        change_header(batch, |batch| self.write_fields(batch));
+    }
+
+    fn write_fields(&self, batch: &mut [u8]) {
         let flags =
             [(self.has_append_time, APPEND_TIME), (self.is_transactional, TRANSACTIONAL), (self.is_control, CONTROL)];
         let attributes = flags.iter().filter(|(is_set, _)| *is_set).fold(self.codec as u16, |all, (_, bit)| all | bit);
@@ -144,8 +155,6 @@ impl Header {
         out.put_i16(producer.epoch);
         out.put_i32(producer.sequence);
         out.put_u32(self.count);
-        let checksum = checksum::of_payload(&batch[CHECKED_FROM..]);
-        batch[MAGIC_AT + 1..CHECKED_FROM].copy_from_slice(&checksum.to_be_bytes());
     }
 }
 
@@ -213,21 +222,23 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Removes the producer and the leader epoch from a parsed batch, and all attributes but the codec. The new checksum
-/// follows from the old one, without a pass over the records.
+/// Removes the producer and the leader epoch from a parsed batch, and all attributes but the codec.
 pub(crate) fn strip_producer(batch: &mut [u8]) {
-    let (head, body) = batch.split_at_mut(HEADER_BYTES);
-    head[SIZE_END..MAGIC_AT].fill(0xff);
-    let attributes = (&head[CHECKED_FROM..]).get_u16();
-    if attributes & !CODEC_BITS == 0 && head[PRODUCER].iter().all(|byte| *byte == 0xff) {
-        return;
-    }
-    let before = checksum::of_payload(&head[CHECKED_FROM..]);
-    (&mut head[CHECKED_FROM..]).put_u16(attributes & CODEC_BITS);
-    head[PRODUCER].fill(0xff);
-    let change = before ^ checksum::of_payload(&head[CHECKED_FROM..]);
-    let checksum = checksum::join(change, (&head[MAGIC_AT + 1..]).get_u32(), body.len());
-    (&mut head[MAGIC_AT + 1..]).put_u32(checksum);
+    change_header(batch, |batch| {
+        let attributes = (&batch[CHECKED_FROM..]).get_u16();
+        (&mut batch[CHECKED_FROM..]).put_u16(attributes & CODEC_BITS);
+        batch[SIZE_END..MAGIC_AT].fill(0xff);
+        batch[PRODUCER].fill(0xff);
+    });
+}
+
+/// Changes the header of a parsed batch. The new checksum follows from the old one, without a pass over the records.
+fn change_header(batch: &mut [u8], change: impl FnOnce(&mut [u8])) {
+    let of_header = |batch: &[u8]| checksum::of_payload(&batch[CHECKED_FROM..HEADER_BYTES]);
+    let (old, before) = ((&batch[MAGIC_AT + 1..]).get_u32(), of_header(batch));
+    change(batch);
+    let new = checksum::join(before ^ of_header(batch), old, batch.len() - HEADER_BYTES);
+    (&mut batch[MAGIC_AT + 1..]).put_u32(new);
 }
 
 impl<'a> Records<'a> {

@@ -239,28 +239,28 @@ fn renumber(metadata: &Metadata<'_>, mut rest: &[u8], offsets: OffsetRange, opti
     let mut out = buffers::take(rest.len());
     let (mut next, mut room) = (offsets.first, options.limit_bytes);
     while !rest.is_empty() {
-        let batch;
-        (batch, rest) = Batch::parse(rest).ok()?;
-        let stored = batch.header;
+        let (batch, after) = Batch::parse(rest).ok()?;
+        let (stored, whole) = (batch.header, rest.split_off(..rest.len() - after.len())?);
         if stored.is_control || i64::from(stored.last_offset_delta) + 1 != i64::from(stored.count) {
             return None;
         }
         let codec = options.codec_for(stored.codec);
-        let start = out.len();
-        out.resize(start + HEADER_BYTES, 0);
-        if codec == stored.codec {
-            out.extend_from_slice(batch.body);
-        } else {
-            let records = batch.decompress(room).ok()?;
-            room = room.checked_sub(records.len())?;
-            codec.compress(&records, &mut out);
-        }
         let mut header = Header { base_offset: next as i64, leader_epoch: options.leader_epoch, codec, ..stored };
         if metadata.has_append_time {
             header.has_append_time = true;
             header.max_timestamp_ms = metadata.publish_time_ms();
         }
-        with_transaction(header, metadata).write(&mut out[start..]);
+        let (header, start) = (with_transaction(header, metadata), out.len());
+        if codec == stored.codec {
+            out.extend_from_slice(whole);
+            header.rewrite(&mut out[start..]);
+        } else {
+            let records = batch.decompress(room).ok()?;
+            room = room.checked_sub(records.len())?;
+            out.resize(start + HEADER_BYTES, 0);
+            codec.compress(&records, &mut out);
+            header.write(&mut out[start..]);
+        }
         next += u64::from(stored.count);
     }
     (next == offsets.end()).then(|| buffers::freeze(out))

@@ -348,6 +348,10 @@ impl Connection {
         if !self.transport.is_backlogged() {
             self.unread_bytes = 0;
         }
+        let pause = self.links.take_throttle();
+        if !pause.is_zero() {
+            self.throttled_until = Some(Instant::now() + pause);
+        }
         self.throttled_until.take_if(|until| *until <= Instant::now());
         self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
             && self.fanouts.is_empty()

@@ -47,6 +47,7 @@ use client::{
     Client, ClientOptions, ConnectError, Embedding, MemoryAccount, MemoryPool, OWN_BYTES, OpenError, RequestError,
     ServiceUrl,
 };
+use network::Network;
 use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use runtime::TaskKind;
@@ -103,6 +104,7 @@ pub struct Brokers {
 pub struct WebSockets {
     brokers: Arc<Brokers>,
     memory: MemoryPool,
+    network: Network,
     budget: TenantBudget,
     settings: Settings,
     /// Signals shutdown. Each session holds a receiver.
@@ -132,12 +134,13 @@ impl Drop for SessionClient {
 }
 
 impl WebSockets {
-    /// Creates the service. Each session is charged to its tenant in `budget`.
-    pub fn new(brokers: Brokers, budget: TenantBudget, settings: Settings) -> Self {
+    /// Creates the service. Each session is charged to its tenant in the broker's memory for sessions.
+    pub fn new(brokers: Brokers, network: Network, settings: Settings) -> Self {
         Self {
             brokers: Arc::new(brokers),
             memory: MemoryPool::new(settings.shared_memory_bytes),
-            budget,
+            budget: network.broker().session_memory().clone(),
+            network,
             settings,
             stop: Arc::new(watch::Sender::new(false)),
             sessions: Arc::default(),
@@ -252,14 +255,15 @@ impl AuthorizedSession {
         F: Future<Output = ()> + Send + 'static,
     {
         let Self { sockets, upgrade: Upgrade { response, connection }, termination, .. } = self;
-        let (settings, stop) = (sockets.settings, sockets.stop.subscribe());
+        let (settings, network, stop) = (sockets.settings, sockets.network.clone(), sockets.stop.subscribe());
         let counter = sockets.sessions.register(info);
         // `WebSockets::close` waits for this task through `stop`.
         runtime::spawn(TaskKind::Connection("WebSocket session"), async move {
             // The upgrade fails if the peer has disconnected.
             if let Ok(connection) = connection.await {
                 let socket = Socket::new(connection, incoming, settings.max_frame_bytes, client.memory.clone());
-                serve(Session::new(socket, client.memory.clone(), &settings, stop, termination, counter)).await;
+                let memory = client.memory.clone();
+                serve(Session::new(socket, memory, network, &settings, stop, termination, counter)).await;
             }
             drop(client);
         });

@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use client::{Lease, MemoryAccount, Message};
+use network::{Network, Spilled};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tungstenite::protocol::frame::coding::Control;
 
 use crate::frames::Delivery;
-use crate::socket::{ReceiveError, Socket};
+use crate::socket::{Incoming, ReceiveError, Socket};
 use crate::stats::{SessionCounter, SessionEvent};
 use crate::wire::{self, Close, Event};
 use crate::{Settings, Termination};
@@ -28,12 +30,16 @@ const LINGER_AT_SHUTDOWN: Duration = Duration::from_millis(250);
 /// A payload is encoded and written in pieces of this size. It is a multiple of 3, so only the last one is padded.
 const PIECE_BYTES: usize = 3 * (8 << 10);
 
+/// While others wait for memory, the rest of a payload moves to a file after the peer has kept it waiting this long.
+const SPILL_AFTER: Duration = Duration::from_millis(200);
+
 pub(crate) const POLICY_VIOLATION: u16 = 1008;
 
 /// One open WebSocket, with its timers and its traffic counter.
 pub(crate) struct Session {
     socket: Socket,
     memory: MemoryAccount,
+    network: Network,
     idle_timeout: Duration,
     ping_every: Option<Duration>,
     /// When a frame was last received or a text frame was last sent. The idle timeout counts from here.
@@ -72,15 +78,18 @@ impl Session {
     pub(crate) fn new(
         socket: Socket,
         memory: MemoryAccount,
+        network: Network,
         settings: &Settings,
         stop: watch::Receiver<bool>,
         termination: Termination,
         counter: SessionCounter,
     ) -> Self {
-        let (now, stall) = (now(), Stall(Some(Box::pin(memory.clone().stalled()))));
+        let stalled = memory.clone().stalled(matches!(socket.incoming, Incoming::Publishes));
+        let (now, stall) = (now(), Stall(Some(Box::pin(stalled))));
         Self {
             socket,
             memory,
+            network,
             idle_timeout: settings.idle_timeout,
             ping_every: settings.ping_every,
             last_frame: now,
@@ -146,17 +155,66 @@ impl Session {
         wire::put_text_header(head.len() + payload.len().div_ceil(3) * 4 + tail.len(), &mut self.socket.output);
         self.socket.output.extend_from_slice(&head);
         drop(head);
-        for piece in payload.chunks(PIECE_BYTES) {
-            if self.socket.output.len() >= PIECE_BYTES {
-                self.flush().await?;
-            }
-            self.socket.output.extend_from_slice(STANDARD.encode(piece).as_bytes());
-            self.memory.record_progress(piece.len());
+        // A large payload is released early, and the next one must not take its place while the peer does not read.
+        let pause = (payload.len() > PIECE_BYTES).then(|| self.memory.pause());
+        match pause {
+            Some(_) => Box::pin(self.send_pieces(payload)).await?,
+            None => self.put_piece(&payload),
         }
         self.socket.output.extend_from_slice(tail);
         self.flush().await?;
         self.last_frame = now();
         Ok(())
+    }
+
+    /// Writes a large payload, apart from its last piece, which stays in the output.
+    async fn send_pieces(&mut self, mut rest: Bytes) -> Result<(), SessionEnded> {
+        let memory = self.memory.clone();
+        let mut wanted = pin!(async {
+            sleep(SPILL_AFTER).await;
+            memory.wanted().await;
+        });
+        let mut may_spill = true;
+        loop {
+            self.put_piece(&rest.split_to(rest.len().min(PIECE_BYTES)));
+            if rest.is_empty() {
+                return Ok(());
+            }
+            runtime::select! {
+                // A peer that reads needs no timer.
+                biased;
+                flushed = self.flush() => {
+                    flushed?;
+                    continue;
+                }
+                () = &mut wanted, if may_spill => may_spill = false,
+            }
+            // The disk's time is not the peer's fault.
+            self.memory.record_progress(rest.len());
+            let pieces = rest.chunks(PIECE_BYTES).map(|piece| rest.slice_ref(piece)).collect();
+            if let Some(pieces) = Spilled::write(self.network.clone(), None, pieces).await {
+                drop(rest);
+                return self.send_spilled(pieces).await;
+            }
+        }
+    }
+
+    async fn send_spilled(&mut self, pieces: Vec<Spilled>) -> Result<(), SessionEnded> {
+        for piece in pieces {
+            self.flush().await?;
+            let piece = piece.read().await.map_err(|error| {
+                tracing::warn!(%error, "cannot read a spilled message; closing its WebSocket");
+                self.is_broken = true;
+                SessionEnded
+            })?;
+            self.put_piece(&piece);
+        }
+        Ok(())
+    }
+
+    fn put_piece(&mut self, piece: &[u8]) {
+        self.socket.output.extend_from_slice(STANDARD.encode(piece).as_bytes());
+        self.memory.record_progress(piece.len());
     }
 
     /// Runs `work`, unless the session has to end first.

@@ -52,7 +52,7 @@ pub(crate) enum Incoming {
 /// An upgraded connection.
 pub(crate) struct Socket {
     io: TokioIo<Upgraded>,
-    incoming: Incoming,
+    pub(crate) incoming: Incoming,
     memory: MemoryAccount,
     input: BytesMut,
     decoder: Decoder,

@@ -58,7 +58,7 @@ pub use credentials::{Credentials, CredentialsError, PluginError};
 pub use dead_letters::{DeadLetterError, DeadLetterPolicy, DeadLetters, Rejected};
 pub use embedded::{ConnectLocally, Dial, DialedSocket, Dialing, Embedding};
 pub use error::{AckError, ConnectError, OpenError, ReceiveError, RequestError, SendError};
-pub use memory::{Lease, MemoryAccount, MemoryPool, OWN_BYTES};
+pub use memory::{Lease, MemoryAccount, MemoryPool, OWN_BYTES, Pause};
 pub use message::{Encryption, Message, MessageId, OutgoingMessage};
 pub use producer::{Batching, Hashing, OnReceipt, Producer, ProducerOptions, Receipt, Routing};
 pub use pulsar_proto::proto::{CompressionType, ProducerAccessMode};

@@ -4,117 +4,36 @@
 //! [`OWN_BYTES`] of an account are its own, so small messages never wait for another account. The rest comes from the
 //! [`MemoryPool`].
 //!
-//! The accounts of one tenant together get half of what the other tenants leave of the pool, so a tenant that holds its
-//! messages for long, for example because of a rate limit, does not delay the others.
+//! That is a [`Pool`], and shared between tenants by its rules.
 //!
-//! **Invariant:** at most one account exceeds the pool's capacity, and it never waits. At most one account of a tenant
-//! exceeds the tenant's share, and it waits only for the capacity. Accounts that each hold a part of what they need
-//! therefore cannot deadlock.
+//! **Invariant:** accounts that each hold a part of what they need cannot deadlock, because one of them at a time may
+//! exceed the pool.
 
 use std::fmt;
+use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use runtime::HashMap;
+use tenant_budget::{Grant, Pool, Share};
 use tokio::sync::Notify;
 
 /// The memory that an account may use without the pool, unless it is opened with less. It is also the limit on reading
 /// ahead.
 pub const OWN_BYTES: usize = 128 << 10;
 
-/// An account is stalled if it passes on fewer than [`MIN_PROGRESS_BYTES`] within this time.
-const STALL_INTERVAL: Duration = Duration::from_secs(5);
+/// An account is stalled if it passes on fewer than [`MIN_PROGRESS_BYTES`] in this many checks.
+const STALL_CHECKS: u32 = 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_PROGRESS_BYTES: usize = 64 << 10;
 
 /// The memory for large messages that all accounts share. It is cheap to clone.
 #[derive(Clone)]
-pub struct MemoryPool(Arc<Pool>);
-
-struct Pool {
-    capacity_bytes: usize,
-    next_account: AtomicU64,
-    usage: Mutex<PoolUsage>,
-    released: Notify,
-}
-
-#[derive(Default)]
-struct PoolUsage {
-    total: SharedUsage,
-    /// The tenants that hold memory of the pool or wait for their share.
-    tenants: HashMap<Arc<str>, SharedUsage>,
-}
-
-/// The use of the whole pool, or of one tenant's share of it.
-#[derive(Default)]
-struct SharedUsage {
-    bytes: usize,
-    /// The account that may exceed the limit.
-    overdrawn: Option<u64>,
-    /// The number of requests that wait because of the limit.
-    waiting: usize,
-}
-
-impl SharedUsage {
-    /// Returns whether `account` may add `bytes`. The first account that goes beyond the limit becomes the overdrawn one.
-    fn admits(&mut self, account: u64, bytes: usize, limit_bytes: usize) -> bool {
-        self.bytes + bytes <= limit_bytes || *self.overdrawn.get_or_insert(account) == account
-    }
-
-    /// Subtracts `bytes`. `leaving` is the account that returns them, if it holds nothing else of the pool.
-    fn release(&mut self, bytes: usize, limit_bytes: usize, leaving: Option<u64>) {
-        self.bytes -= bytes;
-        if self.bytes <= limit_bytes || self.overdrawn == leaving {
-            self.overdrawn = None;
-        }
-    }
-}
-
-impl PoolUsage {
-    /// Returns the usage of a tenant, and its share in bytes.
-    fn tenant(&mut self, account: &Account) -> (&mut SharedUsage, usize) {
-        let tenant = self.tenants.entry(account.tenant.clone()).or_default();
-        let share_bytes = account.pool.capacity_bytes.saturating_sub(self.total.bytes - tenant.bytes) / 2;
-        (tenant, share_bytes)
-    }
-
-    fn forget_if_unused(&mut self, tenant: &str) {
-        if self.tenants.get(tenant).is_some_and(|usage| usage.bytes == 0 && usage.waiting == 0) {
-            self.tenants.remove(tenant);
-        }
-    }
-
-    fn take(&mut self, account: &Account, bytes: usize, purpose: Purpose) -> Result<(), Blocked> {
-        let may_wait = purpose != Purpose::Existing && self.total.overdrawn != Some(account.id);
-        let (tenant, share_bytes) = self.tenant(account);
-        let former = tenant.overdrawn;
-        if may_wait && !tenant.admits(account.id, bytes, share_bytes) {
-            return Err(Blocked::Shared(Limit::Share));
-        }
-        if may_wait && !self.total.admits(account.id, bytes, account.pool.capacity_bytes) {
-            // An account that got nothing may never return anything, so it must not keep the right to overdraw.
-            self.tenant(account).0.overdrawn = former;
-            self.forget_if_unused(&account.tenant);
-            return Err(Blocked::Shared(Limit::Capacity));
-        }
-        self.tenant(account).0.bytes += bytes;
-        self.total.bytes += bytes;
-        Ok(())
-    }
-
-    fn waiting(&mut self, account: &Account, limit: Limit) -> &mut usize {
-        match limit {
-            Limit::Capacity => &mut self.total.waiting,
-            Limit::Share => &mut self.tenant(account).0.waiting,
-        }
-    }
-
-    /// Returns whether a request waits for memory that the tenant holds.
-    fn is_wanted(&self, tenant: &str) -> bool {
-        self.total.waiting > 0 || self.tenants.get(tenant).is_some_and(|usage| usage.waiting > 0)
-    }
+pub struct MemoryPool {
+    bytes: Pool,
+    /// The one permit to exceed `bytes`.
+    finishing: Pool,
 }
 
 /// The memory of one client. It is cheap to clone.
@@ -122,14 +41,14 @@ impl PoolUsage {
 pub struct MemoryAccount(Arc<Account>);
 
 struct Account {
-    id: u64,
-    tenant: Arc<str>,
     own_bytes: usize,
-    pool: Arc<Pool>,
-    /// Locked before the pool's usage.
+    share: Share,
+    finishing: Share,
     usage: Mutex<Usage>,
+    /// The memory for [`MemoryAccount::try_acquire`] during [`MemoryAccount::with_room`].
+    prepared: Mutex<Option<Lease>>,
     released: Notify,
-    /// Notified when the account starts to use the pool.
+    /// Notified when the account takes memory of the pool.
     entered_pool: Notify,
 }
 
@@ -138,11 +57,18 @@ struct Usage {
     bytes: usize,
     /// The part of `bytes` that is used by queued messages.
     queued_bytes: usize,
-    /// The number of this account's requests that wait for the pool.
+    is_paused: bool,
+    /// The permit to exceed the pool.
+    finishing: Option<Grant>,
+    /// The number of this account's requests that wait for the pool, and for the permit to exceed it.
     waiting: usize,
-    /// The bytes passed on in the current [`STALL_INTERVAL`].
+    /// The bytes passed on since [`MemoryAccount::stalled`] began to count.
     progress_bytes: usize,
 }
+
+/// No further message is queued until this is dropped.
+#[must_use]
+pub struct Pause(MemoryAccount);
 
 /// Memory that is taken from an account until the lease is dropped.
 pub struct Lease {
@@ -164,22 +90,17 @@ enum Purpose {
 
 enum Blocked {
     QueueFull,
-    Shared(Limit),
-}
-
-#[derive(Clone, Copy)]
-enum Limit {
-    /// The capacity of the pool.
-    Capacity,
-    /// The share of the account's tenant.
-    Share,
+    /// `is_stuck` says that the account cannot release what it holds of the pool before it has these bytes.
+    Pool {
+        bytes: usize,
+        is_stuck: bool,
+    },
 }
 
 impl MemoryPool {
     /// Creates a pool. Its capacity is also the size limit of an unpacked message.
     pub fn new(capacity_bytes: usize) -> Self {
-        let (next_account, usage) = (AtomicU64::new(0), Mutex::default());
-        Self(Arc::new(Pool { capacity_bytes, next_account, usage, released: Notify::new() }))
+        Self { bytes: Pool::new(capacity_bytes), finishing: Pool::new(1) }
     }
 
     /// Opens an account whose use of the pool counts towards the share of `tenant`.
@@ -190,11 +111,11 @@ impl MemoryPool {
     /// Like [`Self::account`], but the account needs the pool for everything beyond `own_bytes`.
     pub fn account_owning(&self, tenant: &str, own_bytes: usize) -> MemoryAccount {
         MemoryAccount(Arc::new(Account {
-            id: self.0.next_account.fetch_add(1, Ordering::Relaxed),
-            tenant: tenant.into(),
             own_bytes,
-            pool: self.0.clone(),
+            share: self.bytes.share(tenant),
+            finishing: self.finishing.share(tenant),
             usage: Mutex::default(),
+            prepared: Mutex::default(),
             released: Notify::new(),
             entered_pool: Notify::new(),
         }))
@@ -214,7 +135,26 @@ impl MemoryAccount {
     }
 
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<Lease> {
-        self.take(bytes, Purpose::Work).ok()
+        let Some(mut lease) = self.0.prepared.lock().take_if(|lease| lease.bytes >= bytes) else {
+            return self.take(bytes, Purpose::Work).ok();
+        };
+        drop(lease.split_off(bytes));
+        Some(lease)
+    }
+
+    /// Waits for memory, and then runs `attempt`, in which [`Self::try_acquire`] gets it. It is cancellation safe.
+    pub(crate) async fn with_room<T>(&self, bytes: usize, attempt: impl FnOnce() -> T) -> T {
+        let lease = self.acquire(bytes).await;
+        *self.0.prepared.lock() = Some(lease);
+        let outcome = attempt();
+        *self.0.prepared.lock() = None;
+        outcome
+    }
+
+    /// Stops reading ahead, for a caller that releases a message before it has passed it on.
+    pub fn pause(&self) -> Pause {
+        self.0.usage.lock().is_paused = true;
+        Pause(self.clone())
     }
 
     /// Counts queued bytes that already exist.
@@ -223,7 +163,7 @@ impl MemoryAccount {
     }
 
     pub(crate) fn largest_message_bytes(&self) -> usize {
-        self.0.pool.capacity_bytes
+        self.0.share.pool().limit()
     }
 
     /// Returns the bytes and the number of messages that a consumer may have in flight, if the account owns less than
@@ -246,21 +186,42 @@ impl MemoryAccount {
         usage.progress_bytes = usage.progress_bytes.saturating_add(bytes);
     }
 
-    /// Resolves when this account holds pool memory without making progress while others wait for the pool. Its owner
-    /// must then drop all its leases. Dropping the future restarts the measurement.
-    pub async fn stalled(self) {
+    /// Resolves when this account holds memory of the pool while a request waits for some.
+    pub async fn wanted(&self) {
+        let is_holder = || self.0.usage.lock().bytes > self.0.own_bytes;
         loop {
             let entered = self.0.entered_pool.notified();
-            if self.0.usage.lock().bytes <= self.0.own_bytes {
+            if !is_holder() {
                 entered.await;
                 continue;
             }
+            self.0.share.pool().wanted().await;
+            if is_holder() {
+                return;
+            }
+        }
+    }
+
+    /// Resolves when this account holds pool memory without making progress while others wait for the pool. Its owner
+    /// must then drop all its leases. Dropping the future restarts the measurement.
+    ///
+    /// For a publisher, one check without any progress suffices while a smaller tenant waits.
+    pub async fn stalled(self, is_publisher: bool) {
+        let share = &self.0.share;
+        'watching: loop {
+            self.wanted().await;
             self.0.usage.lock().progress_bytes = 0;
-            tokio::time::sleep(STALL_INTERVAL).await;
-            let usage = self.0.usage.lock();
-            let is_idle =
-                usage.bytes > self.0.own_bytes && usage.waiting == 0 && usage.progress_bytes < MIN_PROGRESS_BYTES;
-            if is_idle && self.0.pool.usage.lock().is_wanted(&self.0.tenant) {
+            for _ in 0..STALL_CHECKS {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let usage = self.0.usage.lock();
+                if usage.bytes <= self.0.own_bytes || usage.waiting > 0 || usage.progress_bytes >= MIN_PROGRESS_BYTES {
+                    continue 'watching;
+                }
+                if is_publisher && usage.progress_bytes == 0 && share.is_reclaimed() {
+                    return;
+                }
+            }
+            if share.pool().is_wanted() {
                 return;
             }
         }
@@ -269,44 +230,73 @@ impl MemoryAccount {
     async fn wait_for(&self, bytes: usize, purpose: Purpose) -> Lease {
         loop {
             // Register before trying, so that a release in between is not missed.
-            let (own, shared) = (self.0.released.notified(), self.0.pool.released.notified());
-            match self.take(bytes, purpose) {
+            let released = self.0.released.notified();
+            let (missing_bytes, is_stuck) = match self.take(bytes, purpose) {
                 Ok(lease) => return lease,
-                Err(Blocked::QueueFull) => own.await,
-                Err(Blocked::Shared(limit)) => {
-                    let _waiting = Waiting::new(&self.0, limit);
-                    // Both branches only wake this loop.
-                    runtime::select! {
-                        () = own => {}
-                        () = shared => {}
-                    }
-                    // The time spent waiting is not this account's fault.
-                    self.record_progress(MIN_PROGRESS_BYTES);
+                Err(Blocked::Pool { bytes, is_stuck }) => (bytes, is_stuck),
+                Err(Blocked::QueueFull) => {
+                    released.await;
+                    continue;
                 }
+            };
+            let _waiting = is_stuck.then(|| Waiting::new(&self.0));
+            let finishing = async { if is_stuck { self.0.finishing.acquire(1).await } else { pending().await } };
+            runtime::select! {
+                // The permit is only for what the pool does not grant.
+                biased;
+                _grant = self.0.share.acquire(missing_bytes) => {
+                    return self.charge(&mut self.0.usage.lock(), bytes, purpose);
+                }
+                permit = finishing => {
+                    let mut usage = self.0.usage.lock();
+                    usage.finishing = Some(permit);
+                    // The permit also serves the account's other requests.
+                    self.0.released.notify_waiters();
+                    return self.charge(&mut usage, bytes, purpose);
+                }
+                () = released => {}
             }
         }
     }
 
     fn take(&self, bytes: usize, purpose: Purpose) -> Result<Lease, Blocked> {
-        let mut usage = self.0.usage.lock();
-        if purpose == Purpose::Queue && usage.queued_bytes > 0 && usage.queued_bytes + bytes > OWN_BYTES {
+        let (mut usage, share) = (self.0.usage.lock(), &self.0.share);
+        let has_queue = purpose == Purpose::Queue && usage.queued_bytes > 0;
+        if has_queue && usage.queued_bytes + bytes > OWN_BYTES || purpose == Purpose::Queue && usage.is_paused {
             return Err(Blocked::QueueFull);
         }
+        let held = self.0.pooled(usage.bytes);
+        let more = self.0.pooled(usage.bytes + bytes) - held;
+        let may_wait = more > 0 && purpose != Purpose::Existing && usage.finishing.is_none();
+        if may_wait && more > share.room() && !share.would_grant(more) {
+            return Err(Blocked::Pool { bytes: more, is_stuck: held > 0 && !has_queue });
+        }
+        Ok(self.charge(&mut usage, bytes, purpose))
+    }
+
+    fn charge(&self, usage: &mut Usage, bytes: usize, purpose: Purpose) -> Lease {
         let from_pool = self.0.pooled(usage.bytes + bytes) - self.0.pooled(usage.bytes);
         if from_pool > 0 {
-            self.0.pool.usage.lock().take(&self.0, from_pool, purpose)?;
+            self.0.share.charge(from_pool);
             self.0.entered_pool.notify_waiters();
         }
         let queued_bytes = if purpose == Purpose::Work { 0 } else { bytes };
         usage.bytes += bytes;
         usage.queued_bytes += queued_bytes;
-        Ok(Lease { account: self.clone(), bytes, queued_bytes })
+        Lease { account: self.clone(), bytes, queued_bytes }
     }
 }
 
 impl fmt::Debug for MemoryAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MemoryAccount({})", self.0.id)
+        write!(f, "MemoryAccount({})", self.0.share.tenant())
+    }
+}
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.0.0.usage.lock().is_paused = false;
+        self.0.0.released.notify_waiters();
     }
 }
 
@@ -318,22 +308,21 @@ impl Account {
 }
 
 /// Counts a request as waiting for the pool until it is dropped.
-struct Waiting<'a>(&'a Account, Limit);
+struct Waiting<'a>(&'a Account);
 
 impl<'a> Waiting<'a> {
-    fn new(account: &'a Account, limit: Limit) -> Self {
+    fn new(account: &'a Account) -> Self {
         account.usage.lock().waiting += 1;
-        *account.pool.usage.lock().waiting(account, limit) += 1;
-        Self(account, limit)
+        Self(account)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.usage.lock().waiting -= 1;
-        let mut pool = self.0.pool.usage.lock();
-        *pool.waiting(self.0, self.1) -= 1;
-        pool.forget_if_unused(&self.0.tenant);
+        let mut usage = self.0.usage.lock();
+        usage.waiting -= 1;
+        // The time spent waiting is not this account's fault.
+        usage.progress_bytes = MIN_PROGRESS_BYTES;
     }
 }
 
@@ -373,18 +362,14 @@ impl Drop for Lease {
         let to_pool = account.pooled(usage.bytes) - account.pooled(usage.bytes - self.bytes);
         usage.bytes -= self.bytes;
         usage.queued_bytes -= self.queued_bytes;
+        let (has_left, pool) = (usage.bytes <= account.own_bytes, account.share.pool());
         if to_pool > 0 {
-            let has_left = usage.bytes <= account.own_bytes;
+            account.share.release(to_pool);
             if has_left {
                 usage.progress_bytes = MIN_PROGRESS_BYTES;
             }
-            let (mut pool, leaving) = (account.pool.usage.lock(), has_left.then_some(account.id));
-            let (tenant, share_bytes) = pool.tenant(account);
-            tenant.release(to_pool, share_bytes, leaving);
-            pool.total.release(to_pool, account.pool.capacity_bytes, leaving);
-            pool.forget_if_unused(&account.tenant);
-            account.pool.released.notify_waiters();
         }
+        usage.finishing.take_if(|_| has_left || pool.used() <= pool.limit());
         account.released.notify_waiters();
     }
 }
@@ -414,21 +399,20 @@ mod tests {
 
     const MB: usize = 1 << 20;
 
-    #[test]
-    fn one_account_may_exceed_the_pool_and_small_messages_never_wait() {
-        let pool = MemoryPool::new(2 * MB);
+    const STALL_TIME: Duration = CHECK_INTERVAL.saturating_mul(STALL_CHECKS);
+
+    #[tokio::test(start_paused = true)]
+    async fn holders_finish_one_at_a_time_beyond_the_pool_and_small_messages_never_wait() {
+        let pool = MemoryPool::new(4 * MB);
         let [a, b, c] = ["a", "b", "c"].map(|tenant| pool.account(tenant));
-        let first = a.try_acquire(2 * MB).unwrap();
-        let over = [b.try_acquire(MB).unwrap(), b.try_acquire(MB).unwrap()];
-        assert!(a.try_acquire(1).is_none() && c.try_acquire(OWN_BYTES + 1).is_none());
-        assert!(c.try_acquire(OWN_BYTES).is_some());
-        let small = pool.account_owning("c", 100);
-        assert!(small.try_acquire(101).is_none() && small.try_acquire(100).is_some());
-        drop(over);
-        assert!(c.try_acquire(MB).is_some());
-        drop(first);
-        let usage = pool.0.usage.lock();
-        assert_eq!((usage.total.bytes, usage.tenants.len()), (0, 0));
+        let parts = [&a, &b].map(|account| account.try_acquire(OWN_BYTES + 2 * MB).unwrap());
+        let rest = a.acquire(3 * MB).await;
+        assert!(timeout(STALL_TIME, b.acquire(3 * MB)).await.is_err());
+        assert!(c.try_acquire(MB).is_none() && c.try_acquire(OWN_BYTES).is_some());
+        drop(rest);
+        assert!(b.with_room(3 * MB, || b.try_acquire(3 * MB)).await.is_some());
+        drop(parts);
+        assert_eq!((pool.bytes.used(), pool.finishing.used()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -437,18 +421,17 @@ mod tests {
         let fill = |tenant| -> Vec<Lease> {
             std::iter::from_fn(|| pool.account(tenant).try_acquire(OWN_BYTES + MB)).collect()
         };
-        // Each gets half of what is left, and one account beyond that.
-        let held = [fill("a"), fill("b"), fill("c")];
-        assert_eq!(held.each_ref().map(Vec::len), [9, 4, 2]);
+        let held = [fill("a"), fill("b")];
+        assert_eq!(held.each_ref().map(Vec::len), [14, 1]);
 
-        let waiter = pool.account("a");
-        let waiting = tokio::spawn(async move { waiter.acquire(MB).await });
-        let stalls = |lease: &Lease| timeout(10 * STALL_INTERVAL, lease.account.clone().stalled());
-        assert!(stalls(&held[1][0]).await.is_err());
-        stalls(&held[0][0]).await.unwrap();
+        // A smaller tenant waits, so one check suffices for a publisher.
+        let waiter = pool.account("c");
+        let waiting = tokio::spawn(async move { waiter.acquire(5 * MB).await });
+        assert!(timeout(2 * CHECK_INTERVAL, held[0][0].account.clone().stalled(false)).await.is_err());
+        timeout(2 * CHECK_INTERVAL, held[0][0].account.clone().stalled(true)).await.unwrap();
         drop(held);
         drop(waiting.await.unwrap());
-        assert!(pool.0.usage.lock().tenants.is_empty());
+        assert_eq!(pool.bytes.used(), 0);
     }
 
     #[test]
@@ -461,16 +444,19 @@ mod tests {
         let slice = queue(MB).unwrap().attach(Bytes::from_static(b"payload")).slice(1..3);
         assert!(queue(1).is_none() && account.try_acquire(MB).is_some());
         drop(slice);
+        let pause = account.pause();
+        assert!(queue(1).is_none());
+        drop(pause);
         assert!(queue(MB).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_holder_is_stalled_only_while_others_wait() {
         let pool = MemoryPool::new(MB);
-        let [idle, over, waiter] = ["a", "b", "c"].map(|tenant| pool.account(tenant));
-        let held = (idle.acquire(MB).await, over.acquire(MB).await);
-        let long = 10 * STALL_INTERVAL;
-        assert!(timeout(long, idle.clone().stalled()).await.is_err());
+        let [idle, waiter] = ["a", "a"].map(|tenant| pool.account(tenant));
+        let held = idle.acquire(MB).await;
+        let long = 10 * STALL_TIME;
+        assert!(timeout(long, idle.clone().stalled(false)).await.is_err());
         let waiting = tokio::spawn(async move { waiter.acquire(MB).await });
         let busy = async {
             for _ in 0..long.as_secs() {
@@ -479,10 +465,10 @@ mod tests {
             }
         };
         tokio::select! {
-            () = idle.clone().stalled() => panic!("it makes progress"),
+            () = idle.clone().stalled(false) => panic!("it makes progress"),
             () = busy => {}
         }
-        timeout(long, idle.stalled()).await.unwrap();
+        timeout(long, idle.stalled(false)).await.unwrap();
         drop(held);
         waiting.await.unwrap();
     }

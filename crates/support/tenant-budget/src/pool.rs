@@ -100,6 +100,8 @@ struct Tenant {
     pool: Pool,
     name: Arc<str>,
     held: AtomicUsize,
+    /// Notified when `held` becomes 0 while anybody waits for [`Pool::freed`].
+    emptied: Notify,
     waits: Mutex<Waits>,
 }
 
@@ -136,8 +138,13 @@ impl Pool {
         if let Some(known) = tenants.get(tenant).and_then(Weak::upgrade) {
             return Share(known);
         }
-        let new =
-            Tenant { pool: self.clone(), name: tenant.into(), held: AtomicUsize::new(0), waits: Mutex::default() };
+        let new = Tenant {
+            pool: self.clone(),
+            name: tenant.into(),
+            held: AtomicUsize::new(0),
+            emptied: Notify::new(),
+            waits: Mutex::default(),
+        };
         let new = Arc::new(new);
         tenants.insert(Arc::clone(&new.name), Arc::downgrade(&new));
         Share(new)
@@ -162,6 +169,17 @@ impl Pool {
     #[inline]
     pub fn is_wanted(&self) -> bool {
         self.0.least_waiting.load(SeqCst) != NOBODY
+    }
+
+    /// Ends when [`Self::is_wanted`].
+    pub async fn wanted(&self) {
+        loop {
+            let wanted = self.0.wanted.notified();
+            if self.is_wanted() {
+                return;
+            }
+            wanted.await;
+        }
     }
 
     /// Whether anybody waits, for a grant or for [more room](Self::freed).
@@ -305,33 +323,59 @@ impl Share {
         if pool.is_wanted() {
             pool.serve(|_| ());
         }
-        if left < pool.0.freed_below.load(SeqCst) {
+        let freed_below = pool.0.freed_below.load(SeqCst);
+        if left < freed_below {
             pool.notify_freed();
+        } else if freed_below > 0 && held == amount {
+            self.0.emptied.notify_waiters();
+        }
+    }
+
+    /// Returns when the tenant has room, or would be granted `amount`. It takes nothing, and has no place in the queue.
+    pub async fn until_room(&self, amount: usize) {
+        loop {
+            let (emptied, freed) = (self.0.emptied.notified(), self.pool().freed());
+            if self.room() > 0 || self.would_grant(amount) {
+                return;
+            }
+            // Both branches only wake this loop.
+            runtime::select! {
+                biased;
+                () = emptied => {}
+                () = freed => {}
+            }
         }
     }
 
     /// Whether another tenant waits that holds less than this one. The tenant's own waiters count only once others have
-    /// taken the pool beyond its limit: its blocked holders would then stop the rest of them for good.
+    /// left it noticeably less than it holds: its blocked holders would then stop the rest of them for good.
     pub fn is_reclaimed(&self) -> bool {
-        let pool = self.pool();
-        let is_displaced = || pool.used() > pool.limit() && self.held() < pool.share_left(0, 0);
-        let claims = |other: &Share| if other.is_same(self) { is_displaced() } else { other.held() < self.held() };
-        pool.is_wanted() && pool.0.queue.lock().waiting().any(claims)
+        let (pool, held) = (self.pool(), self.held());
+        let is_displaced = || {
+            let share = pool.share_left(0, pool.used().saturating_sub(held));
+            share + pool.limit() / WAKE_STEPS < held && held < pool.share_left(0, 0)
+        };
+        self.has_smaller_waiter()
+            || pool.is_wanted() && is_displaced() && pool.0.queue.lock().waiting().any(|one| one.is_same(self))
     }
 
     /// Ends when [`Self::is_reclaimed`], but not within [`MIN_AGE`]. A holder runs it while it is blocked.
     pub async fn reclaimed(&self) {
-        loop {
-            // This also bounds how often a busy queue wakes the holder.
-            tokio::time::sleep(MIN_AGE).await;
-            let wanted = self.pool().0.wanted.notified();
-            if self.is_reclaimed() {
-                return;
-            }
-            wanted.await;
-            if self.is_reclaimed() {
-                return;
-            }
+        self.until_claimed(Self::is_reclaimed).await;
+    }
+
+    /// Runs a read of a job that holds permits. Returns `None` if the read takes longer than `patience` and a smaller
+    /// tenant waits. The job must then give its permits back.
+    pub async fn unless_hung<T>(&self, patience: Duration, read: impl Future<Output = T>) -> Option<T> {
+        let hung = async {
+            tokio::time::sleep(patience.saturating_sub(MIN_AGE)).await;
+            self.until_claimed(Self::has_smaller_waiter).await;
+        };
+        runtime::select! {
+            // A read that has ended needs no timer.
+            biased;
+            outcome = read => Some(outcome),
+            () = hung => None,
         }
     }
 
@@ -353,6 +397,26 @@ impl Share {
             waits.reported_at = Some(now);
         }
         is_due
+    }
+
+    fn has_smaller_waiter(&self) -> bool {
+        let (pool, held) = (self.pool(), self.held());
+        pool.is_wanted() && pool.0.queue.lock().waiting().any(|other| !other.is_same(self) && other.held() < held)
+    }
+
+    async fn until_claimed(&self, is_claimed: fn(&Self) -> bool) {
+        loop {
+            // This also bounds how often a busy queue wakes the holder.
+            tokio::time::sleep(MIN_AGE).await;
+            let wanted = self.pool().0.wanted.notified();
+            if is_claimed(self) {
+                return;
+            }
+            wanted.await;
+            if is_claimed(self) {
+                return;
+            }
+        }
     }
 
     #[inline]
@@ -393,6 +457,11 @@ impl Grant {
     #[inline]
     pub fn amount(&self) -> usize {
         self.amount
+    }
+
+    #[inline]
+    pub fn share(&self) -> &Share {
+        &self.share
     }
 
     /// Adds another grant of the same share.

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, SecondPass, Summary};
 use ledger::placement::Groups;
 use ledger::{LedgerError, NotOpen, OpenLedger, Quorums, WriteError};
-use managed_ledger::{Context, Entry, LedgerLocations, Position, ReadError};
+use managed_ledger::{Entry, LedgerLocations, Position, ReadError};
 use pulsar_proto::transaction::{Role, role_of};
 use pulsar_proto::{MessageId, TopicName};
 use transactions::Buffer;
 
 use super::compacted::{self, CompactedError, CompactedLedger};
-use super::pool::{CompactionPool, parts_for};
+use super::pool::{Turn, parts_for};
 use crate::cleaning::{Head, OldestEntry, Plan, Tombstones};
 use crate::topic::{from_txn_position, to_txn_position};
 
@@ -126,6 +126,8 @@ pub(crate) enum CompactingError {
     /// The compaction task did not finish, which indicates a bug.
     #[error("compaction task failed unexpectedly: {0}")]
     Broken(String),
+    #[error("a read has hung while another tenant waited for its turn")]
+    Hung,
     #[error("the topic was closed")]
     Cancelled,
 }
@@ -133,24 +135,20 @@ pub(crate) enum CompactingError {
 impl CompactionJob {
     /// Writes and closes the new ledger. On error the new ledger is deleted.
     #[expect(clippy::disallowed_methods, reason = "the unfinished ledger is listed only as obsolete")]
-    pub(super) async fn run(
-        mut self,
-        context: &Context,
-        pool: &CompactionPool,
-    ) -> Result<CompactionResult, CompactingError> {
-        let ledgers = &*context.ledgers;
-        let mut share = pool.share(1).await;
+    pub(super) async fn run(mut self, turn: &Turn) -> Result<CompactionResult, CompactingError> {
+        let ledgers = &*turn.context.ledgers;
+        let mut held = turn.memory.acquire(1).await;
         if let Some(plan) = self.plan {
-            self.expire(plan, context).await?;
+            self.expire(plan, turn).await?;
         }
         let mut first = FirstPass::new(self.rules);
         let (mut first_offset, mut marker) = (None, None);
         let second = 'passes: loop {
-            let mut source = InputReader::new(&self, context);
+            let mut source = InputReader::new(&self, turn);
             while let Some(entries) = source.next().await? {
                 first_offset = first_offset.or_else(|| Some(entries.first()?.indexes().map_or(0, |all| all.start)));
                 if self.transactions.is_none() && entries.iter().any(|entry| entry.facts.is_transactional) {
-                    self.read_transactions(context).await?;
+                    self.read_transactions(turn).await?;
                     (first, marker) = (FirstPass::new(self.rules), None);
                     continue 'passes;
                 }
@@ -165,11 +163,11 @@ impl CompactionJob {
                         result => result?,
                     }
                     let parts = parts_for(first.needed_keys(), self.rules.keys_per_pass);
-                    if !share.try_grow(parts) {
+                    if !turn.memory.try_grow(&mut held, parts) {
                         // Two jobs that kept their memory could wait for each other for ever.
                         (first, marker) = (FirstPass::new(self.rules), None);
-                        drop((share, entries));
-                        share = pool.share(parts).await;
+                        drop((held, entries));
+                        held = turn.memory.acquire(parts).await;
                         continue 'passes;
                     }
                     if !entry.facts.is_marker {
@@ -186,7 +184,7 @@ impl CompactionJob {
         };
         let created = ledgers.write_with(self.ledger, self.quorums, DigestType::Crc32, self.custom_metadata()).await;
         let mut output = created.map_err(CompactingError::Create)?;
-        let copied = self.copy(second, marker, &mut output, context).await;
+        let copied = self.copy(second, marker, &mut output, turn).await;
         let closed = output.close().await.map_err(CompactingError::Write);
         let result = match (copied, closed) {
             // The error from closing explains why entries were rejected.
@@ -210,7 +208,7 @@ impl CompactionJob {
     }
 
     /// Moves `start` past the entries that retention removes.
-    async fn expire(&mut self, plan: Plan, context: &Context) -> Result<(), CompactingError> {
+    async fn expire(&mut self, plan: Plan, turn: &Turn) -> Result<(), CompactingError> {
         if let Some(through) = plan.expired_through {
             // Only the last of these entries is read, for its offsets.
             self.previous = None;
@@ -220,7 +218,7 @@ impl CompactionJob {
                 .filter(|range| range.ledger == through.ledger)
                 .for_each(|last| last.first = last.last);
         }
-        let (mut source, mut start) = (InputReader::new(self, context), self.start);
+        let (mut source, mut start) = (InputReader::new(self, turn), self.start);
         'reading: while let Some(entries) = source.next().await? {
             for entry in &entries {
                 let Some(indexes) = entry.indexes() else { continue };
@@ -236,12 +234,11 @@ impl CompactionJob {
     }
 
     /// Finds the aborted transactions, and shortens the job to end before the first open transaction.
-    async fn read_transactions(&mut self, context: &Context) -> Result<(), CompactingError> {
+    async fn read_transactions(&mut self, turn: &Turn) -> Result<(), CompactingError> {
         let mut buffer = Buffer::default();
         let ranges = [&self.ranges[..], &self.later_ranges].concat();
         // The previous compacted ledger has only committed messages, so it is skipped.
-        let mut source =
-            InputReader { compacted: EntryId(i64::MAX), ranges: &ranges, ..InputReader::new(self, context) };
+        let mut source = InputReader { compacted: EntryId(i64::MAX), ranges: &ranges, ..InputReader::new(self, turn) };
         while let Some(entries) = source.next().await? {
             for entry in entries.iter().filter(|entry| entry.facts.is_transactional) {
                 if let Some(role) = role_of(&entry.data) {
@@ -277,9 +274,9 @@ impl CompactionJob {
         mut second: SecondPass,
         marker: Option<Position>,
         output: &mut OpenLedger<'_>,
-        context: &Context,
+        turn: &Turn,
     ) -> Result<(Summary, Head), CompactingError> {
-        let mut source = InputReader::new(self, context);
+        let mut source = InputReader::new(self, turn);
         let (mut unconfirmed_bytes, mut oldest) = (0, None);
         let mut copied_bytes = 0;
         let mut label = Some(output.label(self.label()));
@@ -353,7 +350,7 @@ pub(super) fn stored_ms(entry: &Entry) -> Option<u64> {
 /// Reads the input entries of a job in order. Each pass creates its own.
 struct InputReader<'a> {
     job: &'a CompactionJob,
-    context: &'a Context,
+    turn: &'a Turn,
     /// The next entry to read from the previous compacted ledger.
     compacted: EntryId,
     ranges: &'a [EntryRange],
@@ -363,8 +360,8 @@ struct InputReader<'a> {
 }
 
 impl<'a> InputReader<'a> {
-    fn new(job: &'a CompactionJob, context: &'a Context) -> Self {
-        Self { job, context, compacted: EntryId(0), ranges: &job.ranges, range_index: 0, next: None }
+    fn new(job: &'a CompactionJob, turn: &'a Turn) -> Self {
+        Self { job, turn, compacted: EntryId(0), ranges: &job.ranges, range_index: 0, next: None }
     }
 
     /// Returns the next entries, or `None` at the end. The vector may be empty where entries are left out.
@@ -382,13 +379,13 @@ impl<'a> InputReader<'a> {
         }
         if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last_stored()) {
             let read = compacted::read(
-                &self.context.ledgers,
+                &self.turn.context.ledgers,
                 previous,
                 self.compacted,
                 previous.last_stored(),
                 IO_WINDOW_BYTES,
             );
-            let mut entries = read.await.map_err(CompactingError::Previous)?;
+            let mut entries = self.turn.read(read).await?.map_err(CompactingError::Previous)?;
             self.compacted.0 += entries.len() as i64;
             if let Some(range) = self.ranges.first() {
                 entries.retain(|entry| entry.position < Position { ledger: range.ledger, entry: range.first });
@@ -397,7 +394,8 @@ impl<'a> InputReader<'a> {
         }
         let Some(&EntryRange { ledger, first, last }) = self.ranges.get(self.range_index) else { return Ok(None) };
         let at = self.next.unwrap_or(first);
-        let mut entries = match self.job.locations.read(self.context, ledger, at, last, IO_WINDOW_BYTES).await {
+        let read = self.job.locations.read(&self.turn.context, ledger, at, last, IO_WINDOW_BYTES);
+        let mut entries = match self.turn.read(read).await? {
             Ok(entries) => entries,
             Err(error) => match error.lost().filter(|_| self.job.skips_lost_entries || error.is_given_up()) {
                 None => return Err(CompactingError::Read(error)),

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use bookkeeper_proto::EntryId;
 use ledger::ErrorChain;
-use managed_ledger::{Context, Entry, LedgerLocations, Lost, Position};
+use managed_ledger::{Entry, LedgerLocations, Lost, Position};
 
 use super::compacted::{self, CompactedLedger};
 use super::compacting::{CancellationToken, CompactingError, IO_WINDOW_BYTES, stored_ms};
+use super::pool::Turn;
 use crate::cleaning::{ExpiryPlan, Unexpired};
 
 /// The input of one check.
@@ -45,28 +46,29 @@ pub(crate) struct ExpiryResult {
 }
 
 impl ExpiryJob {
-    pub(super) async fn run(self, context: &Context) -> Result<ExpiryResult, CompactingError> {
+    pub(super) async fn run(self, turn: &Turn) -> Result<ExpiryResult, CompactingError> {
+        let _memory = turn.memory.acquire(1).await;
         let mut result =
             ExpiryResult { through: Position::EARLIEST, offset: 0, unexpired: None, has_skipped: false, error: None };
-        self.check_compacted(&mut result, context).await?;
+        self.check_compacted(&mut result, turn).await?;
         for &end in &self.plan.ledger_ends {
             if result.unexpired.is_none() && result.error.is_none() {
-                result.error = self.check_ledger(end, &mut result, context).await.err();
+                result.error = self.check_ledger(end, &mut result, turn).await.err();
             }
         }
         Ok(result)
     }
 
     /// The entries of a compacted ledger expire one by one.
-    async fn check_compacted(&self, result: &mut ExpiryResult, context: &Context) -> Result<(), CompactingError> {
+    async fn check_compacted(&self, result: &mut ExpiryResult, turn: &Turn) -> Result<(), CompactingError> {
         let Some((ledger, end)) = &self.compacted else { return Ok(()) };
         let (mut next, mut bytes) = (EntryId(0), 0);
         while next <= ledger.last_stored() {
             if self.cancellation.is_cancelled() {
                 return Err(CompactingError::Cancelled);
             }
-            let read = compacted::read(&context.ledgers, ledger, next, ledger.last_stored(), IO_WINDOW_BYTES);
-            for entry in read.await.map_err(CompactingError::Previous)? {
+            let read = compacted::read(&turn.context.ledgers, ledger, next, ledger.last_stored(), IO_WINDOW_BYTES);
+            for entry in turn.read(read).await?.map_err(CompactingError::Previous)? {
                 if entry.position > *end {
                     return Ok(());
                 }
@@ -86,19 +88,14 @@ impl ExpiryJob {
         Ok(())
     }
 
-    async fn check_ledger(
-        &self,
-        end: Position,
-        result: &mut ExpiryResult,
-        context: &Context,
-    ) -> Result<(), CompactingError> {
+    async fn check_ledger(&self, end: Position, result: &mut ExpiryResult, turn: &Turn) -> Result<(), CompactingError> {
         let is_certain = end <= self.plan.certain_through;
         let (mut next, mut time_ms, mut offset) = (if is_certain { end.entry } else { EntryId(0) }, 0, result.offset);
         while next <= end.entry {
             if self.cancellation.is_cancelled() {
                 return Err(CompactingError::Cancelled);
             }
-            match self.locations.read(context, end.ledger, next, end.entry, IO_WINDOW_BYTES).await {
+            match turn.read(self.locations.read(&turn.context, end.ledger, next, end.entry, IO_WINDOW_BYTES)).await? {
                 Ok(entries) => {
                     time_ms = entries.iter().map(|entry| self.time_of(entry)).fold(time_ms, u64::max);
                     offset = entries.last().and_then(Entry::indexes).map_or(offset, |indexes| indexes.end);

@@ -3,10 +3,17 @@
 //! The pool is counted in equal *parts*. A job begins with one of the parts that are kept for small jobs, so that it
 //! never waits for the memory of a large one. A job that needs more exchanges its part for some of the others.
 //!
-//! **Invariant:** a job holds no part while it waits, and waiting jobs are served in order. So each gets its turn.
+//! **Invariant:** a job holds no part while it waits, and large jobs wait in order. So each gets its turn.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use compaction::BYTES_PER_KEY;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use managed_ledger::Context;
+use tenant_budget::{Grant, Pool, Share};
+use tokio::sync::Mutex;
+
+use super::compacting::CompactingError;
 
 /// This many jobs may run with one part each.
 const SMALL_PARTS: usize = 8;
@@ -14,17 +21,30 @@ const SMALL_PARTS: usize = 8;
 /// The parts for larger jobs. One job may have all of them.
 const LARGE_PARTS: usize = 24;
 
+/// A job whose read takes longer than this fails while a smaller tenant waits.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
+
 /// Bounds the compactions and expiry checks that run at once, whatever the number of shards.
 #[derive(Debug)]
 pub struct CompactionPool {
-    small: Semaphore,
-    large: Semaphore,
+    small: Pool,
+    large: Pool,
+    /// Held by the one job that waits for `large`. Otherwise smaller ones could pass it for ever.
+    next_large: Arc<Mutex<()>>,
 }
 
-/// The parts that one job holds.
-pub(super) struct Share<'a> {
-    pool: &'a CompactionPool,
-    permit: SemaphorePermit<'a>,
+/// What a job that has its shard's permit works with.
+pub(crate) struct Turn {
+    pub context: Context,
+    pub permit: Grant,
+    pub memory: Shares,
+}
+
+/// The access of one tenant to the pool.
+pub(crate) struct Shares {
+    small: Share,
+    large: Share,
+    next_large: Arc<Mutex<()>>,
 }
 
 /// Returns the most keys that one job can hold in a pool of this size.
@@ -39,28 +59,51 @@ pub(super) fn parts_for(keys: usize, max_keys: usize) -> usize {
 
 impl Default for CompactionPool {
     fn default() -> Self {
-        Self { small: Semaphore::new(SMALL_PARTS), large: Semaphore::new(LARGE_PARTS) }
+        Self { small: Pool::new(SMALL_PARTS), large: Pool::new(LARGE_PARTS), next_large: Arc::default() }
     }
 }
 
 impl CompactionPool {
-    /// Waits for a share of `parts`, which is 1 or a result of [`parts_for`]. The caller must not hold one.
-    pub(super) async fn share(&self, parts: usize) -> Share<'_> {
-        let from = if parts == 1 { &self.small } else { &self.large };
-        Share { pool: self, permit: from.acquire_many(parts as u32).await.expect("the semaphore is never closed") }
+    pub(crate) fn shares(&self, tenant: &str) -> Shares {
+        Shares { small: self.small.share(tenant), large: self.large.share(tenant), next_large: self.next_large.clone() }
     }
 }
 
-impl Share<'_> {
-    /// Grows to `parts` if that needs no waiting. Returns whether the share has them now.
-    pub(super) fn try_grow(&mut self, parts: usize) -> bool {
-        let pool = self.pool;
-        let take = |parts: usize| pool.large.try_acquire_many(parts as u32);
-        match self.permit.num_permits() {
-            held if held >= parts => true,
-            1 => take(parts).map(|large| self.permit = large).is_ok(),
-            held => take(parts - held).map(|more| self.permit.merge(more)).is_ok(),
+impl Turn {
+    /// Runs a read of the job, unless it hangs while a smaller tenant waits for anything that the job may hold.
+    pub(super) async fn read<T>(&self, read: impl Future<Output = T>) -> Result<T, CompactingError> {
+        let Shares { small, large, .. } = &self.memory;
+        let read = small.unless_hung(HUNG_AFTER, large.unless_hung(HUNG_AFTER, Box::pin(read)));
+        self.permit.share().unless_hung(HUNG_AFTER, read).await.flatten().flatten().ok_or(CompactingError::Hung)
+    }
+}
+
+impl Shares {
+    /// Waits for `parts`, which is 1 or a result of [`parts_for`]. The caller must not hold any.
+    pub(super) async fn acquire(&self, parts: usize) -> Grant {
+        if parts == 1 {
+            return self.small.acquire(parts).await;
         }
+        let _next = self.next_large.lock().await;
+        self.large.acquire(parts).await
+    }
+
+    /// Grows `held` to `parts` if that needs no waiting. Returns whether it has them now.
+    pub(super) fn try_grow(&self, held: &mut Grant, parts: usize) -> bool {
+        if held.amount() >= parts {
+            return true;
+        }
+        let (large, kept) = (&self.large, if held.amount() == 1 { 0 } else { held.amount() });
+        let (pool, more) = (large.pool(), parts - kept);
+        // A job that is alone would get all parts by beginning again.
+        let alone = || Some(large.force(more)).filter(|_| pool.used() == parts);
+        let more = if pool.is_wanted() { None } else { large.try_take(more, more).or_else(alone) };
+        let Some(more) = more else { return false };
+        match kept {
+            0 => *held = more,
+            _ => held.merge(more),
+        }
+        true
     }
 }
 
@@ -86,14 +129,20 @@ mod tests {
     #[test]
     fn large_jobs_take_turns_and_hold_up_no_small_one() {
         let pool = CompactionPool::default();
-        let mut first = poll(pin!(pool.share(1))).unwrap();
-        assert!(first.try_grow(2) && first.try_grow(16));
-        let mut second = pin!(pool.share(LARGE_PARTS));
+        let (a, b) = (pool.shares("a"), pool.shares("b"));
+        let mut first = poll(pin!(a.acquire(1))).unwrap();
+        assert!(a.try_grow(&mut first, 2) && a.try_grow(&mut first, 16));
+        let mut second = pin!(b.acquire(LARGE_PARTS));
         assert!(poll(second.as_mut()).is_none());
-        let mut small: Vec<_> = std::iter::from_fn(|| poll(pin!(pool.share(1)))).collect();
-        assert_eq!(small.len(), SMALL_PARTS);
-        assert!(!small[0].try_grow(2) && !first.try_grow(LARGE_PARTS), "the job that waits comes first");
+        let mut small: Vec<_> = std::iter::from_fn(|| poll(pin!(a.acquire(1)))).collect();
+        assert_eq!(small.len(), SMALL_PARTS - 1);
+        assert!(poll(pin!(b.acquire(1))).is_some(), "a tenant leaves a part to the others");
+        assert!(!a.try_grow(&mut small[0], 2), "the job that waits comes first");
+        assert!(!a.try_grow(&mut first, LARGE_PARTS));
         drop(first);
         assert!(poll(second).is_some());
+
+        let mut alone = poll(pin!(a.acquire(16))).unwrap();
+        assert!(a.try_grow(&mut alone, LARGE_PARTS));
     }
 }

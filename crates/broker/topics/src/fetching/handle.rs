@@ -14,7 +14,7 @@ use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::{Context, Entry, FirstIndex, LogSnapshot, Position, ReadLimit};
 use tokio::sync::oneshot;
 
-pub use self::publish_times::Published;
+pub use self::publish_times::{Published, read_for_index};
 use super::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogOffsets, LogRead, LogRequest, LogView,
     Place, ReadOutcome, SharedLog, Traffic,

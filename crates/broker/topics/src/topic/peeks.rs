@@ -177,6 +177,11 @@ impl Topic {
                 let is_passed_over = self.ledger.skips_lost(&error);
                 let error = read_error(&error);
                 match peek {
+                    // The ledger was trimmed during the read.
+                    Peek::Entry { reply } if !self.ledger.contains(from) => drop(reply.send(Ok(None))),
+                    Peek::LastMessage { subscription, reply } if !self.ledger.contains(from) => {
+                        self.last_message_through(from, subscription, reply, ctx)
+                    }
                     // The entry is lost and no consumer will receive it.
                     Peek::LastMessage { .. } if is_passed_over => {
                         self.start_peek(self.ledger.preceding(from), peek, ctx)

@@ -137,6 +137,10 @@ impl Server {
         self.0.node.clone()
     }
 
+    pub(crate) fn set_object_store_hanging(&self, hangs: bool) {
+        self.0.node.machine().objects.set_hanging(hangs);
+    }
+
     pub(crate) fn host(&self) -> IpAddr {
         self.0.node.host
     }

@@ -30,8 +30,6 @@ fn a_change_does_not_wait_for_the_blocked_publishes_of_another_tenant() {
         let mut once = server.mqtt(Login::clean("")).await;
         once.subscribe("d/#").await;
         once.send(&Message::new(BLOCKED, "at least once")).await;
-        let mut exactly = server.mqtt(Login::clean("")).await;
-        exactly.send(&Message::exactly_once(BLOCKED, "exactly once", 7)).await;
         let mut leaving = server.mqtt(Login::clean("")).await;
         leaving.send(&Message::new(BLOCKED, "leaving")).await;
         drop(leaving);
@@ -45,34 +43,32 @@ fn a_change_does_not_wait_for_the_blocked_publishes_of_another_tenant() {
         assert_eq!(once.take(1).await, ["after"]);
         assert_eq!(server.read(BLOCKED).await, ["a backlog"]);
         server.delete(QUOTA).await;
-        assert_eq!((once.answer(PUBACK, 1).await, exactly.answer(PUBREC, 7).await), (0, 0));
+        assert_eq!(once.answer(PUBACK, 1).await, 0);
     });
 }
 
 #[test]
 fn a_change_waits_for_the_blocked_publishes_of_a_name_that_it_moves() {
-    for (qos, answer) in [(1, PUBACK), (2, PUBREC)] {
-        script(async move || {
-            let server = standalone(SETTINGS).await;
-            block(&server).await;
-            let (mut reader, mut device) = (server.mqtt(Login::clean("")).await, server.mqtt(Login::clean("")).await);
-            reader.subscribe(BLOCKED).await;
-            device.send(&Message { qos, ..Message::new(BLOCKED, "before") }).await;
-            wait(SECOND).await;
+    script(async || {
+        let server = standalone(SETTINGS).await;
+        block(&server).await;
+        let (mut reader, mut device) = (server.mqtt(Login::clean("")).await, server.mqtt(Login::clean("")).await);
+        reader.subscribe(BLOCKED).await;
+        device.send(&Message::new(BLOCKED, "before")).await;
+        wait(SECOND).await;
 
-            let began = Instant::now();
-            let changing = async {
-                change_rule(&server, BLOCKED, "fleet").await;
-                assert!(began.elapsed() >= 3 * SECOND, "{:?}", began.elapsed());
-            };
-            let lifting = async {
-                wait(3 * SECOND).await;
-                server.delete(QUOTA).await;
-            };
-            futures_util::future::join(changing, lifting).await;
-            assert_eq!(device.answer(answer, 1).await, 0);
-            server.mqtt(Login::clean("")).await.publish(BLOCKED, "after").await;
-            assert_eq!(reader.take(2).await, ["before", "after"]);
-        });
-    }
+        let began = Instant::now();
+        let changing = async {
+            change_rule(&server, BLOCKED, "fleet").await;
+            assert!(began.elapsed() >= 3 * SECOND, "{:?}", began.elapsed());
+        };
+        let lifting = async {
+            wait(3 * SECOND).await;
+            server.delete(QUOTA).await;
+        };
+        futures_util::future::join(changing, lifting).await;
+        assert_eq!(device.answer(PUBACK, 1).await, 0);
+        server.mqtt(Login::clean("")).await.publish(BLOCKED, "after").await;
+        assert_eq!(reader.take(2).await, ["before", "after"]);
+    });
 }

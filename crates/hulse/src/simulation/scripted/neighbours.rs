@@ -3,7 +3,9 @@
 mod buffer;
 mod forwarding;
 mod giving_way;
+mod jobs;
 mod tenants;
+mod web_sockets;
 
 use std::net::SocketAddr;
 
@@ -258,40 +260,6 @@ fn a_tenant_that_publishes_at_full_speed_gets_the_whole_disk_and_takes_turns_wit
             _ = join_all(flooding) => panic!("the busy tenant is refused"),
             longest = watching => assert!(longest < SECOND, "{longest:?}"),
         }
-    });
-}
-
-#[test]
-fn idle_web_sockets_leave_room_for_operators_and_other_tenants() {
-    script(async || {
-        let server = standalone("maxHttpServerConnections=32").await;
-        let open = async |tenant: &str| {
-            let mut socket = TcpStream::connect(SocketAddr::new(server.host(), 8080)).await.unwrap();
-            let request = format!(
-                "GET /ws/v2/reader/persistent/{tenant}/ns/t HTTP/1.1\r\nhost: {}\r\nconnection: upgrade\r\n\
-                 upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: MDEyMzQ1Njc4OWFiY2RlZg==\r\n\r\n",
-                server.host()
-            );
-            socket.write_all(request.as_bytes()).await.unwrap();
-            let mut status = [0; 12];
-            socket.read_exact(&mut status).await.unwrap();
-            status.ends_with(b"101").then_some(socket)
-        };
-        for tenant in ["a", "b"] {
-            Tenant::create(&server, tenant, Pulsar).await;
-        }
-        let mut sockets = Vec::new();
-        for (tenant, total) in [("a", 27), ("b", 30)] {
-            while let Some(socket) = open(tenant).await {
-                sockets.push(socket);
-            }
-            assert_eq!(sockets.len(), total);
-        }
-        for path in ["tenants", "brokers/health", "/metrics/"] {
-            server.get(path).await;
-        }
-        drop(sockets);
-        until(async || open("a").await.is_some()).await;
     });
 }
 

@@ -34,17 +34,16 @@ fn due_at(due_ms: u64) -> Value {
 }
 
 #[test]
-fn a_tenant_whose_due_messages_are_not_read_delays_no_other() {
-    script_with_seeds(0..1, async || {
-        announce("maxUnackedMessagesPerBroker is reached");
+fn a_tenant_whose_due_messages_are_refused_delays_no_other() {
+    script(async || {
         announce("cannot release a delayed or committed message");
-        let settings = "--rocketmq maxUnackedMessagesPerBroker=50 backlogQuotaCheckIntervalInSeconds=1";
-        let server = standalone(settings).await;
+        let server = standalone("--rocketmq backlogQuotaCheckIntervalInSeconds=1").await;
         add_tenant(&server, "shop").await;
         add_tenant(&server, "quiet").await;
         let (mut client, due_ms) = (server.rocketmq().await, unix_ms() + 20_000);
-        client.send(SHOP, "a backlog", Value::Null).await;
+        client.send(SHOP, "first", Value::Null).await;
         server.subscribe("shop/ns/t-partition-0", "s").await.close().await;
+        client.send(SHOP, "a backlog", Value::Null).await;
         for body in numbers(0..100) {
             client.send(SHOP, &body, due_at(due_ms)).await;
         }
@@ -57,10 +56,10 @@ fn a_tenant_whose_due_messages_are_not_read_delays_no_other() {
             assert_eq!(client.bodies(topic, 0, 1).await, ["due"]);
             assert!(unix_ms() < due_ms + 4500, "{} ms late", unix_ms() - due_ms - 4000);
         }
-        assert!(is_logged("maxUnackedMessagesPerBroker is reached"));
+        assert!(is_logged("cannot release a delayed or committed message"));
         assert_eq!(waiting(&server, OF_SHOP).await, Some(100));
         server.delete("namespaces/shop/ns/backlogQuota").await;
-        assert_eq!(client.bodies(SHOP, 1, 100).await, numbers(0..100));
+        assert_eq!(client.bodies(SHOP, 2, 100).await, numbers(0..100));
     });
 }
 

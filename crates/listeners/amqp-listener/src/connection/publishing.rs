@@ -10,7 +10,6 @@ use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
 use network::{Closed, LONG_MESSAGE};
 use runtime::HashMap;
-use tokio::time::Instant;
 
 use super::channels::{Mode, precondition};
 use super::consuming::{REPLY_TO, reply_topic};
@@ -491,10 +490,6 @@ impl Connection {
         let bytes = stored_bytes + PUBLISH_OVERHEAD_BYTES;
         self.unconfirmed_bytes += bytes;
         self.transport.charge_memory(bytes);
-        let pause = self.links.take_throttle();
-        if !pause.is_zero() {
-            self.throttled_until = Some(Instant::now() + pause);
-        }
     }
 
     fn replaces_delivery(&self, dead_letter: u64) -> bool {

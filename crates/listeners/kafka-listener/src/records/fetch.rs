@@ -132,6 +132,8 @@ struct Request {
     /// Its place in the queue of the pool, and then the memory for one read.
     turn: Option<PoolRequest>,
     granted: Option<PoolGrant>,
+    /// A finished read has not fitted into the answer.
+    is_overflowing: bool,
     opening: usize,
     reading: usize,
     /// What the current pass over the partitions has found.
@@ -265,6 +267,7 @@ impl Fetching {
             is_final: count == 0,
             turn: None,
             granted: None,
+            is_overflowing: false,
             opening: 0,
             reading: 0,
             pass: Pass::default(),

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use broker::api::time_index::{Stretch, TimeIndex, TimeKind, TimeRange};
-use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, Pool, TopicName, search_from};
+use broker::api::{FetchError, Fetched, FetchedEntry, LogHandle, Pool, TopicName, read_for_index, search_from};
 use kafka_records::{Codec, ReadOptions, visit_timestamps};
 
 use super::partition::Partition;
@@ -124,9 +124,12 @@ impl TimeSearch {
             offsets.start = self.skip_earlier(offsets.clone(), stretch, time_ms).await?;
         }
         while !offsets.is_empty() && scanned.first.is_none() {
-            let _permit =
-                if known.is_none() { Some(self.indexing.acquire(self.topic.tenant(), 1).await) } else { None };
-            let (mut entries, mut end) = self.read(offsets.start, max_bytes).await?;
+            let permit = if known.is_none() { Some(self.indexing.acquire(self.topic.tenant(), 1).await) } else { None };
+            let reading = self.read(offsets.start, max_bytes);
+            let (mut entries, mut end) = match &permit {
+                Some(permit) => read_for_index(permit, reading).await?,
+                None => reading.await,
+            }?;
             limit_work(&mut entries, &mut end, &ReadOptions { codec: Some(Codec::None), ..options });
             let read = offsets.start..end.clamp(offsets.start + 1, offsets.end);
             (offsets.start, max_bytes) = (read.end, MAX_READ_BYTES.min(2 * max_bytes));

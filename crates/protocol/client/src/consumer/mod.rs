@@ -352,10 +352,14 @@ impl Consumer {
             }
             let missing = |memory| Some((memory, self.all().iter().find_map(|part| part.missing_memory())?));
             match self.memory.as_ref().and_then(missing) {
-                // Both branches only wake this loop. The next attempt takes the memory again.
+                // Both branches are cancel-safe.
                 Some((memory, bytes)) => runtime::select! {
                     () = arrived => {}
-                    _ = MemoryAccount::acquire(memory, bytes) => {}
+                    received = MemoryAccount::with_room(memory, bytes, &mut attempt) => {
+                        if let Some(received) = received {
+                            return received;
+                        }
+                    }
                 },
                 None => arrived.await,
             }

@@ -168,3 +168,25 @@ fn a_tenant_that_later_ones_have_displaced_gives_way_to_itself() {
 fn usage_never_goes_below_zero() {
     Pool::new(10).share("a").release(1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_read_ends_its_job_only_if_it_hangs_while_a_smaller_tenant_waits() {
+    let (pool, patience) = (Pool::new(1), Duration::from_secs(1));
+    let permit = pool.acquire("a", 1).await;
+    let read = async |time| permit.share().unless_hung(patience, tokio::time::sleep(time)).await;
+    let _own = queued(pool.acquire("a", 1));
+    assert_eq!(read(100 * patience).await, Some(()));
+    let _other = queued(pool.acquire("b", 1));
+    assert_eq!((read(patience / 2).await, read(2 * patience).await), (Some(()), None));
+}
+
+#[test]
+fn a_tenant_learns_of_room_when_its_last_grant_goes_however_small() {
+    let pool = Pool::new(1000);
+    let (_others, share) = (pool.share("b").force(995), pool.share("a"));
+    let own = share.force(5);
+    let mut room = pin!(share.until_room(10));
+    assert!(poll(room.as_mut()).is_none());
+    drop(own);
+    assert!(poll(room).is_some());
+}

@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use managed_ledger::{LogSnapshot, Position, ReadLimit};
-use tenant_budget::Pool;
+use tenant_budget::{Grant, Pool};
 use tokio::time::Instant;
 
 use super::{LogHandle, MAX_UNDECIDED, storage_error};
@@ -43,6 +43,13 @@ type Part<'a> = (Range<u64>, Option<&'a Stretch>);
 enum Bound {
     Start,
     End,
+}
+
+/// Runs a read for an index of times. It fails if it hangs while a smaller tenant waits for its permit.
+pub async fn read_for_index<T>(permit: &Grant, read: impl Future<Output = T>) -> Result<T, FetchError> {
+    const HUNG_AFTER: Duration = Duration::from_secs(10);
+    let hung = || FetchError::Storage("a read has hung while another tenant waited to search by time".to_owned());
+    permit.share().unless_hung(HUNG_AFTER, read).await.ok_or_else(hung)
 }
 
 impl LogHandle {
@@ -107,13 +114,11 @@ impl LogHandle {
     ) -> Result<(), FetchError> {
         let mut position = self.find_offset(log, gap.start).await?;
         loop {
-            let _permit = permits.acquire(tenant, 1).await;
+            let permit = permits.acquire(tenant, 1).await;
             // An entry has at least one offset.
             let max_entries = (gap.end - gap.start).min(MAX_READ_ENTRIES) as usize;
-            let entries = log
-                .read(&self.storage, position, ReadLimit { max_entries, max_bytes: MAX_READ_BYTES })
-                .await
-                .map_err(storage_error)?;
+            let read = log.read(&self.storage, position, ReadLimit { max_entries, max_bytes: MAX_READ_BYTES });
+            let entries = read_for_index(&permit, read).await?.map_err(storage_error)?;
             let (mut found, mut bytes) = (TimeIndex::default(), 0);
             for entry in &entries {
                 // One read has entries of one ledger, which has offsets for all of them or for none.

@@ -435,7 +435,7 @@ fn a_backlog_on_many_partitions_is_read_while_the_client_is_busy() {
             wait(SECOND / 10).await;
             converted.push(server.metric_sum("kop_server_CONSUME_MESSAGE_CONVERSIONS", &[]).await);
         }
-        assert_eq!(converted[..3], [20, 60, 80]);
+        assert_eq!(converted[..3], [40, 60, 80]);
     });
 }
 

@@ -97,7 +97,7 @@ fn a_held_tenant_leaves_room_for_a_huge_kafka_request() {
 
 #[test]
 fn five_held_tenants_whose_large_messages_are_read_keep_no_other_topic_waiting() {
-    const BYTES: usize = (5 << 20) - 1024;
+    const BYTES: usize = 5_000_000;
     script(async || {
         runtime::simulation::speed_up_network();
         let (server, mut floods) = (standalone(&SETTINGS.replace("64M", "512M")).await, Vec::new());
@@ -115,7 +115,7 @@ fn five_held_tenants_whose_large_messages_are_read_keep_no_other_topic_waiting()
             for (number, messages) in [16, 1, 1, 1, 1].into_iter().enumerate() {
                 assert_eq!(buffered(&server, &format!("held{number}")).await / BYTES as u64, messages);
             }
-            // The later tenants have taken the buffer beyond its limit, so the first gives way to itself.
+            // The later tenants have left the first less than it holds, so it gives way to itself.
             check_is_prompt(server.publish("held0/ns/other", ["x".repeat(60_000)])).await;
             for tenant in &tenants {
                 tenant.lift(&server, Quota).await;

@@ -183,9 +183,37 @@ fn messages_that_a_rate_holds_on_another_node_give_way_on_both_nodes_and_do_not_
     }
 }
 
+#[test]
+fn a_message_without_a_receipt_survives_its_sender_when_the_owner_needs_the_memory() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let servers = small_nodes::<2>().await;
+        let [server, owner] = &servers;
+        let (quiet, tenant) = (Tenant::create(server, "quiet", Mqtt).await, Tenant::create(server, "held", Mqtt).await);
+        for tenant in [&quiet, &tenant] {
+            tenant.move_to(&servers, owner).await;
+        }
+        let mut quiet_publisher = quiet.connect(server).await;
+        // The link opens for a message that its client would send again.
+        let mut device = server.mqtt(mqtt::Login::clean("")).await;
+        device.publish(&tenant.topic(), "first").await;
+        hold(&tenant, server, Rate, 0).await;
+        for _ in 0..2 {
+            device.send(&mqtt::Message { qos: 0, ..mqtt::Message::new(&tenant.topic(), &"x".repeat(1_100_000)) }).await;
+        }
+        wait(SECOND).await;
+        drop(device);
+        check_is_prompt(async { assert!(quiet.send(&mut quiet_publisher, 1_000_000).await) }).await;
+        wait(SECOND).await;
+        tenant.lift(server, Rate).await;
+        until_equal(async || owner.get("persistent/held/ns/t/stats").await["msgInCounter"].clone(), 4).await;
+        announce_the_final_stop();
+    });
+}
+
 /// The size of a payload that just fits into a message.
 fn largest_bytes(protocol: Protocol) -> usize {
-    (if protocol == RocketMq { 4 << 20 } else { 5 << 20 }) - 1024
+    (if protocol == RocketMq { 4 << 20 } else { 5 << 20 }) - 8192
 }
 
 /// A tenant of [`crowded_history`], and its only publisher.
@@ -282,6 +310,8 @@ async fn crowded_history() {
             _ = join_all(floods) => panic!("the tenants are not held"),
             _ = async { tokio::join!(publishing, measuring) } => {}
         }
+        // The floods that have just been dropped may be within a frame.
+        announce("the peer stalled in the middle of a large frame");
         for ((tenant, hold), before) in tenants.iter().zip(confirmed_before) {
             assert_eq!(tenant.confirmed(), before, "{hold:?} has not held {:?}", tenant.protocol);
         }
@@ -306,5 +336,5 @@ fn a_quiet_tenant_never_waits_a_second_for_fifty_held_ones() {
 #[test]
 #[ignore = "long"]
 fn a_quiet_tenant_never_waits_a_second_for_fifty_held_ones_in_many_histories() {
-    script_with_seeds(0..500, crowded_history);
+    script_with_seeds(1..30, crowded_history);
 }

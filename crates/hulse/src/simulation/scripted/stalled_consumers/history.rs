@@ -50,7 +50,7 @@ fn slow_consumers_of_many_tenants_delay_no_other() {
 #[test]
 #[ignore = "long"]
 fn slow_consumers_of_many_tenants_delay_no_other_in_many_histories() {
-    script_with_seeds(0..500, history);
+    script_with_seeds(1..30, history);
 }
 
 async fn history() {

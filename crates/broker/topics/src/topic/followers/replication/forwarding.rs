@@ -37,9 +37,6 @@ const CONVERTED_READ_BYTES: usize = CONVERTED_BYTES / 8;
 /// The usual size of a SEND command and of the fields that a copy adds.
 const FRAME_BYTES: usize = 64;
 
-/// How often a link asks again for memory that other links hold.
-const CONTENDED_RETRY_MS: u64 = 50;
-
 /// How much of a non-persistent topic is kept while a link is opened or a schema is registered.
 const MAX_HELD: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
@@ -344,7 +341,7 @@ impl Forwarder {
                 }
                 return;
             };
-            let Some(limit) = self.read_limit(window, topic, ctx) else { return };
+            let Some(limit) = self.read_limit(window, ctx) else { return };
             if Some(from) <= self.head_end {
                 // No cache has these entries, so they are read only when they can be sent.
                 if let Some(until) = self.throttle.as_ref().and_then(|(_, one)| one.throttled_until(ctx.time())) {
@@ -390,7 +387,7 @@ impl Forwarder {
         self.obstacle = None;
         let mut taken = 0;
         if let Some((_, window)) = self.machine.next_read().filter(|_| !entries.is_empty())
-            && self.read_limit(window, topic, ctx).is_some()
+            && self.read_limit(window, ctx).is_some()
         {
             taken = self.offer(&entries, topic, ctx);
         }
@@ -415,12 +412,7 @@ impl Forwarder {
     }
 
     /// How much to read now, or `None` if nothing may be sent.
-    fn read_limit(
-        &mut self,
-        window: ReadLimit,
-        topic: &mut FollowedTopic<'_>,
-        ctx: &ShardContext<'_>,
-    ) -> Option<ReadLimit> {
+    fn read_limit(&mut self, window: ReadLimit, ctx: &ShardContext<'_>) -> Option<ReadLimit> {
         let Some(link) = self.link.as_ref().filter(|_| self.machine.is_connected()) else {
             return Some(UNCONNECTED_READ);
         };
@@ -429,7 +421,6 @@ impl Forwarder {
             Room::Full => return None,
             Room::Contended => {
                 self.obstacle = Some(Obstacle::Memory);
-                topic.ask(Request::Timer(ctx.now.monotonic_ms + CONTENDED_RETRY_MS));
                 return None;
             }
         };
