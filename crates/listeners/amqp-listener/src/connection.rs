@@ -25,7 +25,7 @@ use amq_protocol::protocol::{AMQPClass, basic, connection};
 use broker::api::{BrokerError, Grant, TopicName};
 use bytes::{BufMut, Bytes};
 use gateway::{ConsumerId, Credentials, LinkEvent, Links, now_ms};
-use network::{Closed, FrameTooLarge, Intake, SMALL_FRAME, Transport};
+use network::{Closed, FrameTooLarge, Intake, PublishThrottle, SMALL_FRAME, Transport};
 use runtime::{HashMap, TaskKind, random};
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
@@ -140,6 +140,7 @@ struct Connection {
     next_number: u64,
 
     unconfirmed_bytes: usize,
+    throttle: PublishThrottle,
     memory: Memory,
     /// The bytes other than deliveries that were queued since the output last had room.
     unread_bytes: usize,
@@ -281,6 +282,7 @@ impl Connection {
             unread_bytes: 0,
             has_published: false,
             blocking: Blocking::default(),
+            throttle: PublishThrottle::default(),
             throttled_until: None,
             silent_ticks: 0,
             transport,
@@ -353,7 +355,9 @@ impl Connection {
             self.throttled_until = Some(Instant::now() + pause);
         }
         self.throttled_until.take_if(|until| *until <= Instant::now());
+        self.throttle.set_pending(self.links.unconfirmed(), || self.transport.unanswered_share());
         self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
+            && !self.throttle.is_stopped()
             && self.fanouts.is_empty()
             && self.unread_bytes < MAX_UNREAD_BYTES
             && self.throttled_until.is_none()

@@ -497,7 +497,8 @@ impl Connection {
             return has_news;
         }
         let is_checking = self.transport.is_in_long_frame() && self.poll_packet_checks(cx).is_pending();
-        let is_held_up = is_checking || self.is_stopped_by_parked() || self.publishing.is_full(session);
+        let is_full = self.publishing.is_full(session, || self.transport.unanswered_share());
+        let is_held_up = is_checking || self.is_stopped_by_parked() || is_full;
         let intake = match self.publishing.has_published() {
             _ if is_held_up || self.unread_answers > MAX_UNREAD_ANSWERS => Intake::Paused,
             true => Intake::Publishes,

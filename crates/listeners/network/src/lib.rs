@@ -19,6 +19,7 @@
 //! | how other brokers are recognized and served | `brokers` |
 //! | which thread serves a connection | `shard_affinity` |
 //! | when a connection stops reading for lack of memory | `budget`, `transport::reading`, `transport::frame_checks` |
+//! | when it stops reading because too many publishes are unanswered | `publish_throttle` |
 //! | what operators see of the waits for memory | `buffer_waits` |
 //! | what becomes of the output of a slow reader | `slow_reader`, `spill`, `transport::writing` |
 
@@ -38,6 +39,7 @@ mod input;
 mod inspection;
 mod listener;
 mod output;
+mod publish_throttle;
 mod shard_affinity;
 mod shared;
 mod slow_reader;
@@ -57,6 +59,7 @@ pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
+pub use self::publish_throttle::PublishThrottle;
 pub use self::shared::{Network, max_forwarded_bytes};
 pub use self::spill::Spilled;
 pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};

@@ -16,10 +16,10 @@ use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
 use crate::budget::PublishAccount;
-use crate::buffer_waits;
 use crate::inspection::Inspectors;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
 use crate::spill::SpillFolder;
+use crate::{buffer_waits, publish_throttle};
 
 /// The services that store messages for other brokers: those of Pulsar, MQTT and RocketMQ.
 const SERVICES: usize = 3;
@@ -40,6 +40,8 @@ pub(crate) struct PublishBuffers(Mutex<Vec<Pool>>);
 struct Inner {
     broker: Broker,
     buffers: Arc<PublishBuffers>,
+    /// The number of unanswered publishes of each tenant.
+    unanswered: Pool,
     spill_folder: OnceLock<Arc<SpillFolder>>,
     limits: ConnectionLimits,
     half_open: HalfOpenLimit,
@@ -63,6 +65,7 @@ impl Network {
         let buffer = broker.publish_buffer().clone();
         let inner = Inner {
             buffers: Arc::new(PublishBuffers(Mutex::new(vec![buffer.clone()]))),
+            unanswered: publish_throttle::tenant_counts(broker.shards()),
             spill_folder: OnceLock::new(),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
@@ -96,6 +99,10 @@ impl Network {
     /// before any listener starts.
     pub fn spill_to(&self, folder: PathBuf) {
         self.0.spill_folder.get_or_init(|| Arc::new(SpillFolder::new(folder)));
+    }
+
+    pub(crate) fn unanswered(&self) -> &Pool {
+        &self.0.unanswered
     }
 
     pub(crate) fn spill_folder(&self) -> &Arc<SpillFolder> {

@@ -18,7 +18,8 @@ use broker::api::{Consumer, ErrorChain, Outbox, Outgoing, Peer, ReconnectHint, T
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use network::{
-    Closed, ConnectionLimitExceeded, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, SMALL_FRAME, TenantSlot, Transport,
+    Closed, ConnectionLimitExceeded, Intake, OUTPUT_HIGH_WATERMARK, PublishThrottle, QueuedItems, SMALL_FRAME,
+    TenantSlot, Transport,
 };
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
 use pulsar_proto::proto::{self, ServerError};
@@ -37,7 +38,6 @@ use super::liveness::Liveness;
 use super::publish_pause::PublishPause;
 use super::resources::{ConsumerSlot, Consumers, ProducerSlot, Producers, RequestOutcome};
 use super::session::{Probe, Reading, Session, SessionViolation, Tick};
-use super::throttle::Throttle;
 use super::topic_list_history::ListRequester;
 use super::{Shared, replies};
 
@@ -125,7 +125,7 @@ pub(super) struct Connection {
     decoder: FrameDecoder,
     keepalive: Interval,
     /// Stops reading while too many publishes are unanswered.
-    throttle: Throttle,
+    throttle: PublishThrottle,
     /// Whether back-pressure stopped frame handling, possibly with complete frames left in the input.
     stalled: bool,
 }
@@ -176,7 +176,7 @@ impl Connection {
             transport,
             decoder: FrameDecoder::new(config.max_message_bytes),
             keepalive: keepalive(config.keep_alive_interval),
-            throttle: Throttle::new(config.max_pending_publishes_per_connection),
+            throttle: PublishThrottle::new(config.max_pending_publishes_per_connection),
             stalled: false,
             shared,
         }
@@ -359,10 +359,7 @@ impl Connection {
     /// Records that a publish was handed to a shard, which will answer it.
     pub(super) fn published(&mut self) {
         // Another broker limits what it leaves unanswered itself.
-        self.throttle.published(|| {
-            (!self.publish_pause.is_for_broker())
-                .then(|| self.shared.unanswered.share(self.transport.account().tenant()))
-        });
+        self.throttle.published(1, || (!self.publish_pause.is_for_broker()).then(|| self.transport.unanswered_share()));
     }
 
     /// Records that `count` publishes, holding `bytes` of a tenant's memory in total, are no longer pending.

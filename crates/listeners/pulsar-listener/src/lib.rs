@@ -8,7 +8,7 @@
 //! Read first: [`PulsarListener`] (start and stop), `connection` (the event loop of one connection) and `serve` (the
 //! command handlers).
 //!
-//! Unit tests are next to the code (`session`, `throttle` and others). The `tests` module drives the listener through
+//! Unit tests are next to the code (`session` and others). The `tests` module drives the listener through
 //! a real socket, including with malformed input.
 //!
 //! # Invariants
@@ -53,13 +53,12 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod text_limits;
-mod throttle;
 mod topic_list_history;
 mod typed_consumers;
 
 use std::sync::Arc;
 
-use broker::api::{Broker, Pool};
+use broker::api::Broker;
 use tokio::sync::Semaphore;
 
 use self::kafka_batches::KafkaBatches;
@@ -110,8 +109,6 @@ struct Shared {
     config: PulsarListenerConfig,
     /// One permit per concurrent lookup (`maxConcurrentLookupRequest`).
     lookups: Arc<Semaphore>,
-    /// The number of unanswered publishes of each tenant.
-    unanswered: Pool,
     topic_list_history: TopicListHistory,
     background_pool: background_pool::BackgroundPool,
     kafka_batches: Arc<KafkaBatches>,
@@ -121,7 +118,6 @@ impl Shared {
     fn new(broker: Broker, config: PulsarListenerConfig) -> Arc<Self> {
         Arc::new(Self {
             lookups: Arc::new(Semaphore::new(broker.config().max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
-            unanswered: throttle::tenant_counts(broker.shards()),
             topic_list_history: TopicListHistory::default(),
             background_pool: background_pool::BackgroundPool::new(),
             kafka_batches: Arc::new(KafkaBatches::new(broker.new_outbox(), broker.config().max_outbound_bytes / 16)),

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{Access, BrokerError, BrokerErrorKind};
+use broker::api::{Access, BrokerError, BrokerErrorKind, Share};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use gateway::{Links, ProducerId, ProducerOptions};
 use mqtt_proto::{Ack, Id, Packet, Publish, QoS, Reason, Version, Violation};
-use network::Lease;
+use network::{Lease, PublishThrottle};
 use runtime::{HashMap, HashSet};
 use tokio::time::Instant;
 use tracing::debug;
@@ -82,6 +82,7 @@ pub(super) struct Publishing {
     has_failed: bool,
     /// The rules have changed. A message could overtake those that are on their way to another topic, so it waits.
     is_draining: bool,
+    throttle: PublishThrottle,
     throttled_until: Option<Instant>,
 }
 
@@ -214,9 +215,13 @@ impl Publishing {
         !self.is_draining
     }
 
-    pub(super) fn is_full(&self, session: &Session) -> bool {
+    pub(super) fn is_full(&mut self, session: &Session, tenant: impl FnOnce() -> Share) -> bool {
         let count = self.pending.len() + session.flights.unanswered();
-        self.throttled_until.is_some() || count >= MAX_PENDING || (count > 0 && self.pending_bytes >= MAX_PENDING_BYTES)
+        self.throttle.set_pending(count, tenant);
+        self.throttle.is_stopped()
+            || self.throttled_until.is_some()
+            || count >= MAX_PENDING
+            || (count > 0 && self.pending_bytes >= MAX_PENDING_BYTES)
     }
 
     pub(super) fn throttle(&mut self, wait: Duration) {

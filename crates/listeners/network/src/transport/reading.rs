@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenant_budget::NO_TENANT;
+use tenant_budget::{NO_TENANT, Share};
 use tokio::io::AsyncReadExt as _;
 
 use super::frame_checks::{FrameChecks, LONG_MESSAGE};
@@ -206,6 +206,12 @@ impl<F: Framing> Transport<F> {
     #[inline]
     pub fn account(&mut self) -> &PublishAccount {
         &self.holding().account
+    }
+
+    /// Returns that tenant's count of unanswered publishes, for a [`PublishThrottle`](crate::PublishThrottle).
+    pub fn unanswered_share(&mut self) -> Share {
+        let account = self.account().clone();
+        self.network.unanswered().share(account.tenant())
     }
 
     /// Whether the protocol has named a tenant.
