@@ -25,7 +25,7 @@ pub(crate) fn default_data_dir(name: &str) -> PathBuf {
 
 /// Whether the host decides who reaches the ports, by publishing them. In Kubernetes, other pods reach every port.
 pub(crate) fn has_published_ports() -> bool {
-    volume().is_some() && env::var_os("KUBERNETES_SERVICE_HOST").is_none()
+    volume().is_some() && !is_in_kubernetes()
 }
 
 /// Whether a client is in another container of the same network, where `localhost` does not lead to this one. Clients of
@@ -44,12 +44,22 @@ pub(crate) fn advice(error: &str) -> Option<String> {
     let volume = volume()?.display().to_string();
     let user = format!("{}:{}", rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     (error.contains("Permission denied") && error.contains(&volume)).then(|| {
+        if is_in_kubernetes() {
+            return format!(
+                "The container runs as the user {user}. Set `securityContext.fsGroup` of the pod, so that Kubernetes \
+                 lets it write to the volume at {volume}."
+            );
+        }
         format!(
             "The container runs as the user {user}. On the host, give that user the directory that is mounted at \
              {volume} with `sudo chown -R {user} DIRECTORY`, or run the container as its owner with `--user`. With \
              SELinux, also add `:Z` to the mount."
         )
     })
+}
+
+fn is_in_kubernetes() -> bool {
+    env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
 fn volume() -> Option<PathBuf> {

@@ -123,7 +123,14 @@ pub(crate) async fn under_replicated_ledgers(admin: &Admin) -> Result<usize, Bro
 
 /// A bookie gets none of the broker's credentials.
 async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
-    let url = format!("{}/metrics", admin.broker.bookie_cluster().bookie_admin_url(id).await?);
+    let root = admin.broker.bookie_cluster().bookie_admin_url(id).await.map_err(|mut error| {
+        // The figures of a node's bookie come from its broker, so it needs no admin port.
+        if error.kind == BrokerErrorKind::PreconditionFailed && Console::of(admin).own_bookie.get().is_some() {
+            error.message = format!("its node does not answer. If it is a separate bookie, {}", error.message);
+        }
+        error
+    });
+    let url = format!("{}/metrics", root?);
     let failed = |reason| BrokerError::new(BrokerErrorKind::ServiceNotReady, reason);
     match http_client::send(http_client::Request::get(&url), NODE_LIMITS, None).await {
         Ok(response) if response.status.is_success() => Ok(Figures::of(&String::from_utf8_lossy(&response.body))),
