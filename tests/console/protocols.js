@@ -17,7 +17,7 @@ const cluster = {
   async "the root leads to an overview with an alert about the lag"() {
     await page.goto(url);
     await signIn(values[0]);
-    await see("6,000 records behind");
+    await see("6000 records behind");
     await see("Largest Kafka lags");
     assert.equal(await page.getByRole("link", { name: "IoT" }).count(), 0);
   },

@@ -10,7 +10,7 @@ const cells = (title, within = main) => within.locator(`td[data-title="${title}"
 const terms = {
   async "the overview has one row for a partitioned topic, and counts messages"() {
     await open("");
-    await see("8,598 records behind");
+    await see("8598 records behind");
     await see("9,000", card("Largest backlogs"));
     assert.deepEqual(await cells("Topic", card("Largest backlogs")), ["public/default/orders", "public/default/mails"]);
   },

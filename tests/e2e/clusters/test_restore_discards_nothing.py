@@ -74,6 +74,11 @@ def receive(client, name, count):
         return [consumer.receive(20_000).data().decode() for _ in range(count)]
 
 
+def is_trimmed(topic, ledger):
+    """Whether the topic has only later ledgers. It can also have none."""
+    return all(one["ledgerId"] > ledger for one in topic.ledgers())
+
+
 def test_a_backup_knows_its_stores(offloaded):
     plan = offloaded.restore()
     assert (offloaded.backlog("t"), offloaded.backlog("own")) == (10, 10) and "UNCHECKED" not in plan, plan
@@ -211,7 +216,7 @@ def test_a_ledger_stays_detached_when_its_topic_trims_past_it(start):
 
         def is_passed():
             change(site.broker, "POST", f"{topic.path}/trim")
-            return topic.ledgers()[0]["ledgerId"] > detached
+            return is_trimmed(topic, detached)
 
         until(is_passed, what="the trimming")
         code, report = verify(site.broker, *REPAIR)
@@ -253,7 +258,7 @@ def test_topic_policies_return_from_the_compacted_ledger_that_has_replaced_their
         change(site.broker, "POST", f"{site.topic(name).path}/maxConsumers", number + 1)
         ledger = events.ledgers()[-1]["ledgerId"]
         events.unload()
-        until(lambda ledger=ledger: events.ledgers()[0]["ledgerId"] > ledger, what="the trimming of the event")
+        until(lambda ledger=ledger: is_trimmed(events, ledger), what="the trimming of the event")
     await_collection(site.running.bookies, ledger)
     site.restore()
     assert [site.broker.get(f"{site.topic(name).path}/maxConsumers") for name in names] == [1, 2, 3]

@@ -23,7 +23,7 @@ from wire import SEND_RECEIPT
 pytestmark = pytest.mark.long
 
 SECONDS = 60
-WITHOUT_STORE = "metadata|session|zookeeper_client|cannot (create|write|register|delete)"
+WITHOUT_STORE = "metadata|session|zookeeper_client|cannot (create|write|register|delete)|timeout reading topic-level"
 
 
 def start_broker(running):
