@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import random
 import resource
+import socket
 import struct
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -54,6 +55,21 @@ def create(reference, fleet):
     for start in range(0, len(users), 100):
         for done in admin.alter_user_scram_credentials(users[start : start + 100]).values():
             done.result()
+
+
+def test_refused_connections_that_stay_open_count_as_half_open(tmp_path):
+    address, limit = host(0).address, 10
+    settings = {"mqttListeners": f"mqtt://{address}:1883", "brokerMaxHalfOpenConnections": limit}
+    with secured_standalone(tmp_path, **settings) as reference, contextlib.ExitStack() as cleanup:
+        (server,) = reference.all
+        server.announce("in plaintext|authentication failed|half-open")
+        files = f"/proc/{server.process.pid}/fd"
+        at_rest = len(os.listdir(files))
+        for _ in range(10 * limit):
+            connection = cleanup.enter_context(socket.create_connection((address, 1883), 20))
+            connection.sendall(b"\x10\x0d\0\4MQTT\4\2\0\0\0\1d")
+            assert connection.recv(4, socket.MSG_WAITALL)[3] != ACCEPTED
+        assert len(os.listdir(files)) - at_rest < 4 * limit
 
 
 @pytest.mark.long

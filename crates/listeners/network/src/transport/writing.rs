@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -272,6 +272,8 @@ impl<F: Framing> Transport<F> {
 
     /// Writes all output, shuts down the write side and waits for the peer to disconnect, for at most `within`.
     /// Closing a socket that has unread input would make the kernel discard the output that was just written.
+    ///
+    /// A connection without a handshake stops waiting when it is evicted, so that refused ones stay within their limit.
     pub async fn close_gracefully(&mut self, within: Duration) {
         let close = async {
             poll_fn(|cx| match self.poll_write(cx) {
@@ -281,8 +283,15 @@ impl<F: Framing> Transport<F> {
             .await;
             self.stream.shutdown().await?;
             let mut unread = vec![0; 64 * 1024];
-            while self.stream.read(&mut unread).await? > 0 {}
-            io::Result::Ok(())
+            let mut disconnected = pin!(async {
+                while self.stream.read(&mut unread).await? > 0 {}
+                io::Result::Ok(())
+            });
+            poll_fn(|cx| match self.permit.as_mut().map(|permit| permit.poll_evicted(cx)) {
+                Some(Poll::Ready(())) => Poll::Ready(Ok(())),
+                Some(Poll::Pending) | None => disconnected.as_mut().poll(cx),
+            })
+            .await
         };
         // Best effort: the socket is closed in any case.
         let _ = timeout(within, close).await;
