@@ -19,7 +19,7 @@ const tile = (title) => main.locator(".tile", { hasText: title }).locator("dd");
 const pages = {
   async "an alert leads to its subscription"() {
     await open("");
-    const alert = card("Open alerts").getByRole("row", { name: "HulseSubscriptionBlocked" });
+    const alert = card("Open alerts").getByRole("row").filter({ hasText: "HulseSubscriptionBlocked" });
     await see("critical", alert);
     await see("2 of 2 in service", card("Node health"));
     await scan("overview");

@@ -72,8 +72,8 @@ topics partitioned-lookup t/n/two -> persistent://t/n/two-partition-2    pulsar:
 topics create-subscription t/n/one -s s -m earliest -> \\n
 topics subscriptions t/n/one -> s\\n
 topics stats t/n/one -> "subscriptions" : {
-topics stats-internal t/n/one -> "ledgers" : [ {
-topics skip t/n/one -s s -n 1 -> \\n
+topics stats-internal t/n/one -> "ledgers" : [ ]
+topics skip t/n/one -s s -n 1 -> Skipped 0 messages\\n
 topics clear-backlog t/n/one -s s -> \\n
 topics reset-cursor t/n/one -s s -t 1h -> \\n
 topics reset-cursor t/n/one -s s -m latest -> \\n

@@ -86,7 +86,7 @@ class AutoRecovery(Bookie):
 
 def test_a_lost_bookie_is_replaced_in_its_ledgers(zookeeper, tmp_path):
     bookies = [Bookie(tmp_path / f"bookie{index}", zookeeper.uri).start() for index in range(3)]
-    daemon = AutoRecovery(tmp_path / "daemon", zookeeper.uri, auditorPeriodicCheckInterval=0).start()
+    daemon = AutoRecovery(tmp_path / "daemon", zookeeper.uri, auditorPeriodicCheckInterval=0, lostBookieRecoveryDelay=1).start()
     lost, stays, new = bookies
     until(lambda: daemon.get("/api/v1/autorecovery/status")["enabled"], what="the switch")
     auditor = until(lambda: shell(zookeeper, "whoisauditor"), what="an auditor")

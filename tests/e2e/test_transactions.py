@@ -60,5 +60,7 @@ def test_nothing_shows_while_nobody_uses_them(server):
     client.create_producer("plain").send(b"a")
     consumer.acknowledge(consumer.receive(20_000))
     client.close()
-    metrics = server.get("/metrics/", raw=True)
+    # The jobs that look for the logs of transactions run on every server.
+    lines = server.get("/metrics/", raw=True).splitlines()
+    metrics = "\n".join(line for line in lines if not line.startswith("hulse_job_last_success"))
     assert "pulsar_txn" not in metrics and "transaction" not in metrics

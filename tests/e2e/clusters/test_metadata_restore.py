@@ -228,6 +228,8 @@ def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_c
     metadata("backup", "--metadata-store", running.store, backup)
     with connected(broker) as client:
         client.subscribe("missed", "s").close()
+        # A producer gives the topic its ledger, which needs all three bookies.
+        client.create_producer("missed").close()
         [deleted] = publish_keyed(client, "deleted", [0])
         until(lambda: holds(quick, deleted))
         quick.stop()
