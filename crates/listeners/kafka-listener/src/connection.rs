@@ -73,7 +73,7 @@ pub(crate) struct Connection {
     /// The requests that have started and are not answered yet, oldest first.
     started: VecDeque<Started>,
     /// A frame, without its size field, that waits for the requests before it.
-    waiting: Option<Bytes>,
+    waiting: Option<(Bytes, Memory)>,
     /// The request that is being skipped.
     oversized: Option<Box<OversizedRequest>>,
     /// Whether the last request was a Produce, so that reading depends on the memory budget.
@@ -349,19 +349,21 @@ impl Connection {
         self.state.poll_throttle(cx);
         let mut has_started = false;
         while self.has_room() {
-            if self.waiting.is_none() {
-                self.waiting = self.next_frame()?;
+            if self.waiting.is_none()
+                && let Some(frame) = self.next_frame()?
+            {
+                let memory = self.memory_for(&frame)?;
+                self.waiting = Some((frame, memory));
             }
-            let Some(frame) = &self.waiting else { break };
-            let api = frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)));
+            let Some((frame, _)) = &self.waiting else { break };
+            let api = self.api_of(frame);
             let may_follow = |last: &Started| api.is_some_and(|api| api.is_pipelined && api.key == last.key);
             if !self.started.back().is_none_or(may_follow) {
                 break;
             }
             let admission = sasl::admit(&mut self.state, api.map(|api| api.key), cx);
             let Poll::Ready(admission) = admission.map_err(CloseReason::Other)? else { break };
-            let Some(frame) = self.waiting.take() else { break };
-            let memory = self.memory_for(api, frame.len())?;
+            let Some((frame, memory)) = self.waiting.take() else { break };
             let (key, header, reply) = match admission {
                 Admission::Token => {
                     (ApiKey::SaslAuthenticate, ResponseHeader::Absent, sasl::serve_token(&mut self.state, frame))
@@ -429,8 +431,14 @@ impl Connection {
             && self.transport.front_frame_len().is_some_and(|bytes| bytes > SMALL_FRAME)
     }
 
-    fn memory_for(&mut self, api: Option<Api>, bytes: usize) -> Result<Memory, CloseReason> {
-        let charge = match api {
+    fn api_of(&self, frame: &[u8]) -> Option<Api> {
+        frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)))
+    }
+
+    /// Charges a frame as soon as it has left the input, because it may have to wait for the requests before it.
+    fn memory_for(&mut self, frame: &[u8]) -> Result<Memory, CloseReason> {
+        let bytes = frame.len();
+        let charge = match self.api_of(frame) {
             Some(Api { key: ApiKey::Produce, .. }) => None,
             _ if bytes <= SMALL_FRAME => return Ok(Memory::default()),
             _ => {

@@ -35,7 +35,8 @@ use crate::routing::Destination;
 use crate::rules::{Partitioning, Rules};
 use crate::session::{NO_ROOM, Session};
 
-/// Reading pauses while this many messages, or messages of this size, are unanswered.
+/// Reading pauses while this many messages, or messages of this size, are unanswered. Unlike a [`PublishThrottle`], it
+/// resumes with the first answer: an acknowledgement in the socket may be what frees the topic of the others.
 const MAX_PENDING: usize = 1000;
 const MAX_PENDING_BYTES: usize = 8 << 20;
 
@@ -384,6 +385,8 @@ impl Connection {
             };
             queue.bytes -= queued.publish.encoded_len(self.client.version);
             self.publish(session, queued.publish, verdict)?;
+            // The connection's own charge must be in place before the lease is dropped.
+            self.transport.update_budget();
         }
         Ok(())
     }

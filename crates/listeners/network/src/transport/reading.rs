@@ -264,7 +264,8 @@ impl<F: Framing> Transport<F> {
         }
     }
 
-    /// Records that a publish has been read and will hold `bytes` of memory.
+    /// Records that a publish has been read and will hold `bytes` of memory. If a [`Lease`] has held it until now, call
+    /// [`Self::update_budget`] before dropping that. Otherwise a waiting tenant is granted the same room.
     pub fn charge_memory(&mut self, bytes: usize) {
         self.reading.uncharged += bytes;
     }

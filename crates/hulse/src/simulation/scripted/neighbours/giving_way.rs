@@ -333,6 +333,12 @@ fn a_quiet_tenant_never_waits_a_second_for_fifty_held_ones() {
     script(crowded_history);
 }
 
+/// In this history, the buffer is full and wanted when an MQTT message has found its topic.
+#[test]
+fn no_other_tenant_gets_the_room_of_a_message_that_leaves_a_queue() {
+    script_with_seeds(151..152, crowded_history);
+}
+
 #[test]
 #[ignore = "long"]
 fn a_quiet_tenant_never_waits_a_second_for_fifty_held_ones_in_many_histories() {
