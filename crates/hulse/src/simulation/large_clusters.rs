@@ -59,10 +59,21 @@ async fn until_all_serve(home: &Region) {
     }
 }
 
+/// Returns each bundle that has an owner, with the record of that owner.
+async fn owners(home: &Region) -> BTreeSet<(String, Vec<u8>)> {
+    let (parent, mut owners) = (format!("/namespace/{NAMESPACE}"), BTreeSet::new());
+    for bundle in home.store.children(&parent).await.unwrap() {
+        let node = home.store.get(&format!("{parent}/{bundle}")).await.unwrap();
+        owners.extend(node.map(|node| (bundle, node.value.to_vec())));
+    }
+    owners
+}
+
 async fn count(home: &Region, phase: &str, work: impl Future<Output = ()>) -> Result<Figures, String> {
     // The simulated network gives out its ports in order, and each attempt to connect takes one.
     let next_port = || BoundPort::bind(([127, 0, 0, 1], 0).into()).unwrap().local_addr().unwrap().port();
     let stores = || Vec::from_iter(home.nodes().map(|node| node.machine().store));
+    let earlier_owners = owners(home).await;
     let (first_port, earlier_stores) = (next_port(), stores());
     for store in &earlier_stores {
         store.take_reads();
@@ -70,8 +81,14 @@ async fn count(home: &Region, phase: &str, work: impl Future<Output = ()>) -> Re
     in_time(phase, work).await?;
     let connections = next_port() - first_port - 1;
     let of_running = Vec::from_iter(earlier_stores.iter().flat_map(|store| store.take_reads()));
-    if of_running.iter().any(|(path, _)| *path == format!("/managed-ledgers/{NAMESPACE}/persistent")) {
-        return Err(format!("{phase}: a running node has listed the stored topics"));
+    // The new owner of a bundle looks for its closed topics, and so does the leader for the bundles without an owner.
+    let moved = owners(home).await.difference(&earlier_owners).count();
+    let topics = format!("/managed-ledgers/{NAMESPACE}/persistent");
+    let listing = of_running.iter().filter(|(path, _)| *path == topics).count();
+    if listing > moved + usize::from(phase != "idle") {
+        return Err(format!(
+            "{phase}: {listing} running nodes have listed the stored topics for {moved} moved bundles"
+        ));
     }
     let mut reads = BTreeMap::<String, u32>::new();
     // A node that has restarted has a new connection to the store.
