@@ -3,6 +3,7 @@
 //! Only connections that have not completed the handshake are evicted, so a peer that opens sockets and stays silent
 //! cannot lock out real clients.
 
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -98,6 +99,18 @@ impl AdmissionPermit {
     }
 }
 
+/// Runs `work`, and returns `None` if the connection is evicted first.
+pub(crate) async fn unless_evicted<T>(
+    permit: &mut Option<AdmissionPermit>,
+    mut work: impl Future<Output = T> + Unpin,
+) -> Option<T> {
+    poll_fn(|cx| match permit.as_mut().map(|permit| permit.poll_evicted(cx)) {
+        Some(Poll::Ready(())) => Poll::Ready(None),
+        Some(Poll::Pending) | None => Pin::new(&mut work).poll(cx).map(Some),
+    })
+    .await
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
@@ -134,8 +147,7 @@ mod tests {
         permits[0].mark_established();
         // The connections of another listener count too.
         permits.extend((0..3).map(|_| other.admit(ip).unwrap()));
-        let is_replaced =
-            |permit: &mut AdmissionPermit| std::future::poll_fn(|cx| permit.poll_evicted(cx)).now_or_never().is_some();
+        let is_replaced = |permit: &mut AdmissionPermit| poll_fn(|cx| permit.poll_evicted(cx)).now_or_never().is_some();
         let replaced: Vec<bool> = permits.iter_mut().map(is_replaced).collect();
         assert_eq!(Vec::from_iter(permits.iter_mut().map(is_replaced)), replaced, "it can be asked again");
         assert_eq!(replaced, [false, true, true, false, false]);

@@ -4,7 +4,6 @@
 //! neither the topic nor the message to exist any longer. The file has no name, and so leaves nothing behind.
 
 use std::collections::VecDeque;
-use std::fmt::Display;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -17,6 +16,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use futures_util::FutureExt as _;
 use runtime::Task;
+use tokio::task::JoinError;
 use tracing::warn;
 
 use crate::shared::Network;
@@ -85,7 +85,7 @@ impl Spilled {
 
     /// Returns the message.
     pub async fn read(self) -> io::Result<Bytes> {
-        self.begin_read().await.map_err(|error| io::Error::other(error.to_string()))?
+        self.begin_read().await?
     }
 
     fn begin_read(self) -> Task<io::Result<Bytes>> {
@@ -106,8 +106,8 @@ impl SpillFolder {
     }
 
     /// Takes the outcome of a job that has called [`Self::write`], and logs the first of a series of failures.
-    fn report(&self, outcome: Result<io::Result<Spilled>, impl Display>) -> Option<Spilled> {
-        let outcome = outcome.unwrap_or_else(|error| Err(io::Error::other(error.to_string())));
+    fn report(&self, outcome: Result<io::Result<Spilled>, JoinError>) -> Option<Spilled> {
+        let outcome = outcome.unwrap_or_else(|error| Err(error.into()));
         if let (false, Err(error)) = (self.is_failing.swap(outcome.is_err(), Relaxed), &outcome) {
             let folder = self.path.display();
             warn!(%folder, %error, "cannot move the messages of slow consumers to disk; other consumers may wait");
@@ -185,7 +185,7 @@ impl Spill {
             let reading = self.reading.get_or_insert_with(next);
             let outcome = ready!(reading.poll_unpin(cx));
             self.reading = None;
-            self.front = outcome.map_err(|error| io::Error::other(error.to_string()))??;
+            self.front = outcome??;
         }
         Poll::Ready(Ok(&self.front))
     }

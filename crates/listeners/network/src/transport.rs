@@ -10,7 +10,6 @@ mod writing;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -22,7 +21,7 @@ use tracing::debug;
 use self::reading::Reading;
 use self::writing::Writing;
 use crate::accept_throttle::AcceptCost;
-use crate::admission::AdmissionPermit;
+use crate::admission::{AdmissionPermit, unless_evicted};
 use crate::framing::{Framing, SizePrefixed};
 use crate::listener::ListenerState;
 use crate::shard_affinity::ShardAffinity;
@@ -146,14 +145,8 @@ impl<F: Framing> Transport<F> {
     }
 
     /// Runs a login. A password may wait long for its check, and an evicted connection must not keep its socket that long.
-    pub async fn unless_evicted<T>(&mut self, mut login: impl Future<Output = T> + Unpin) -> Result<T, Closed> {
-        poll_fn(|cx| {
-            if self.permit.as_mut().is_some_and(|permit| permit.poll_evicted(cx).is_ready()) {
-                return Poll::Ready(Err(Closed::Evicted));
-            }
-            Pin::new(&mut login).poll(cx).map(Ok)
-        })
-        .await
+    pub async fn unless_evicted<T>(&mut self, login: impl Future<Output = T> + Unpin) -> Result<T, Closed> {
+        unless_evicted(&mut self.permit, login).await.ok_or(Closed::Evicted)
     }
 
     /// Ends the connection with [`Closed::Revoked`] when this login is revoked. A renewed login replaces the last one.

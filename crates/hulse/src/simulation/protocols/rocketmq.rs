@@ -16,6 +16,9 @@ pub(crate) use self::connection::*;
 use super::{Access, Attempt, Client, POLL_TIME, Socket, expect, long, read_long, require, take_or_connect};
 use crate::simulation::cluster::NAMESPACE;
 
+/// The topic in which delayed messages wait until each tenant has one of its own.
+pub(crate) const COMMON_SCHEDULE: &str = "SCHEDULE_TOPIC_XXXX";
+
 const PORT: u16 = 9876;
 const LOCK: u8 = 41;
 const UNLOCK: u8 = 42;

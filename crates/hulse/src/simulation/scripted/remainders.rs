@@ -6,6 +6,7 @@ use super::mqtt::abandon;
 use super::mqtt_backlogs::{FLEET, LOG, figure, for_ever, publish_to_all};
 use crate::simulation::protocols::amqp::{Content, DURABLE};
 use crate::simulation::protocols::mqtt::{Login, Message};
+use crate::simulation::protocols::rocketmq::COMMON_SCHEDULE;
 use crate::simulation::script::*;
 
 const MB: u64 = 1 << 20;
@@ -168,7 +169,7 @@ fn a_rocketmq_message_for_tomorrow_stays_and_the_short_delays_go() {
         for _ in 0..50 {
             client.send("short", &large(), json!({"DELAY": 1})).await;
         }
-        shrinks_to(&server, "persistent/pulsar/__rocketmq/SCHEDULE_TOPIC_XXXX", MB).await;
+        shrinks_to(&server, &format!("persistent/pulsar/__rocketmq/{COMMON_SCHEDULE}"), MB).await;
         server.crash().await;
         skip(DAY).await;
         assert_eq!(server.rocketmq().await.bodies("T", 0, 1).await, ["tomorrow"]);

@@ -10,7 +10,6 @@ const ILLEGAL: u16 = 13;
 const NO_PERMISSION: u16 = 16;
 
 /// The topics that hold delayed messages, half messages, and those that have been given up.
-const DELAYED: &str = "SCHEDULE_TOPIC_XXXX";
 const HALF: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 const UNDELIVERABLE: &str = "pulsar/__rocketmq/UNDELIVERABLE";
 
@@ -164,7 +163,7 @@ fn delayed_messages_survive_a_crash_and_are_released_when_they_are_due() {
         assert_eq!(Vec::from_iter(released.iter().map(Message::text)), [numbers(1..20), numbers(0..1)].concat());
         assert!(released.iter().all(|message| message.stored_ms >= due_ms(&message.text())));
         assert!(released[0].properties.is_empty());
-        until_equal(async || held(&server, DELAYED).await, 0).await;
+        until_equal(async || held(&server, COMMON_SCHEDULE).await, 0).await;
         assert_eq!(client.end_of("T").await, 20);
     });
 }
@@ -224,7 +223,7 @@ fn a_send_that_would_be_held_is_refused_by_a_terminated_topic() {
             }
         }
         assert_eq!(client.try_send("T", 1, "to another queue", json!({"DELAY": 18})).await, 0);
-        assert_eq!(held(&server, DELAYED).await, 2);
+        assert_eq!(held(&server, COMMON_SCHEDULE).await, 2);
     });
 }
 

@@ -2,10 +2,9 @@
 
 use metadata::Expected;
 
-use crate::simulation::protocols::rocketmq::{COMMIT, Connection};
+use crate::simulation::protocols::rocketmq::{COMMIT, COMMON_SCHEDULE, Connection};
 use crate::simulation::script::*;
 
-const COMMON: &str = "SCHEDULE_TOPIC_XXXX";
 const OF_SHOP: &str = "SCHEDULE_1_shop_TOPIC";
 const SHOP: &str = "shop|ns%t";
 const ON_NODES: &str = "rocketmqListeners=rocketmq://HOST:9876";
@@ -74,7 +73,7 @@ fn delayed_and_committed_messages_of_a_tenant_survive_a_crash_in_its_schedule() 
         assert_eq!(client.bodies(SHOP, 0, 1).await, ["committed"]);
         client.send(SHOP, "delayed", due_at(unix_ms() + 20_000)).await;
         wait(2 * SECOND).await;
-        assert_eq!((waiting(&server, OF_SHOP).await, waiting(&server, COMMON).await), (Some(1), None));
+        assert_eq!((waiting(&server, OF_SHOP).await, waiting(&server, COMMON_SCHEDULE).await), (Some(1), None));
         server.crash().await;
         assert_eq!(server.rocketmq().await.bodies(SHOP, 1, 1).await, ["delayed"]);
         until_equal(async || waiting(&server, OF_SHOP).await, Some(0)).await;
@@ -92,11 +91,11 @@ fn a_tenant_uses_the_common_schedule_until_the_upgrade_is_finalized() {
         add_tenant(&node, "shop").await;
         let (mut client, due_ms) = (patient_client(&node).await, unix_ms() + 60_000);
         client.send(SHOP, "before", due_at(due_ms)).await;
-        assert_eq!((waiting(&node, COMMON).await, waiting(&node, OF_SHOP).await), (Some(1), None));
+        assert_eq!((waiting(&node, COMMON_SCHEDULE).await, waiting(&node, OF_SHOP).await), (Some(1), None));
         assert_eq!(node.call("POST", "hulse/cluster-version", ()).await.0, 200);
         wait(5 * SECOND).await;
         client.send(SHOP, "after", due_at(due_ms + 1000)).await;
-        assert_eq!((waiting(&node, COMMON).await, waiting(&node, OF_SHOP).await), (Some(1), Some(1)));
+        assert_eq!((waiting(&node, COMMON_SCHEDULE).await, waiting(&node, OF_SHOP).await), (Some(1), Some(1)));
         assert_eq!(client.bodies(SHOP, 0, 2).await, ["before", "after"]);
     });
 }

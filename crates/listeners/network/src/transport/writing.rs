@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{Closed, Transport};
+use crate::admission::unless_evicted;
 use crate::framing::Framing;
 use crate::output::{MAX_SLICES, Output};
 use crate::slow_reader::{STALLED_AFTER_MS, STOPPED_AFTER_MS, SlowReaderDetector, WriteProgress};
@@ -283,15 +284,11 @@ impl<F: Framing> Transport<F> {
             .await;
             self.stream.shutdown().await?;
             let mut unread = vec![0; 64 * 1024];
-            let mut disconnected = pin!(async {
+            let disconnected = pin!(async {
                 while self.stream.read(&mut unread).await? > 0 {}
                 io::Result::Ok(())
             });
-            poll_fn(|cx| match self.permit.as_mut().map(|permit| permit.poll_evicted(cx)) {
-                Some(Poll::Ready(())) => Poll::Ready(Ok(())),
-                Some(Poll::Pending) | None => disconnected.as_mut().poll(cx),
-            })
-            .await
+            unless_evicted(&mut self.permit, disconnected).await.unwrap_or(Ok(()))
         };
         // Best effort: the socket is closed in any case.
         let _ = timeout(within, close).await;
