@@ -56,6 +56,10 @@ pub(in crate::topic) const CURSOR: &str = broker_types::COMPACTION_CURSOR;
 /// The reason of a compaction that the broker starts by itself.
 const AUTOMATIC: Reason = Reason::Compaction { is_requested: false };
 
+/// A log that is written while the disks are full ends a ledger of this size when it is compacted. Only closed ledgers are
+/// trimmed, and the open ones of all such logs must fit into the reserve together.
+const RESERVE_LEDGER_BYTES: u64 = 32 << 10;
+
 /// The compaction state of a topic.
 pub(crate) struct Compaction {
     cursor: SystemCursor,
@@ -776,6 +780,10 @@ impl Compaction {
             && exceeds_threshold(&ledgers, mark_delete, threshold)
             && let Some(permit) = topic.permit(AUTOMATIC)
         {
+            let is_large = ledgers.last().is_some_and(|last| last.bytes >= RESERVE_LEDGER_BYTES);
+            if let Some(log) = topic.log.managed_mut().filter(|log| is_large && log.config().uses_reserve) {
+                log.request_rollover(ctx.effects);
+            }
             self.begin(permit, topic, ctx);
         }
     }
