@@ -7,8 +7,9 @@
 //! 3. Holders give back what they can while [anybody waits](Pool::is_wanted), and what is blocked while
 //!    [a smaller tenant does](Share::reclaimed).
 //!
-//! Nothing takes a lock while nobody waits. All atomics are sequentially consistent: a waiter publishes that it waits and
-//! then reads the counters, while a release updates the counters and then looks for waiters. So one sees the other.
+//! Locks are taken only while somebody waits or the pool is overfull. All atomics are sequentially consistent: a waiter
+//! publishes that it waits and then reads the counters, while a release updates the counters and then looks for waiters.
+//! So one sees the other.
 
 mod queue;
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! What held topics may keep of the publish buffer, and whose memory it is.
 
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::{FetchRequest, TopicName};
+use tokio::time::timeout;
+
 use super::*;
 
 /// Holds a tenant's topic by its quota, and returns the publishers that have sent nothing yet.
@@ -461,5 +465,24 @@ fn amqp_messages_that_wait_for_memory_behind_a_rate_limit_are_not_refused() {
         };
         assert_eq!(tokio::join!(sending, lifting).0, [true; 24]);
         announce_the_final_stop();
+    });
+}
+
+#[test]
+fn a_kafka_request_is_charged_while_it_waits_for_an_earlier_one() {
+    script(async || {
+        let server = standalone(SETTINGS).await;
+        let mut client = server.kafka().await;
+        client.create("t", "").await;
+        client.produce("t", &[("k", "first")]).await;
+        let end = FetchPartition::default().with_fetch_offset(1).with_partition_max_bytes(1000);
+        let topic = FetchTopic::default().with_topic(TopicName("t".into())).with_partitions(vec![end]);
+        let fetch = FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic]);
+        timeout(SECOND, client.call(4, fetch)).await.unwrap_err();
+        client.produce_without_answer("t", &"x".repeat(50_000)).await;
+        wait(SECOND).await;
+        assert_eq!(buffered(&server, "public").await / 1000, 50);
+        wait(5 * SECOND).await;
+        assert_eq!(buffered(&server, "public").await, 0);
     });
 }
