@@ -73,6 +73,11 @@ impl BlockPool {
         self.trim(&mut self.spare.lock());
     }
 
+    /// Frees the spare blocks.
+    pub(crate) fn clear(&self) {
+        self.spare.lock().clear();
+    }
+
     fn trim(&self, spare: &mut Vec<Vec<u8>>) {
         while spare.len() > MAX_SPARE && spare.iter().map(Vec::capacity).sum::<usize>() > self.spare_bytes.load(Relaxed)
         {

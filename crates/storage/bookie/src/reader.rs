@@ -65,7 +65,7 @@ pub(crate) struct Shared {
     pub(crate) on_damaged_entry: std::sync::OnceLock<OnDamagedEntry>,
     pub(crate) open_files: OpenFiles,
     /// Buffers for large reads.
-    blocks: Arc<BlockPool>,
+    pub(crate) blocks: Arc<BlockPool>,
     tables: Mutex<IndexCache>,
     /// Pages of evicted runs, by segment and first ledger. It may be locked while `state` is.
     pub(crate) run_pages: Mutex<Cache<(), SealedRuns>>,

@@ -19,6 +19,9 @@ const WEEK: Duration = Duration::from_secs(7 * DAY.as_secs());
 /// Kafka's coordinators look for expired offsets only every ten minutes of the time that is not skipped.
 const SLOWEST_CHECK: Duration = Duration::from_secs(10 * 60 + 10);
 
+/// After this time without traffic, a log has freed the buffers that it keeps only for speed.
+const UNTIL_IDLE: Duration = Duration::from_secs(25);
+
 /// An idle log seals its open segment when this much of it is dead. Here that takes one or two months.
 const SEALED_AT_BYTES: u64 = 3 << 20;
 
@@ -85,6 +88,7 @@ impl Usage {
     }
 
     async fn kill_and_weigh(&mut self, server: &Server) {
+        wait(UNTIL_IDLE).await;
         let freed = server.kill_and_weigh().await;
         let mut total = freed.bytes;
         for (owner, bytes) in freed.owners {
