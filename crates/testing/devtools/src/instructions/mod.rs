@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// Store the measured counts as the new expected counts
     #[arg(long)]
     write: bool,
-    /// Also list the most expensive functions; builds the binary with symbols
+    /// Also list the functions, the most expensive first; builds the binary with symbols
     #[arg(long)]
     functions: bool,
     /// Instead compare a segment of a scalable topic, as the V5 client uses it, with a classic topic
@@ -121,7 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         if args.functions {
             let mut functions = Vec::from_iter(functions);
             functions.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-            functions.iter().take(40).for_each(|(function, count)| println!("{count:8} {function}"));
+            functions.iter().for_each(|(function, count)| println!("{count:8} {function}"));
         }
     }
     let advice = "`cargo xtask bench instructions --write` stores the new counts";
