@@ -272,11 +272,10 @@ impl Connection {
             }
             self.forward_due_publishes();
             self.finish_authentication()?;
+            self.probe_liveness();
             self.encode_taken()?;
             self.serve_frames()?;
-            if !self.taken.is_empty() || self.outbox().has_items() {
-                self.encode_taken()?;
-            }
+            self.encode_taken()?;
             let waited = if self.has_producers_or_consumers() {
                 self.wait().await
             } else {
@@ -373,7 +372,12 @@ impl Connection {
 
     /// Handles complete frames until none is left or back-pressure applies.
     fn serve_frames(&mut self) -> Result<(), CloseReason> {
-        while self.may_serve() {
+        self.stalled = false;
+        while !self.transport.input().is_empty() {
+            if !self.may_serve() {
+                self.stalled = true;
+                break;
+            }
             // An unauthenticated peer must not send large frames, because they use the memory reserved for messages.
             if self.session.is_unauthenticated()
                 && self.transport.front_frame_len().is_some_and(|len| len > SMALL_FRAME)
@@ -390,7 +394,6 @@ impl Connection {
             }
             self.transport.finish_frame();
         }
-        self.stalled = !self.may_serve();
         self.transport.update_budget();
         Ok(())
     }
@@ -542,7 +545,9 @@ impl Connection {
 
     /// Encodes items from the outbox until the output reaches its high watermark.
     fn encode_taken(&mut self) -> Result<(), CloseReason> {
-        self.probe_liveness();
+        if self.taken.is_empty() && !self.outbox().has_items() {
+            return Ok(());
+        }
         self.take_outbox();
         let mut weight = 0;
         while !self.transport.is_output_full() {
