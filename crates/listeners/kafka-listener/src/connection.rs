@@ -15,8 +15,8 @@ use broker::api::{Charge, Outbox, Purpose};
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::ApiKey;
 use network::{
-    Closed, FrameTooLarge, Framing, Intake, Network, OUTPUT_HIGH_WATERMARK, PublishAccount, SMALL_FRAME, SizePrefixed,
-    Transport,
+    Closed, FrameTooLarge, Framing, Intake, Lease, Network, OUTPUT_HIGH_WATERMARK, PublishAccount, SMALL_FRAME,
+    SizePrefixed, Transport,
 };
 use runtime::TaskKind;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
@@ -73,7 +73,9 @@ pub(crate) struct Connection {
     /// The requests that have started and are not answered yet, oldest first.
     started: VecDeque<Started>,
     /// A frame, without its size field, that waits for the requests before it.
-    waiting: Option<(Bytes, Memory)>,
+    waiting: Option<Bytes>,
+    /// The memory of that frame, if it is large. A large frame waits only for Produce requests, which give way.
+    waiting_memory: Option<Lease>,
     /// The request that is being skipped.
     oversized: Option<Box<OversizedRequest>>,
     /// Whether the last request was a Produce, so that reading depends on the memory budget.
@@ -213,6 +215,7 @@ impl Connection {
             },
             started: VecDeque::new(),
             waiting: None,
+            waiting_memory: None,
             oversized: None,
             is_producing: false,
             is_established: false,
@@ -349,21 +352,22 @@ impl Connection {
         self.state.poll_throttle(cx);
         let mut has_started = false;
         while self.has_room() {
-            if self.waiting.is_none()
-                && let Some(frame) = self.next_frame()?
-            {
-                let memory = self.memory_for(&frame)?;
-                self.waiting = Some((frame, memory));
+            if self.waiting.is_none() {
+                self.waiting = self.next_frame()?;
             }
-            let Some((frame, _)) = &self.waiting else { break };
-            let api = self.api_of(frame);
+            let Some(frame) = &self.waiting else { break };
+            let api = frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)));
             let may_follow = |last: &Started| api.is_some_and(|api| api.is_pipelined && api.key == last.key);
             if !self.started.back().is_none_or(may_follow) {
                 break;
             }
             let admission = sasl::admit(&mut self.state, api.map(|api| api.key), cx);
             let Poll::Ready(admission) = admission.map_err(CloseReason::Other)? else { break };
-            let Some((frame, memory)) = self.waiting.take() else { break };
+            let Some(frame) = self.waiting.take() else { break };
+            let memory = self.memory_for(api, frame.len())?;
+            if let Some(_lease) = self.waiting_memory.take() {
+                self.transport.update_budget();
+            }
             let (key, header, reply) = match admission {
                 Admission::Token => {
                     (ApiKey::SaslAuthenticate, ResponseHeader::Absent, sasl::serve_token(&mut self.state, frame))
@@ -381,6 +385,9 @@ impl Connection {
             self.is_producing = key == ApiKey::Produce;
             self.started.push_back(Started { key, header, reply, since: Instant::now(), memory });
             has_started = true;
+        }
+        if let Some(bytes) = self.waiting.as_ref().map(Bytes::len).filter(|bytes| *bytes > SMALL_FRAME) {
+            self.waiting_memory.get_or_insert_with(|| self.transport.account().lease(bytes));
         }
         Ok(has_started)
     }
@@ -431,14 +438,8 @@ impl Connection {
             && self.transport.front_frame_len().is_some_and(|bytes| bytes > SMALL_FRAME)
     }
 
-    fn api_of(&self, frame: &[u8]) -> Option<Api> {
-        frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)))
-    }
-
-    /// Charges a frame as soon as it has left the input, because it may have to wait for the requests before it.
-    fn memory_for(&mut self, frame: &[u8]) -> Result<Memory, CloseReason> {
-        let bytes = frame.len();
-        let charge = match self.api_of(frame) {
+    fn memory_for(&mut self, api: Option<Api>, bytes: usize) -> Result<Memory, CloseReason> {
+        let charge = match api {
             Some(Api { key: ApiKey::Produce, .. }) => None,
             _ if bytes <= SMALL_FRAME => return Ok(Memory::default()),
             _ => {

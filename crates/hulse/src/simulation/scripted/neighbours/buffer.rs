@@ -1,7 +1,6 @@
 //! What held topics may keep of the publish buffer, and whose memory it is.
 
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::{FetchRequest, TopicName};
+use kafka_protocol::messages::{DescribeGroupsRequest, GroupId};
 use tokio::time::timeout;
 
 use super::*;
@@ -469,20 +468,19 @@ fn amqp_messages_that_wait_for_memory_behind_a_rate_limit_are_not_refused() {
 }
 
 #[test]
-fn a_kafka_request_is_charged_while_it_waits_for_an_earlier_one() {
+fn a_large_kafka_request_is_charged_while_it_waits_for_a_slow_publish() {
     script(async || {
-        let server = standalone(SETTINGS).await;
+        runtime::simulation::speed_up_network();
+        let server = standalone(&format!("{SETTINGS} journalCommitOnIoThreads=false")).await;
         let mut client = server.kafka().await;
         client.create("t", "").await;
         client.produce("t", &[("k", "first")]).await;
-        let end = FetchPartition::default().with_fetch_offset(1).with_partition_max_bytes(1000);
-        let topic = FetchTopic::default().with_topic(TopicName("t".into())).with_partitions(vec![end]);
-        let fetch = FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic]);
-        timeout(SECOND, client.call(4, fetch)).await.unwrap_err();
-        client.produce_without_answer("t", &"x".repeat(50_000)).await;
-        wait(SECOND).await;
-        assert_eq!(buffered(&server, "public").await / 1000, 50);
-        wait(5 * SECOND).await;
-        assert_eq!(buffered(&server, "public").await, 0);
+        server.set_disk_speed(Speed { operations_per_second: 1, ..Speed::CLOUD_VOLUME });
+        timeout(SECOND / 10, client.produce("t", &[("k", "slow")])).await.unwrap_err();
+        let large = DescribeGroupsRequest::default().with_groups(vec![GroupId("g".repeat(1000).into()); 200]);
+        timeout(SECOND / 10, client.call(0, large)).await.unwrap_err();
+        assert_eq!(buffered(&server, "public").await / 1000, 200);
+        server.set_disk_speed(Speed::CLOUD_VOLUME);
+        until_equal(async || buffered(&server, "public").await, 0).await;
     });
 }
