@@ -74,7 +74,7 @@ pub(crate) struct Connection {
     started: VecDeque<Started>,
     /// A frame, without its size field, that waits for the requests before it.
     waiting: Option<Bytes>,
-    /// The memory of that frame, if it is large. A large frame waits only for Produce requests, which give way.
+    /// The memory of that frame, if it is large. It then waits only until Produce requests are stored or refused.
     waiting_memory: Option<Lease>,
     /// The request that is being skipped.
     oversized: Option<Box<OversizedRequest>>,
@@ -365,8 +365,8 @@ impl Connection {
             let Poll::Ready(admission) = admission.map_err(CloseReason::Other)? else { break };
             let Some(frame) = self.waiting.take() else { break };
             let memory = self.memory_for(api, frame.len())?;
-            if let Some(_lease) = self.waiting_memory.take() {
-                self.transport.update_budget();
+            if let Some(lease) = self.waiting_memory.take() {
+                self.transport.release_lease(lease);
             }
             let (key, header, reply) = match admission {
                 Admission::Token => {

@@ -231,10 +231,10 @@ impl Connection {
     fn forward_publish(&mut self, producer_id: u64, Held { publish, lease }: Held) {
         // Only an open producer can send. The code that closes a producer handles its held publishes.
         if let Some(ProducerSlot::Open(open)) = self.producers.slots.get_mut(&producer_id) {
-            if lease.is_some() {
+            if let Some(lease) = lease {
                 self.transport.select_tenant(open.in_flight.tenant);
                 self.transport.charge_memory(PUBLISH_OVERHEAD + publish.payload.len());
-                self.transport.update_budget();
+                self.transport.release_lease(lease);
             }
             open.send(publish);
             self.producers.non_persistent += usize::from(open.created.is_non_persistent);

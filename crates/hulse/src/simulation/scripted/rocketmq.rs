@@ -9,7 +9,7 @@ const NONE: Value = Value::Null;
 const ILLEGAL: u16 = 13;
 const NO_PERMISSION: u16 = 16;
 
-/// The topics that hold delayed messages, half messages, and those that have been given up.
+/// The topics that hold half messages, and the messages that have been given up.
 const HALF: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 const UNDELIVERABLE: &str = "pulsar/__rocketmq/UNDELIVERABLE";
 

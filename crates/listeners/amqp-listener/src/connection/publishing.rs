@@ -348,10 +348,9 @@ impl Connection {
                 && let Some(queue) = fanout.queues.as_slice().first()
             {
                 if self.pacing.must_ask(bytes) {
-                    let Some(_room) = self.take_room(bytes) else { break };
+                    let Some(room) = self.take_room(bytes) else { break };
                     self.store(&queue.topic, Some(queue), fanout.exchange.as_ref(), &fanout.message, fanout.purpose);
-                    // The connection's own charge must be in place before the room is dropped.
-                    self.transport.update_budget();
+                    self.transport.release_lease(room);
                 } else {
                     self.store(&queue.topic, Some(queue), fanout.exchange.as_ref(), &fanout.message, fanout.purpose);
                 }

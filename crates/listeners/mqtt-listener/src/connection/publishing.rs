@@ -103,7 +103,7 @@ struct Queued {
     publish: Publish,
     /// Why it has no route.
     unroutable: Option<BrokerError>,
-    _memory: Lease,
+    memory: Lease,
 }
 
 struct Route {
@@ -333,7 +333,7 @@ impl Connection {
         }
         let (bytes, queue) = (publish.encoded_len(self.client.version), self.publishing.queue.get_or_insert_default());
         queue.bytes += bytes;
-        queue.messages.push_back(Queued { publish, unroutable: None, _memory: self.transport.account().lease(bytes) });
+        queue.messages.push_back(Queued { publish, unroutable: None, memory: self.transport.account().lease(bytes) });
         Ok(())
     }
 
@@ -385,8 +385,7 @@ impl Connection {
             };
             queue.bytes -= queued.publish.encoded_len(self.client.version);
             self.publish(session, queued.publish, verdict)?;
-            // The connection's own charge must be in place before the lease is dropped.
-            self.transport.update_budget();
+            self.transport.release_lease(queued.memory);
         }
         Ok(())
     }

@@ -264,10 +264,17 @@ impl<F: Framing> Transport<F> {
         }
     }
 
-    /// Records that a publish has been read and will hold `bytes` of memory. If a [`Lease`] has held it until now, call
-    /// [`Self::update_budget`] before dropping that. Otherwise a waiting tenant is granted the same room.
+    /// Records that a publish has been read and will hold `bytes` of memory. If a [`Lease`] has held it until now, pass
+    /// that to [`Self::release_lease`] afterwards.
     pub fn charge_memory(&mut self, bytes: usize) {
         self.reading.uncharged += bytes;
+    }
+
+    /// Ends a lease whose memory the connection has charged itself. The charge is applied first, because a waiting
+    /// tenant would otherwise be granted the same room.
+    pub fn release_lease(&mut self, lease: Lease) {
+        self.update_budget();
+        drop(lease);
     }
 
     /// Records that `bytes` of publish memory have been freed.
