@@ -94,8 +94,6 @@ pub(super) struct Connection {
     pub(super) consumers: Consumers,
     /// Topic list watchers and feeds, keyed by the id that the client chose. Dropping the sender stops the watcher.
     pub(super) watchers: FxHashMap<(Watched, u64), oneshot::Sender<()>>,
-    /// Why a watcher or feed has failed, which closes the connection.
-    pub(super) lost_watcher: Option<Box<CloseReason>>,
     /// Number of requests in progress that were started with [`Self::start_large`].
     pub(super) large_requests: u8,
     /// The peer's address, formatted as `/ip:port`.
@@ -158,7 +156,6 @@ impl Connection {
             publish_pause: PublishPause::new(transport.shard()),
             consumers: Consumers::default(),
             watchers: FxHashMap::default(),
-            lost_watcher: None,
             large_requests: 0,
             peer: Peer { address: Arc::clone(&address), ..Peer::default() },
             address,
@@ -310,7 +307,7 @@ impl Connection {
             });
             let consumers = self.consumers.slots.values().filter_map(|slot| match slot {
                 ConsumerSlot::Open(handle) => Some(&*handle.mailbox),
-                ConsumerSlot::Opening(_) => None,
+                ConsumerSlot::Opening { .. } => None,
             });
             let mut shards = producers.chain(consumers).filter_map(|mailbox| self.shared.broker.shard_with(mailbox));
             shards.next().filter(|first| shards.all(|other| other == *first))
@@ -473,9 +470,8 @@ impl Connection {
                 && let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx)
             {
                 progress = true;
-                self.on_done(done);
-                if let Some(reason) = self.lost_watcher.take() {
-                    return Poll::Ready(Wakeup::Closed(*reason));
+                if let Err(reason) = self.on_done(done) {
+                    return Poll::Ready(Wakeup::Closed(reason));
                 }
             }
             if let Err(closed) = self.transport.poll_write(cx) {
@@ -574,7 +570,7 @@ impl Connection {
         Ok(())
     }
 
-    fn encode_outgoing(&mut self, outgoing: Outgoing) -> Result<(), CloseReason> {
+    pub(super) fn encode_outgoing(&mut self, outgoing: Outgoing) -> Result<(), CloseReason> {
         let version = self.session.peer().map_or(0, |peer| peer.protocol_version);
         match outgoing {
             Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id, position, .. } => {
@@ -617,6 +613,10 @@ impl Connection {
             }
             Outgoing::Limits { producer_id, limits } => self.set_limits(producer_id, limits),
             Outgoing::CloseProducer { producer_id, moved, is_sealed } => {
+                if let Some(ProducerSlot::Opening { early_close, .. }) = self.producers.slots.get_mut(&producer_id) {
+                    *early_close = Some(Box::new(Outgoing::CloseProducer { producer_id, moved, is_sealed }));
+                    return Ok(());
+                }
                 let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
                 self.discard_held_publishes(producer_id);
                 let (tenant, count, bytes) = self.producers.closed_by_broker(producer_id);
@@ -639,8 +639,11 @@ impl Connection {
                 self.finish_closing(producer_id);
             }
             Outgoing::CloseConsumer { consumer_id, reconnect, moved } => {
-                let is_open = self.consumers.open(consumer_id).is_some();
-                self.consumers.closed_by_broker(consumer_id);
+                if let Some(ConsumerSlot::Opening { early_close, .. }) = self.consumers.slots.get_mut(&consumer_id) {
+                    *early_close = Some(Box::new(Outgoing::CloseConsumer { consumer_id, reconnect, moved }));
+                    return Ok(());
+                }
+                let is_open = self.consumers.slots.remove(&consumer_id).is_some();
                 if version < CLOSE_BY_BROKER {
                     return Err(CloseReason::TooOldToCloseResource(version));
                 }
@@ -706,7 +709,8 @@ impl Connection {
         let flush = poll_fn(|cx| {
             // The topics are closed, so all requests complete, except the long-lived watchers.
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
-                self.on_done(done);
+                // The connection is closing already, so a further reason for that changes nothing.
+                let _ = self.on_done(done);
             }
             loop {
                 self.take_outbox();

@@ -87,7 +87,7 @@ impl Connection {
         let ((close, closed), (pusher, pushes)) = (oneshot::channel(), mpsc::channel(1));
         self.watchers.insert(id, close);
         let work = Box::pin(work(Pusher(pusher), closed));
-        self.continue_feed(Box::new(Feed { id, request_id: Some(request_id), pushes, work, end: None }), None);
+        self.start_feed_step(Box::new(Feed { id, request_id: Some(request_id), pushes, work, end: None }));
     }
 
     pub(super) fn close_feed(&mut self, kind: Watched, id: u64) {
@@ -97,7 +97,7 @@ impl Connection {
     }
 
     /// Sends what the last step has pushed, and starts the next step.
-    pub(super) fn continue_feed(&mut self, mut feed: Box<Feed>, pushed: Option<Command>) {
+    pub(super) fn continue_feed(&mut self, mut feed: Box<Feed>, pushed: Option<Command>) -> Result<(), CloseReason> {
         if let Some(command) = pushed {
             feed.request_id = None;
             self.answer(command);
@@ -105,6 +105,11 @@ impl Connection {
         if let Some(end) = feed.end.take() {
             return self.end_feed(&feed, end);
         }
+        self.start_feed_step(feed);
+        Ok(())
+    }
+
+    fn start_feed_step(&mut self, mut feed: Box<Feed>) {
         self.start(async move {
             // Pushes come first, so that the work never waits for them. Neither branch loses anything.
             let pushed = runtime::select! {
@@ -119,12 +124,12 @@ impl Connection {
         });
     }
 
-    fn end_feed(&mut self, feed: &Feed, end: Result<(), BrokerError>) {
+    fn end_feed(&mut self, feed: &Feed, end: Result<(), BrokerError>) -> Result<(), CloseReason> {
         // The id may belong to a newer feed by now.
         if self.watchers.get(&feed.id).is_some_and(oneshot::Sender::is_closed) {
             self.watchers.remove(&feed.id);
         }
-        let Err(error) = end else { return };
+        let Err(error) = end else { return Ok(()) };
         let must_reopen = match feed.request_id {
             Some(request_id) => {
                 self.answer(refusal(feed.id.0, request_id, error.clone()));
@@ -133,9 +138,7 @@ impl Connection {
             // A client that came back would create the deleted topic again.
             None => error.kind != BrokerErrorKind::TopicNotFound,
         };
-        if must_reopen {
-            self.lost_watcher = Some(Box::new(CloseReason::FeedFailed(error)));
-        }
+        if must_reopen { Err(CloseReason::FeedFailed(error)) } else { Ok(()) }
     }
 }
 

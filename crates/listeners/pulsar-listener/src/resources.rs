@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broker::api::{
-    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicName, TopicWatcher,
-    Translator, ValidPublish, WatcherEnd, source_property,
+    BrokerError, Consumer, Grant, Lookup, Outgoing, Producer, ProducerCreated, TopicListChange, TopicName,
+    TopicWatcher, Translator, ValidPublish, WatcherEnd, source_property,
 };
 use network::TenantSlot;
 use pulsar_proto::proto::ServerError;
@@ -14,6 +14,7 @@ use pulsar_proto::{Command, PayloadBlock};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
+use super::close_reason::CloseReason;
 use super::connection::{Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
 use super::feeds::Feed;
@@ -25,12 +26,17 @@ use super::typed_consumers::TypedConsumers;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attempt(u64);
 
+/// The broker's notice that it has closed a producer or consumer whose request is still unanswered. It is handled after
+/// the response. A client that gets it first keeps a producer or consumer that the topic no longer has.
+type EarlyClose = Option<Box<Outgoing>>;
+
 /// The state of one producer id on the connection.
 pub(super) enum ProducerSlot {
     /// The producer is being created. Dropping this slot cancels the request, which may otherwise wait for exclusive
     /// access indefinitely.
     Opening {
         attempt: Attempt,
+        early_close: EarlyClose,
         _cancel_on_drop: oneshot::Sender<()>,
     },
     Open(OpenProducer),
@@ -96,7 +102,7 @@ struct SourceReceipts(VecDeque<Option<(u64, u64)>>);
 
 /// The state of one consumer id on the connection.
 pub(super) enum ConsumerSlot {
-    Opening(Attempt),
+    Opening { attempt: Attempt, early_close: EarlyClose },
     Open(SharedConsumer),
 }
 
@@ -252,7 +258,8 @@ impl Producers {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
         let (cancel_on_drop, cancelled) = oneshot::channel();
-        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _cancel_on_drop: cancel_on_drop });
+        self.slots
+            .insert(producer_id, ProducerSlot::Opening { attempt, early_close: None, _cancel_on_drop: cancel_on_drop });
         (attempt, cancelled)
     }
 
@@ -297,21 +304,15 @@ impl Producers {
     /// will never be answered.
     pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (TenantSlot, usize, usize) {
         self.ignore_sends(producer_id);
-        let in_flight = match self.slots.remove(&producer_id) {
-            Some(ProducerSlot::Open(open)) => open.in_flight,
-            Some(ProducerSlot::Closing(closing)) => {
-                // No more publishes will be answered, but the client's CLOSE_PRODUCER still needs its response.
-                let settled = Closing { in_flight: InFlight::default(), closed: closing.closed };
-                self.slots.insert(producer_id, ProducerSlot::Closing(settled));
-                closing.in_flight
+        let in_flight = match self.slots.get_mut(&producer_id) {
+            Some(ProducerSlot::Open(open)) => {
+                let in_flight = std::mem::take(&mut open.in_flight);
+                self.slots.remove(&producer_id);
+                in_flight
             }
-            // The producer was closed before the client learned that it was open. The response to the open request is
-            // still pending.
-            Some(opening @ ProducerSlot::Opening { .. }) => {
-                self.slots.insert(producer_id, opening);
-                InFlight::default()
-            }
-            None => InFlight::default(),
+            // No more publishes will be answered, but the client's CLOSE_PRODUCER still needs its response.
+            Some(ProducerSlot::Closing(closing)) => std::mem::take(&mut closing.in_flight),
+            Some(ProducerSlot::Opening { .. }) | None => InFlight::default(),
         };
         if in_flight.is_non_persistent {
             self.non_persistent -= in_flight.sizes.len();
@@ -324,7 +325,7 @@ impl Consumers {
     pub(super) fn begin(&mut self, consumer_id: u64) -> Attempt {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
-        self.slots.insert(consumer_id, ConsumerSlot::Opening(attempt));
+        self.slots.insert(consumer_id, ConsumerSlot::Opening { attempt, early_close: None });
         attempt
     }
 
@@ -354,13 +355,7 @@ impl Consumers {
     pub(super) fn open(&self, consumer_id: u64) -> Option<&SharedConsumer> {
         match self.slots.get(&consumer_id) {
             Some(ConsumerSlot::Open(consumer)) => Some(consumer),
-            Some(ConsumerSlot::Opening(_)) | None => None,
-        }
-    }
-
-    pub(super) fn closed_by_broker(&mut self, consumer_id: u64) {
-        if let Some(ConsumerSlot::Open(_)) = self.slots.get(&consumer_id) {
-            self.slots.remove(&consumer_id);
+            Some(ConsumerSlot::Opening { .. }) | None => None,
         }
     }
 }
@@ -407,7 +402,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn on_done(&mut self, done: RequestOutcome) {
+    /// Handles the result of a request. An error closes the connection.
+    pub(super) fn on_done(&mut self, done: RequestOutcome) -> Result<(), CloseReason> {
         match done {
             RequestOutcome::Answer(command) => self.answer(command),
             RequestOutcome::LargeAnswer(command) => {
@@ -430,7 +426,10 @@ impl Connection {
                             self.set_limits(producer_id, Arc::new([]));
                         }
                         let open = OpenProducer { handle, created, has_refused: false, releases_due, in_flight };
-                        self.producers.slots.insert(producer_id, ProducerSlot::Open(open));
+                        let before = self.producers.slots.insert(producer_id, ProducerSlot::Open(open));
+                        if let Some(ProducerSlot::Opening { early_close: Some(close), .. }) = before {
+                            self.encode_outgoing(*close)?;
+                        }
                     }
                     (true, Err(reason)) => {
                         self.discard_held_publishes(producer_id);
@@ -441,8 +440,8 @@ impl Connection {
                     (false, _) => {}
                 }
             }
-            RequestOutcome::Watched(event, cancelled) => self.on_watcher_event(*event, cancelled),
-            RequestOutcome::Fed(feed, pushed) => self.continue_feed(feed, pushed),
+            RequestOutcome::Watched(event, cancelled) => self.on_watcher_event(*event, cancelled)?,
+            RequestOutcome::Fed(feed, pushed) => self.continue_feed(feed, pushed)?,
             RequestOutcome::NoCoordinator { request_id, error } => self.refuse_coordinator(request_id, error),
             RequestOutcome::Authenticated(result) => self.authentication_result = Some(*result),
             RequestOutcome::Nothing => {}
@@ -469,12 +468,15 @@ impl Connection {
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result } => {
                 let is_current = matches!(
                     self.consumers.slots.get(&consumer_id),
-                    Some(ConsumerSlot::Opening(current)) if *current == attempt
+                    Some(ConsumerSlot::Opening { attempt: current, .. }) if *current == attempt
                 );
                 match (is_current, result) {
                     (true, Ok(handle)) => {
-                        self.consumers.slots.insert(consumer_id, ConsumerSlot::Open(handle.into()));
                         self.answer(replies::success(request_id));
+                        let before = self.consumers.slots.insert(consumer_id, ConsumerSlot::Open(handle.into()));
+                        if let Some(ConsumerSlot::Opening { early_close: Some(close), .. }) = before {
+                            self.encode_outgoing(*close)?;
+                        }
                     }
                     (true, Err(reason)) => {
                         self.consumers.slots.remove(&consumer_id);
@@ -490,6 +492,7 @@ impl Connection {
                 self.answer_in_order(replies::outcome(request_id, result));
             }
         }
+        Ok(())
     }
 }
 

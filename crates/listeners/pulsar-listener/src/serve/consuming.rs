@@ -44,7 +44,7 @@ impl Connection {
                 self.answer(replies::success(request_id));
                 return Ok(());
             }
-            Some(ConsumerSlot::Opening(_)) => {
+            Some(ConsumerSlot::Opening { .. }) => {
                 self.answer(still_opening(request_id, "Consumer"));
                 return Ok(());
             }
@@ -159,7 +159,7 @@ impl Connection {
                 }
                 RequestOutcome::ConsumerAnswer(replies::success(request_id))
             }),
-            Some(ConsumerSlot::Opening(_)) | None => self.answer(replies::success(request_id)),
+            Some(ConsumerSlot::Opening { .. }) | None => self.answer(replies::success(request_id)),
         }
     }
 

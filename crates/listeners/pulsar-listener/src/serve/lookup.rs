@@ -217,7 +217,11 @@ impl Connection {
     }
 
     /// Handles the event from a watcher's step and starts the next step.
-    pub(in super::super) fn on_watcher_event(&mut self, event: WatcherEvent, cancelled: oneshot::Receiver<()>) {
+    pub(in super::super) fn on_watcher_event(
+        &mut self,
+        event: WatcherEvent,
+        cancelled: oneshot::Receiver<()>,
+    ) -> Result<(), CloseReason> {
         let (watcher_id, home, watcher, grant) = match event {
             WatcherEvent::Listed { watcher_id, home, request_id, known_hash, result: Ok((watcher, grant)) } => {
                 let topics = home.show(watcher.topics().map(str::to_owned).collect());
@@ -226,7 +230,8 @@ impl Connection {
             }
             WatcherEvent::Listed { watcher_id, request_id, result: Err(error), .. } => {
                 self.watchers.remove(&(Watched::TopicList, watcher_id));
-                return self.answer(replies::refused(request_id, error));
+                self.answer(replies::refused(request_id, error));
+                return Ok(());
             }
             WatcherEvent::Changed { watcher_id, home, watcher, grant, mut change } => {
                 self.shared.topic_list_history.record_list(
@@ -247,14 +252,12 @@ impl Connection {
             }
             // The protocol cannot tell a client that its watcher has ended, so the updates just stop.
             WatcherEvent::Revoked { watcher_id } => {
-                return drop(self.watchers.remove(&(Watched::TopicList, watcher_id)));
+                self.watchers.remove(&(Watched::TopicList, watcher_id));
+                return Ok(());
             }
-            WatcherEvent::Ended(WatcherEnd::Stopping) => return,
+            WatcherEvent::Ended(WatcherEnd::Stopping) => return Ok(()),
             // The protocol cannot tell a client that its watcher has ended, and the client must not miss topics.
-            WatcherEvent::Ended(WatcherEnd::OutOfMemory) => {
-                self.lost_watcher = Some(Box::new(CloseReason::WatcherOutOfMemory));
-                return;
-            }
+            WatcherEvent::Ended(WatcherEnd::OutOfMemory) => return Err(CloseReason::WatcherOutOfMemory),
         };
         self.start_watching(cancelled, async move {
             let mut watcher = watcher;
@@ -269,6 +272,7 @@ impl Connection {
                 Err(end) => WatcherEvent::Ended(end),
             }
         });
+        Ok(())
     }
 
     pub(super) fn close_topic_watcher(&mut self, close: proto::CommandWatchTopicListClose) {

@@ -1,14 +1,18 @@
 //! Topics that are unloaded, and connections that move to the thread of their topics.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broker::BrokerConfig;
+use bytes::BytesMut;
+use pulsar_proto::frame::encode_command;
 use pulsar_proto::proto::base_command::Type;
-use pulsar_proto::{Command, NamespaceName};
-use tokio::time::{Instant, sleep};
+use pulsar_proto::{Command, NamespaceName, TopicName};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::super::PulsarListenerConfig;
-use super::client::{Client, flow};
+use super::client::{Client, DEADLINE, flow, producer, subscribe};
 use super::fixture::with_fixture;
 
 #[test]
@@ -57,6 +61,63 @@ fn non_persistent_producers_are_not_redirected_to_the_new_owner() {
         fixture.unload(topic).await;
         let Command::CloseProducer(close) = client.next_command().await else { panic!("not closed") };
         assert_eq!(close.assigned_broker_service_url, None);
+    });
+}
+
+#[test]
+fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_confirmed_first() {
+    // Tokio lets a task take 128 results before it must yield, so the topic closes while most requests are unanswered.
+    const PAIRS: u64 = 300;
+    // The test client makes the id of a request by adding these to the id of the producer or consumer.
+    const OF_PRODUCER: u64 = 100;
+    const OF_CONSUMER: u64 = 200;
+    let config = BrokerConfig { shards: Some(1), ..BrokerConfig::default() };
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut first = Client::handshake(fixture.address).await;
+        first.open_consumer(1, "t").await;
+        let mut client = Client::handshake(fixture.address).await;
+        let (blocked, is_blocked) = oneshot::channel();
+        let (resume, is_resumed) = std::sync::mpsc::channel();
+        let broker = fixture.broker.clone();
+        fixture.broker.spawn_on(0, ::runtime::TaskKind::Job("test"), move || async move {
+            blocked.send(()).unwrap();
+            is_resumed.recv_timeout(DEADLINE).unwrap();
+            let topic = TopicName::parse("t").unwrap();
+            let attached = async { while broker.topic_stats(&topic).await.unwrap().publishers.is_empty() {} };
+            timeout(DEADLINE, attached).await.unwrap();
+            broker.unload_topic(&topic).await.unwrap();
+        });
+        is_blocked.await.unwrap();
+        let mut requests = BytesMut::new();
+        for id in 0..PAIRS {
+            encode_command(producer(id, "t"), &mut requests);
+            encode_command(subscribe(PAIRS + id, "t"), &mut requests);
+        }
+        client.write(&requests).await;
+        resume.send(()).unwrap();
+
+        let mut open = BTreeSet::new();
+        let mut closed = 0;
+        while closed < 2 * PAIRS {
+            let request_id = match client.next_command().await {
+                Command::ProducerSuccess(success) if open.insert(success.request_id) => continue,
+                Command::Success(success) if open.insert(success.request_id) => continue,
+                Command::CloseProducer(close) => OF_PRODUCER + close.producer_id,
+                Command::CloseConsumer(close) => OF_CONSUMER + close.consumer_id,
+                other => panic!("unexpected {other:?}"),
+            };
+            assert!(open.remove(&request_id), "request {request_id} is closed before its success");
+            closed += 1;
+        }
+
+        // The last ids, which were closed early, are free again.
+        let (producer_id, consumer_id) = (PAIRS - 1, 2 * PAIRS - 1);
+        client.open_producer(producer_id, "other").await;
+        client.publish(producer_id, 0, b"x").await;
+        assert_eq!(client.next_type().await, Some(Type::SendReceipt));
+        client.open_consumer(consumer_id, "other").await;
+        client.send_command(flow(consumer_id, 1)).await;
+        assert_eq!(client.next_type().await, Some(Type::Message));
     });
 }
 
