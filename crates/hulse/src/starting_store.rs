@@ -73,12 +73,11 @@ impl StartingStore {
     /// Finds out whether the conflict of a repeated write is with its own first attempt.
     async fn settle(&self, path: &str, value: &Bytes, expected: Expected, unknown: MetadataError) -> Answer<Stat> {
         let Ok(Some(Node { value: found, stat })) = self.get(path).await else { return Err(unknown) };
-        let version = match expected {
-            Expected::Absent => 0,
-            Expected::Version(before) if stat.version - 1 == before => stat.version,
-            Expected::Version(_) | Expected::Any => return Err(unknown),
-        };
-        if found == value && stat.version == version && (stat.mine || !stat.ephemeral) {
+        let is_next = expected.is_followed_by(stat.revision());
+        if expected == Expected::Any || expected != Expected::Absent && !is_next {
+            return Err(unknown);
+        }
+        if found == value && is_next && (stat.mine || !stat.ephemeral) {
             return Ok(stat);
         }
         Err(MetadataError::BadVersion { path: path.to_owned(), expected, found: Some(stat.version) })

@@ -32,6 +32,7 @@ const NOT_STORED: &[(&str, &str)] = &[
     ("hulse.function.ConfigFields", "a Java class"),
     ("hulse.function.Launcher", "a Java class"),
     ("hulse.gapless", "a property of a producer"),
+    ("hulse.only-after", "a property of a producer"),
     ("hulse.replay", "the name of an ordinary subscription"),
     ("hulse.resends", "a property of a producer"),
     ("hulse.reserve", "a request that the creator of a ledger removes from its metadata"),

@@ -168,7 +168,17 @@ impl Broker {
         namespace: &NamespaceName,
         change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
     ) -> Result<(), E> {
-        self.inner().tenancy.update_namespace(namespace, change).await?;
+        self.update_namespace_in(&*self.inner().storage.metadata, namespace, change).await
+    }
+
+    /// Like [`Self::update_namespace`], but writes to `store`, which may be the guard of a deletion.
+    pub(crate) async fn update_namespace_in<E: From<BrokerError>>(
+        &self,
+        store: &dyn metadata::MetadataStore,
+        namespace: &NamespaceName,
+        change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
+    ) -> Result<(), E> {
+        self.inner().tenancy.update_namespace_in(store, namespace, change).await?;
         self.inner().followed.refresh(vec![namespace.clone()]).await;
         Ok(())
     }

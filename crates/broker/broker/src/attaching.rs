@@ -18,7 +18,7 @@ use crate::schema_checks::TopicSchemas;
 pub(crate) struct TopicClients {
     config: Arc<BrokerConfig>,
     catalog: Arc<Catalog>,
-    router: Arc<TopicRouter>,
+    pub(crate) router: Arc<TopicRouter>,
     topic_schemas: Arc<TopicSchemas>,
 }
 

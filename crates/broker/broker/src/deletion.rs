@@ -1,7 +1,8 @@
 //! Deletes topics and tenants together with what other features keep about them. Namespaces use the same steps.
 //!
 //! **Invariant:** the node that makes a name exist is deleted after everything else that is found by that name. So an
-//! interrupted deletion can be repeated, and a successor of the same name inherits nothing.
+//! interrupted deletion can be repeated, and a successor of the same name inherits nothing. Each step goes through the
+//! [`Guard`] of that node, so one that comes late changes nothing of a successor.
 //!
 //! | A feature keeps its state in | It uses |
 //! |---|---|
@@ -15,19 +16,21 @@ mod notices;
 
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, is_system, partitioned_path};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use managed_ledger::discarding::Reason;
-use metadata::{MetadataError, MetadataStore};
+use managed_ledger::stored_list;
+use metadata::{Guard, MetadataError, MetadataStore};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
+use tenancy::unless_superseded;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use topics::{ClosedTopic, InactiveTopicDeletion, TopicRequest};
 use tracing::warn;
 
-use crate::catalog::Creation;
+use crate::finding::{Found, Partitioned, Tenant};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
@@ -52,7 +55,8 @@ pub enum Deleted<'a> {
     Tenant(&'a str),
 }
 
-/// Deletes a feature's nodes about something. It must be idempotent, and work while the feature is switched off.
+/// Deletes a feature's nodes about something. It must be idempotent, and work while the feature is switched off. The
+/// store is the [`Guard`] of the deletion.
 pub type DeleteNodes = for<'a> fn(&'a dyn MetadataStore, Deleted<'a>) -> DeletingNodes<'a>;
 
 /// The result of a [`DeleteNodes`].
@@ -70,35 +74,44 @@ impl Broker {
     }
 
     /// Fails with `NotFound`, or with `PreconditionFailed` while the tenant has namespaces.
-    pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
-        if self.namespaces(tenant).await?.is_empty() {
-            self.delete_feature_state(Deleted::Tenant(tenant)).await?;
+    pub async fn delete_tenant(&self, tenant: &Found<Tenant>) -> Result<(), BrokerError> {
+        let Tenant(name) = tenant.name();
+        if self.namespaces(name).await?.is_empty() {
+            self.delete_feature_state(tenant.guard(), Deleted::Tenant(name)).await?;
             self.roles().remove_homes_in(tenant).await?;
-            self.inner().tenancy.delete_empty_parents(tenant).await?;
+            self.inner().tenancy.delete_empty_parents(name).await?;
         }
-        self.inner().tenancy.delete_tenant(tenant).await
+        self.inner().tenancy.delete_tenant(tenant.guard(), name).await
     }
 
     /// Fails with `TopicNotFound`, or with `PreconditionFailed` if the topic has producers or consumers and `force` is
     /// not set.
-    pub async fn delete_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+    pub async fn delete_topic(&self, topic: &Found<TopicName>, force: bool) -> Result<(), BrokerError> {
         self.discard_topic(topic, force, Reason::Requested).await
     }
 
     /// Like [`Self::delete_topic`], for a reason that the topic may refuse.
-    pub async fn discard_topic(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
-        let request = || ForwardedRequest::Delete { force, reason: reason.kind() };
-        self.at_owner(topic, || self.delete_here(topic, force, reason), request).await
+    pub async fn discard_topic(
+        &self,
+        topic: &Found<TopicName>,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
+        let request = || ForwardedRequest::Delete { incarnation: topic.incarnation(), force, reason: reason.kind() };
+        let deleted = self.at_owner(topic.name(), || self.delete_here(topic, force, reason), request).await;
+        topic.unless_gone(topic.name(), deleted).await
     }
 
-    async fn delete_here(&self, topic: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
-        let (broker, name, (reply, answer)) = (self.clone(), topic.clone(), oneshot::channel());
+    async fn delete_here(&self, topic: &Found<TopicName>, force: bool, reason: Reason) -> Result<(), BrokerError> {
+        let broker = self.clone();
+        let found = topic.clone();
+        let (reply, answer) = oneshot::channel();
         // The task goes on if the caller is dropped, and ends with its shard at the latest.
-        self.inner().shards.spawn_beside(topic, TaskKind::Critical("topic deletion"), move || async move {
+        self.inner().shards.spawn_beside(topic.name(), TaskKind::Critical("topic deletion"), move || async move {
             let deleted = async {
                 let ask = |reply| TopicRequest::Delete { force, reason, reply };
-                let closed = broker.ask_topic(&name, Creation::Never, ask).await?;
-                broker.delete_closed(&name, closed, Deleted::Topic(&name)).await
+                let closed = broker.inner().router.ask_found_topic(&found, ask).await?;
+                broker.delete_closed(found.name(), closed, Deleted::Topic(found.name())).await
             };
             drop(reply.send(deleted.await));
         });
@@ -115,45 +128,73 @@ impl Broker {
                 Ok(Some(because)) => return tracing::info!(%topic, because, "the inactive topic is closed, and stays"),
                 Err(error) => return tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays"),
             }
+            let whole = broker.deletable_whole(&topic, &closed).await;
             broker.discards().add(permit, &contents);
             if let Err(error) = broker.delete_closed(&topic, closed, Deleted::InactiveTopic(&topic)).await {
                 tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays");
-            } else if let Err(error) = broker.delete_if_without_partitions(&topic).await {
+            } else if let Some(whole) = whole
+                && let Err(error) = unless_superseded(broker.delete_if_without_partitions(&whole).await)
+            {
                 tracing::info!(%topic, %error, "cannot delete the partitioned topic of the inactive partition");
             }
         };
         stream::poll_fn(|cx| queue.poll_recv(cx)).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
     }
 
-    /// Deletes the partitioned topic of a deleted partition, if the settings ask for it and no other partition is left.
+    /// Returns the partitioned topic of an inactive partition, if the settings ask for it to go with its last one.
+    async fn deletable_whole(&self, partition: &TopicName, closed: &ClosedTopic) -> Option<Found<Partitioned>> {
+        if !self.config().deletes_inactive_partitioned_topics || !partition.is_partition() || !partition.is_persistent()
+        {
+            return None;
+        }
+        let finder = self.find().within(&self.guard_of_closed(partition, closed));
+        finder.partitioned(&partition.partitioned_topic()).await.ok()
+    }
+
+    /// Deletes a partitioned topic if no partition is left.
     ///
     /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
     /// schema and its retention.
-    async fn delete_if_without_partitions(&self, partition: &TopicName) -> Result<(), BrokerError> {
-        if !self.config().deletes_inactive_partitioned_topics || !partition.is_partition() || !partition.is_persistent()
-        {
-            return Ok(());
-        }
-        let (topic, tenancy) = (partition.partitioned_topic(), &self.inner().tenancy);
-        let Some(metadata) = tenancy.partitioned(&topic).await? else { return Ok(()) };
-        let mut names = self.partition_names(&topic, metadata.partitions)?;
+    async fn delete_if_without_partitions(&self, found: &Found<Partitioned>) -> Result<(), BrokerError> {
+        let Partitioned(topic) = found.name();
+        let tenancy = &self.inner().tenancy;
+        let Some(metadata) = tenancy.partitioned(topic).await? else { return Ok(()) };
+        let mut names = self.partition_names(topic, metadata.partitions)?;
         if self.is_any_stored(&names).await? {
             return Ok(());
         }
-        tenancy.delete_partitioned(&topic).await?;
+        tenancy.delete_partitioned(found.guard(), topic).await?;
         if !matches!(self.is_any_stored(&names).await, Ok(false)) {
-            return tenancy.create_partitioned(&topic, &metadata).await.map(drop);
+            return tenancy.create_partitioned(topic, &metadata).await.map(drop);
         }
+        let guard = self.guard_of_unused_name(topic);
         for partition in &names {
-            tenancy.delete_partition_placeholder(partition, None).await?;
+            tenancy.delete_partition_placeholder(&guard, partition, None).await?;
         }
         names.push(topic.clone());
-        if !self.is_any_stored(&names).await? && tenancy.partitioned(&topic).await?.is_none() {
-            self.delete_feature_state(Deleted::InactiveTopic(&topic)).await?;
-            self.delete_own_schema(&topic).await?;
-            self.drop_topic_policies_or_warn(&topic).await;
+        if !self.is_any_stored(&names).await? && tenancy.partitioned(topic).await?.is_none() {
+            self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
+            self.delete_own_schema(&guard, topic).await?;
+            self.drop_topic_policies_or_warn(&guard, topic).await;
         }
         Ok(())
+    }
+
+    /// Returns a guard that holds until another broker opens or deletes the topic. A non-persistent topic has no node,
+    /// so its guard always holds.
+    fn guard_of_closed(&self, topic: &TopicName, closed: &ClosedTopic) -> Guard {
+        let guard = Guard::unconditional(self.inner().storage.metadata.clone());
+        match closed.revision {
+            Some(revision) => guard.while_unchanged(stored_list::path_of(&topic.managed_ledger_name()), revision),
+            None => guard,
+        }
+    }
+
+    /// Returns a guard that holds while no topic has this name, with or without partitions.
+    fn guard_of_unused_name(&self, topic: &TopicName) -> Guard {
+        Guard::unconditional(self.inner().storage.metadata.clone())
+            .while_absent(partitioned_path(topic))
+            .while_absent(stored_list::path_of(&topic.managed_ledger_name()))
     }
 
     pub(crate) async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError> {
@@ -172,28 +213,36 @@ impl Broker {
         deleted: Deleted<'_>,
     ) -> Result<(), BrokerError> {
         let storage = &self.inner().storage;
+        let guard = self.guard_of_closed(topic, &closed);
         let records = ledgers::record(storage, topic, &closed).await?;
-        self.delete_feature_state(deleted).await?;
-        // The partitions of a topic share one schema and one set of policies, which are deleted after the last one.
-        let mut has_policies = false;
-        if !topic.is_partition() && !topic.is_segment() {
-            self.delete_own_schema(topic).await?;
-            has_policies = !matches!(timeout(POLICIES_TIMEOUT, self.drop_grants_and_policies(topic)).await, Ok(Ok(())));
-        }
+        let delete_state = async {
+            self.delete_feature_state(&guard, deleted).await?;
+            // The partitions of a topic share one schema and one set of policies, which are deleted after the last one.
+            if topic.is_partition() || topic.is_segment() {
+                return Ok(false);
+            }
+            self.delete_own_schema(&guard, topic).await?;
+            let dropped = timeout(POLICIES_TIMEOUT, self.drop_grants_and_policies(&guard, topic)).await;
+            Ok::<_, BrokerError>(!matches!(dropped, Ok(Ok(()))))
+        };
+        let has_policies = match delete_state.await {
+            Err(error) if error.kind == BrokerErrorKind::NotFound => return Err(opened_elsewhere(topic)),
+            has_policies => has_policies?,
+        };
         closed.delete().await?;
         for record in records {
             ledgers::forget(storage, &record).await;
         }
         // Deleting policies is a write to a topic, which a full disk refuses until some data is gone.
         if has_policies {
-            self.drop_topic_policies_or_warn(topic).await;
+            self.drop_topic_policies_or_warn(&self.guard_of_unused_name(topic), topic).await;
         }
         Ok(())
     }
 
     /// A non-persistent topic shares its schema with the persistent one of its name, whose messages still need it.
     /// So does a classic topic with a scalable one.
-    pub(crate) async fn delete_own_schema(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub(crate) async fn delete_own_schema(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         if !topic.is_persistent()
             && let Ok(stored) = TopicName::of(Domain::Persistent, &topic.namespace(), topic.local_name())
             && (self.inner().catalog.is_stored_or_open(&stored).await?
@@ -204,30 +253,29 @@ impl Broker {
         if self.inner().tenancy.is_scalable(topic).await? {
             return Ok(());
         }
-        self.inner().topic_schemas.delete_schema(topic, true).await.map(drop)
+        self.inner().topic_schemas.delete_with_topic(guard, topic).await
     }
 
-    async fn drop_grants_and_policies(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    async fn drop_grants_and_policies(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         // A migrated topic has passed them on.
         if topic.is_persistent() && self.inner().tenancy.is_scalable(topic).await? {
             return Ok(());
         }
-        self.drop_grants(topic).await?;
-        self.inner().topic_policy_store.drop_topic_policies(topic).await
+        self.drop_grants(guard, topic).await?;
+        self.inner().topic_policy_store.drop_topic_policies(guard, topic).await
     }
 
-    pub(crate) async fn drop_topic_policies_or_warn(&self, topic: &TopicName) {
-        if let Err(error) = self.drop_grants_and_policies(topic).await {
+    pub(crate) async fn drop_topic_policies_or_warn(&self, guard: &Guard, topic: &TopicName) {
+        if let Err(error) = unless_superseded(self.drop_grants_and_policies(guard, topic).await) {
             warn!(%topic, %error, "cannot delete the policies of a deleted topic: a new topic of the same name will inherit them");
         }
     }
 
     /// Deletes the nodes of all features, and leaves a durable notice for those that keep their state elsewhere.
-    pub(crate) async fn delete_feature_state(&self, deleted: Deleted<'_>) -> Result<(), BrokerError> {
-        let store = &*self.inner().storage.metadata;
+    pub(crate) async fn delete_feature_state(&self, guard: &Guard, deleted: Deleted<'_>) -> Result<(), BrokerError> {
         let features = self.inner().delete_nodes.lock().clone();
         for delete_nodes in features {
-            match delete_nodes(store, deleted).await {
+            match delete_nodes(guard, deleted).await {
                 // No node can have such a path.
                 Ok(()) | Err(MetadataError::InvalidPath { .. }) => {}
                 Err(error) => return Err(store_failed(error)),
@@ -235,16 +283,22 @@ impl Broker {
         }
         match deleted {
             Deleted::Topic(topic) if !topic.is_partition() && !topic.is_segment() && !is_system(topic) => {
-                notices::post(store, topic.as_str(), &[DeletionsOf::TopicsAndNamespaces]).await
+                notices::post(guard, topic.as_str(), &[DeletionsOf::TopicsAndNamespaces]).await
             }
             Deleted::Namespace(name) => {
-                notices::post(store, name.as_str(), &[DeletionsOf::TopicsAndNamespaces, DeletionsOf::Namespaces]).await
+                notices::post(guard, name.as_str(), &[DeletionsOf::TopicsAndNamespaces, DeletionsOf::Namespaces]).await
             }
             Deleted::Topic(_) | Deleted::InactiveTopic(_) | Deleted::Tenant(_) => Ok(()),
         }
     }
 }
 
+fn opened_elsewhere(topic: &TopicName) -> BrokerError {
+    let message = format!("cannot delete topic {topic}: another broker has opened it, so try again");
+    BrokerError::new(BrokerErrorKind::Metadata, message)
+}
+
 fn store_failed(error: MetadataError) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Metadata, format!("cannot use the metadata of a deletion: {error}"))
+    let kind = if error.is_superseded() { BrokerErrorKind::NotFound } else { BrokerErrorKind::Metadata };
+    BrokerError::new(kind, format!("cannot use the metadata of a deletion: {error}"))
 }

@@ -73,6 +73,7 @@ mod delayed_messages;
 mod deletion;
 mod dynamic_settings;
 mod fetching;
+mod finding;
 mod input_limits;
 mod lifecycle;
 mod liveness;

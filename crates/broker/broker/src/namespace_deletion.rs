@@ -10,58 +10,61 @@ use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use crate::admin::TopicsMode;
 use crate::deletion::Deleted;
+use crate::finding::Found;
 use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
 impl Broker {
     /// Fails with `NotFound`, with `PreconditionFailed` while the namespace has topics other than system topics, or
     /// with `AlreadyExists` while a topic has a legacy name that begins with the namespace's.
-    pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.check_empty(namespace).await?;
+    pub async fn delete_namespace(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
+        self.check_empty(namespace.name()).await?;
         // A topic may be created just before the namespace is marked.
-        self.mark_and_delete(namespace, self.check_empty(namespace)).await
+        self.mark_and_delete(namespace, self.check_empty(namespace.name())).await
     }
 
     /// Like [`Self::delete_namespace`], but also deletes all topics, even those that are in use.
-    pub async fn delete_namespace_with_topics(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.inner().tenancy.check_no_foreign_segments(namespace).await?;
+    pub async fn delete_namespace_with_topics(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
+        self.inner().tenancy.check_no_foreign_segments(namespace.name()).await?;
         // Topics are deleted while their policies can still be read. Clients may create some again until the mark.
         self.delete_topics(namespace, |topic| !is_system(topic)).await?;
-        self.mark_and_delete(namespace, self.check_no_legacy_topic(namespace)).await
+        self.mark_and_delete(namespace, self.check_no_legacy_topic(namespace.name())).await
     }
 
     /// `check` runs when no topic can be created any more.
     async fn mark_and_delete(
         &self,
-        namespace: &NamespaceName,
+        found: &Found<NamespaceName>,
         check: impl Future<Output = Result<(), BrokerError>>,
     ) -> Result<(), BrokerError> {
-        self.mark_deleted(namespace, true).await?;
+        let namespace = found.name();
+        let guard = found.guard();
+        self.mark_deleted(found, true).await?;
         let cleared = async {
             check.await?;
             self.inner().tenancy.check_no_foreign_segments(namespace).await?;
-            self.delete_topics(namespace, |_| true).await?;
-            self.give_up_bundles(namespace).await?;
-            self.inner().topic_schemas.delete_all(namespace).await?;
-            self.inner().packages.delete_all(namespace).await?;
-            self.delete_feature_state(Deleted::Namespace(namespace)).await
+            self.delete_topics(found, |_| true).await?;
+            self.give_up_bundles(found).await?;
+            self.inner().topic_schemas.delete_all(guard, namespace).await?;
+            self.inner().packages.delete_all(guard, namespace).await?;
+            self.delete_feature_state(guard, Deleted::Namespace(namespace)).await
         };
         if let Err(error) = cleared.await {
-            self.mark_deleted(namespace, false).await?;
+            self.mark_deleted(found, false).await?;
             return Err(error);
         }
-        self.inner().tenancy.delete_namespace(namespace).await?;
+        self.inner().tenancy.delete_namespace(guard, namespace).await?;
         // If too many namespaces wait, the orphans of this one stay. They cost only space.
         let _ = self.inner().deleted_namespaces.try_send(namespace.clone());
         Ok(())
     }
 
-    async fn mark_deleted(&self, namespace: &NamespaceName, deleted: bool) -> Result<(), BrokerError> {
+    async fn mark_deleted(&self, namespace: &Found<NamespaceName>, deleted: bool) -> Result<(), BrokerError> {
         let set_deleted = |policies: &mut Policies| {
             policies.deleted = deleted;
             Ok::<(), BrokerError>(())
         };
-        self.update_namespace(namespace, set_deleted).await
+        self.update_namespace_in(namespace.guard(), namespace.name(), set_deleted).await
     }
 
     async fn check_empty(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
@@ -85,29 +88,36 @@ impl Broker {
 
     async fn delete_topics(
         &self,
-        namespace: &NamespaceName,
+        found: &Found<NamespaceName>,
         is_chosen: fn(&TopicName) -> bool,
     ) -> Result<(), BrokerError> {
-        Box::pin(self.scalable().delete_all(namespace)).await?;
+        let namespace = found.name();
+        let finder = self.find().within(found.guard());
+        Box::pin(self.scalable().delete_all(found)).await?;
         for domain in [Domain::Persistent, Domain::NonPersistent] {
             for topic in self.partitioned_topics(domain, namespace).await? {
                 let topic = parse(&topic)?;
                 if is_chosen(&topic) {
-                    ignore_not_found(self.delete_partitioned_topic(&topic, true).await)?;
+                    let deleted =
+                        async { self.delete_partitioned_topic(&finder.partitioned(&topic).await?, true).await };
+                    ignore_not_found(deleted.await)?;
                 }
             }
         }
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
             let topic = parse(&topic)?;
             if is_chosen(&topic) {
-                ignore_not_found(self.delete_topic(&topic, true).await)?;
+                ignore_not_found(self.delete_topic(&finder.topic(&topic).await?, true).await)?;
             }
         }
         Ok(())
     }
 
-    async fn give_up_bundles(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+    async fn give_up_bundles(&self, found: &Found<NamespaceName>) -> Result<(), BrokerError> {
+        let namespace = found.name();
         for bundle in self.inner().catalog.existing_namespace(namespace).await?.bundles.all(namespace.as_str()) {
+            // A late release only makes the clients of a successor reconnect, so the request need not name the namespace.
+            found.confirm().await?;
             self.inner().peers.retry_while_moving(|| self.give_up_bundle(namespace, &bundle)).await?;
         }
         Ok(())
@@ -135,6 +145,7 @@ impl Broker {
     /// while it has topics; `ServiceNotReady` if another broker owns it.
     pub async fn delete_bundle(&self, namespace: &NamespaceName, range: &str, force: bool) -> Result<(), BrokerError> {
         let bundle = self.inner().owners.own_bundle(namespace, range).await?;
+        let finder = self.find().within(self.find().namespace(namespace).await?.guard());
         if !self.owned_bundles().contains(&bundle.to_string()) {
             let message = format!("Failed to find ownership for ServiceUnit:{bundle}");
             return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
@@ -142,7 +153,7 @@ impl Broker {
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
             let topic = parse(&topic)?;
             match bundle.covers(&topic) {
-                true if force => ignore_not_found(self.delete_topic(&topic, true).await)?,
+                true if force => ignore_not_found(self.delete_topic(&finder.topic(&topic).await?, true).await)?,
                 true => {
                     let message = "Cannot delete non empty bundle";
                     return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));

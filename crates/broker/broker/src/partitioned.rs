@@ -2,9 +2,10 @@
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
 use futures_util::future::try_join_all;
-use managed_ledger::Position;
+use managed_ledger::{Position, stored_list};
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
+use tenancy::unless_superseded;
 use tokio::sync::oneshot;
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
 use topics::{Command, MovingTopics, SHADOW_SOURCE, SubscriptionStart, TopicRequest};
@@ -12,6 +13,7 @@ use topics::{Command, MovingTopics, SHADOW_SOURCE, SubscriptionStart, TopicReque
 use crate::admin::TopicsMode;
 use crate::catalog::Creation;
 use crate::deletion::Deleted;
+use crate::finding::{Found, Partitioned};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
@@ -125,7 +127,7 @@ impl Broker {
         let kept = current.map_or(0, |metadata| metadata.partitions as usize).min(partitions.len());
         for partition in partitions.split_off(kept) {
             let source = source.zip(partition.partition_index()).map(|(source, index)| source.partition(index));
-            tenancy.delete_partition_placeholder(&partition, source.as_ref()).await?;
+            tenancy.delete_partition_placeholder(&tenancy.guard(), &partition, source.as_ref()).await?;
         }
         Ok(partitions)
     }
@@ -196,7 +198,13 @@ impl Broker {
     /// # Errors
     /// `TopicNotFound`; `PreconditionFailed` if any partition has producers or consumers and `force` is not set, in
     /// which case nothing is deleted.
-    pub async fn delete_partitioned_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+    pub async fn delete_partitioned_topic(&self, topic: &Found<Partitioned>, force: bool) -> Result<(), BrokerError> {
+        topic.unless_gone(&topic.name().0, Box::pin(self.delete_with_partitions(topic, force)).await).await
+    }
+
+    async fn delete_with_partitions(&self, found: &Found<Partitioned>, force: bool) -> Result<(), BrokerError> {
+        let Partitioned(topic) = found.name();
+        let guard = found.guard();
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned_or_deleted(topic).await? else { return Err(topic_not_found(topic)) };
         let partitions = match self.partition_names(topic, metadata.partitions) {
@@ -221,11 +229,11 @@ impl Broker {
             }
         }
         // From here on, partitions are no longer created on demand from the metadata.
-        tenancy.change_partitioned(topic, |metadata| metadata.deleted = true).await?;
+        tenancy.change_partitioned_in(guard, topic, |metadata| metadata.deleted = true).await?;
         for partition in &partitions {
-            match self.delete_partition(partition, force).await {
+            match self.delete_partition(found, partition, force).await {
                 Err(error) if error.kind != BrokerErrorKind::TopicNotFound => {
-                    tenancy.undelete_partitioned(topic).await?;
+                    tenancy.undelete_partitioned(guard, topic).await?;
                     return Err(error);
                 }
                 Ok(()) | Err(_) => {}
@@ -234,22 +242,30 @@ impl Broker {
         // Since the first attempt, a client may have created a non-partitioned topic of this name. The schema and
         // policies then belong to that topic.
         if !self.inner().catalog.is_stored_or_open(topic).await? {
-            self.delete_feature_state(Deleted::Topic(topic)).await?;
-            self.delete_own_schema(topic).await?;
-            self.drop_topic_policies_or_warn(topic).await;
+            let guard = &guard.clone().while_absent(stored_list::path_of(&topic.managed_ledger_name()));
+            unless_superseded(self.delete_feature_state(guard, Deleted::Topic(topic)).await)?;
+            unless_superseded(self.delete_own_schema(guard, topic).await)?;
+            self.drop_topic_policies_or_warn(guard, topic).await;
         }
-        tenancy.delete_partitioned(topic).await
+        tenancy.delete_partitioned(guard, topic).await
     }
 
-    async fn delete_partition(&self, partition: &TopicName, force: bool) -> Result<(), BrokerError> {
-        match self.delete_topic(partition, force).await {
+    async fn delete_partition(
+        &self,
+        whole: &Found<Partitioned>,
+        partition: &TopicName,
+        force: bool,
+    ) -> Result<(), BrokerError> {
+        let finder = self.find().within(whole.guard());
+        let delete = async || self.delete_topic(&finder.topic(partition).await?, force).await;
+        match delete().await {
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {}
             deleted => return deleted,
         }
         let tenancy = &self.inner().tenancy;
-        tenancy.delete_partition_placeholder(partition, None).await?;
+        tenancy.delete_partition_placeholder(whole.guard(), partition, None).await?;
         // A request from before the deletion may just have turned the placeholder into a topic.
-        if tenancy.managed_ledger_exists(partition).await? { self.delete_topic(partition, force).await } else { Ok(()) }
+        if tenancy.managed_ledger_exists(partition).await? { delete().await } else { Ok(()) }
     }
 
     /// Returns Pulsar's error for a partition that was not created because its topic is missing, and any other `error`

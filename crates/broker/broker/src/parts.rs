@@ -14,6 +14,7 @@ use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
 use crate::closed_topics::ClosedTopics;
 use crate::dynamic_settings::Settings;
+use crate::finding::Finder;
 use crate::lifecycle::Lifecycle;
 use crate::load_manager::{LoadManager, Rebalancer};
 use crate::log_rules::LogRulesStore;
@@ -150,6 +151,11 @@ impl Broker {
     /// Returns the part that answers questions about closed topics.
     pub fn closed_topics(&self) -> &ClosedTopics {
         &self.inner().closed_topics
+    }
+
+    /// Returns what turns a name into the thing that a deletion takes.
+    pub fn find(&self) -> Finder {
+        Finder::new(&self.inner().storage.metadata, &self.inner().catalog)
     }
 
     /// Returns the collector of topic statistics.

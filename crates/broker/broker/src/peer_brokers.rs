@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use broker_types::{BrokerError, BrokerErrorKind, SplitAlgorithm};
 use client::ClientOptions;
 use managed_ledger::discarding::ReasonKind;
+use metadata::Incarnation;
 use pulsar_proto::{NamespaceName, TopicName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,27 +20,28 @@ use crate::owners::not_ready;
 use crate::peer_client::ScopedClient;
 use crate::serving::{Broker, Lookup};
 
-/// An operation that another broker is asked to perform on a topic that it owns.
+/// An operation that another broker is asked to perform on a topic that it owns. One that destroys a topic or a
+/// subscription, or its messages, names the incarnation. Pulsar's brokers and older releases ignore that.
 #[derive(Clone, Debug)]
 pub enum ForwardedRequest {
     Stats(StatsDetail),
     InternalStats,
-    Delete { force: bool, reason: ReasonKind },
+    Delete { incarnation: Incarnation, force: bool, reason: ReasonKind },
     Unload,
     Terminate,
     Trim,
     TrimBefore { ledger: i64 },
-    Truncate,
+    Truncate { incarnation: Incarnation },
     CreateSegment,
     ControllerStatus,
     Backlog { name: String },
     Compact,
     Subscriptions,
     CreateSubscription { name: String, start: SubscriptionStart },
-    DeleteSubscription { name: String, force: bool, reason: ReasonKind },
+    DeleteSubscription { name: String, incarnation: Incarnation, force: bool, reason: ReasonKind },
     SubscriptionProperties { name: String },
     SetSubscriptionProperties { name: String, properties: BTreeMap<String, String> },
-    SkipAll { name: String },
+    SkipAll { name: String, incarnation: Incarnation },
     SetReplicated { name: String, is_replicated: bool },
     ResetToTime { name: String, time_ms: u64 },
     Expire { name: String, older_than_seconds: u64 },
@@ -49,8 +51,10 @@ impl ForwardedRequest {
     /// Returns the error for a request that was sent and not answered. One that discards messages is not repeated,
     /// because it would also discard those that were published since it took effect.
     pub fn unanswered(&self, cause: String) -> BrokerError {
-        if matches!(self, Self::Delete { .. } | Self::DeleteSubscription { .. } | Self::SkipAll { .. } | Self::Truncate)
-        {
+        if matches!(
+            self,
+            Self::Delete { .. } | Self::DeleteSubscription { .. } | Self::SkipAll { .. } | Self::Truncate { .. }
+        ) {
             let message = format!("{cause}; the operation may have taken effect, so check before you repeat it");
             return BrokerError::new(BrokerErrorKind::Unknown, message);
         }

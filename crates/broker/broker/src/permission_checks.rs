@@ -175,12 +175,12 @@ impl Broker {
 
     /// Removes the permissions granted on a deleted topic and its partitions, because a later topic of that name may
     /// belong to another user.
-    pub(crate) async fn drop_grants(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub(crate) async fn drop_grants(&self, guard: &metadata::Guard, topic: &TopicName) -> Result<(), BrokerError> {
         let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
         if !namespace.is_some_and(|namespace| has_grants(&namespace, topic)) {
             return Ok(());
         }
-        self.update_namespace(&topic.namespace(), |policies| {
+        self.update_namespace_in(guard, &topic.namespace(), |policies| {
             let stored = policies.rest.get_mut(policies::AUTH_POLICIES);
             if let Some(by_topic) = stored.and_then(|grants| grants.get_mut("destination_auth")?.as_object_mut()) {
                 by_topic.retain(|name, _| !is_name_of(name, topic));

@@ -21,6 +21,7 @@ use runtime::{BackgroundJob, HashMap, TaskKind};
 use tenancy::{HOMES, Home, HomeGiver, Tenancy, role_of_home};
 
 use crate::dynamic_settings::Settings;
+use crate::finding::{Found, Tenant};
 use crate::parts::Resources;
 
 /// What an application needs on its topics in any protocol.
@@ -126,9 +127,11 @@ impl Roles {
     }
 
     /// Removes the homes in a tenant that is being deleted, because a later one of that name may belong to another team.
-    pub(crate) async fn remove_homes_in(&self, tenant: &str) -> Result<(), BrokerError> {
-        for role in self.homes_in(tenant).into_keys() {
-            self.remove_home(&role).await?;
+    pub(crate) async fn remove_homes_in(&self, tenant: &Found<Tenant>) -> Result<(), BrokerError> {
+        let Tenant(name) = tenant.name();
+        for role in self.homes_in(name).into_keys() {
+            self.tenancy.remove_home_in(tenant.guard(), name, &role).await?;
+            self.read_one(&role).await?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use broker_types::{BrokerError, BrokerErrorKind, Namespace, is_pending_ack_log};
+use metadata::Incarnation;
 use policies::events::CHANGE_EVENTS;
 use pulsar_proto::TopicName;
 use tenancy::Owner;
@@ -14,6 +15,7 @@ use topics::{Command, OwnershipGrant, Reply, SubscriptionRequest, TopicRequest};
 use transactions::formats::snapshots::SNAPSHOTS;
 
 use crate::catalog::{Catalog, Creation, Existence};
+use crate::finding::Found;
 use crate::log_rules::LogRecords;
 use crate::owners::{Owners, served_elsewhere_error};
 use crate::parts::Resources;
@@ -64,13 +66,34 @@ impl TopicRouter {
     }
 
     /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.
-    pub(crate) async fn ask_topic<T>(
+    pub(crate) fn ask_topic<T>(
         &self,
         topic: &TopicName,
         creation: Creation,
         request: impl FnOnce(Reply<T>) -> TopicRequest,
+    ) -> impl Future<Output = Result<T, BrokerError>> {
+        self.ask_incarnation(topic, None, creation, request)
+    }
+
+    /// Like [`Self::ask_topic`], but fails with `TopicNotFound` if another topic has the name by now.
+    pub(crate) async fn ask_found_topic<T>(
+        &self,
+        topic: &Found<TopicName>,
+        request: impl FnOnce(Reply<T>) -> TopicRequest,
     ) -> Result<T, BrokerError> {
-        let grant = self.grant(topic, creation).await?;
+        self.ask_incarnation(topic.name(), Some(topic.incarnation()), Creation::Never, request).await
+    }
+
+    async fn ask_incarnation<T>(
+        &self,
+        topic: &TopicName,
+        incarnation: Option<Incarnation>,
+        creation: Creation,
+        request: impl FnOnce(Reply<T>) -> TopicRequest,
+    ) -> Result<T, BrokerError> {
+        let mut grant = self.grant(topic, creation).await?;
+        grant.incarnation = incarnation;
+        grant.create &= incarnation != Some(Incarnation::NOT_STORED) || !topic.is_persistent();
         let error = match self.ask_granted_topic(topic, grant, request).await {
             Err(error) if matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::TopicTerminated) => {
                 error
@@ -133,7 +156,19 @@ impl TopicRouter {
         request: impl FnOnce(Reply<T>) -> SubscriptionRequest,
     ) -> Result<T, BrokerError> {
         let name = subscription.to_owned();
-        let ask = |reply| TopicRequest::Subscription { name, request: request(reply) };
+        let ask = |reply| TopicRequest::Subscription { name, incarnation: None, request: request(reply) };
+        self.ask_topic(topic, Creation::Never, ask).await
+    }
+
+    /// Like [`Self::ask_subscription`], but fails with `SubscriptionNotFound` if another one has the name by now.
+    pub(crate) async fn ask_found_subscription<T>(
+        &self,
+        topic: &TopicName,
+        (subscription, incarnation): (&str, Incarnation),
+        request: impl FnOnce(Reply<T>) -> SubscriptionRequest,
+    ) -> Result<T, BrokerError> {
+        let name = subscription.to_owned();
+        let ask = |reply| TopicRequest::Subscription { name, incarnation: Some(incarnation), request: request(reply) };
         self.ask_topic(topic, Creation::Never, ask).await
     }
 
@@ -202,7 +237,16 @@ impl TopicRouter {
             self.log_records.refresh(topic).await?;
         }
         self.owners.check_servable(topic, &namespace).await?;
-        Ok(OwnershipGrant { term, tenure, namespace, policies, create, partitions, pin: self.shards.pin(topic) })
+        Ok(OwnershipGrant {
+            term,
+            tenure,
+            namespace,
+            policies,
+            create,
+            partitions,
+            incarnation: None,
+            pin: self.shards.pin(topic),
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
 use futures_util::future::{BoxFuture, join_all};
+use metadata::Guard;
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
@@ -138,6 +139,11 @@ impl TopicSchemas {
         if force { schemas.delete(&id).await } else { schemas.mark_deleted(&id).await }
     }
 
+    /// Removes the schema of a topic that is being deleted.
+    pub(crate) async fn delete_with_topic(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
+        self.schemas.delete_in(guard, &topic.schema_id()).await.map(drop)
+    }
+
     /// Returns the registry as Confluent's clients know it.
     pub fn subjects(&self) -> &Subjects {
         &self.subjects
@@ -197,10 +203,10 @@ impl TopicSchemas {
     }
 
     /// Removes the schemas of a namespace, which may belong to topics that never existed.
-    pub(crate) async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.subjects.delete_index(namespace).await?;
+    pub(crate) async fn delete_all(&self, guard: &Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.subjects.delete_index(guard, namespace).await?;
         for ids in self.tenancy.schema_ids(namespace).await?.chunks(CONCURRENT_DELETIONS) {
-            join_all(ids.iter().map(|id| self.schemas.delete(id)))
+            join_all(ids.iter().map(|id| self.schemas.delete_in(guard, id)))
                 .await
                 .into_iter()
                 .try_for_each(|one| one.map(drop))?;

@@ -680,7 +680,7 @@ impl Broker {
     /// `TopicNotFound` if the namespace does not exist; `TooManyRequests`; `NotAllowed` for a transaction coordinator
     /// if transactions are disabled here and no other broker owns it.
     pub async fn lookup(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        self.for_default_listener(topic, self.find(topic, BrokerChoice::Undecided).await?)
+        self.for_default_listener(topic, self.find_owner(topic, BrokerChoice::Undecided).await?)
     }
 
     fn for_default_listener(&self, topic: &TopicName, found: Lookup) -> Result<Lookup, BrokerError> {
@@ -692,10 +692,10 @@ impl Broker {
     /// Like [`Self::lookup`], after another broker has chosen this one: only an isolation policy keeps it from taking
     /// an unowned bundle.
     pub async fn lookup_authoritative(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        self.for_default_listener(topic, self.find(topic, BrokerChoice::ThisBroker).await?)
+        self.for_default_listener(topic, self.find_owner(topic, BrokerChoice::ThisBroker).await?)
     }
 
-    async fn find(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
+    async fn find_owner(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
         let Ok(_permit) = self.inner.lookups.try_acquire() else {
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, "too many concurrent lookup requests"));
         };

@@ -16,6 +16,7 @@ use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequ
 use transactions::TxnId;
 
 use crate::catalog::Creation;
+use crate::finding::{Found, FoundSubscription};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 use crate::stored_message::StoredMessage;
@@ -158,30 +159,29 @@ impl Broker {
 
     /// Fails with `SubscriptionNotFound` if no partition has the subscription, or with `PreconditionFailed` if it has
     /// consumers and `force` is not set.
-    pub async fn delete_subscription(
-        &self,
-        topic: &TopicName,
-        subscription: &str,
-        force: bool,
-    ) -> Result<(), BrokerError> {
-        self.discard_subscription(topic, subscription, force, Reason::Requested).await
+    pub async fn delete_subscription(&self, subscription: &FoundSubscription, force: bool) -> Result<(), BrokerError> {
+        self.discard_subscription(subscription, force, Reason::Requested).await
     }
 
     /// Like [`Self::delete_subscription`], for a reason that the topic may refuse.
     pub async fn discard_subscription(
         &self,
-        topic: &TopicName,
-        subscription: &str,
+        subscription: &FoundSubscription,
         force: bool,
         reason: Reason,
     ) -> Result<(), BrokerError> {
         let (mut has_deleted, mut missing) = (false, None);
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Delete { force, reason, reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
-            let request =
-                || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force, reason: reason.kind() };
-            match self.at_owner(&part, here, request).await {
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            let request = || ForwardedRequest::DeleteSubscription {
+                name: name.to_owned(),
+                incarnation,
+                force,
+                reason: reason.kind(),
+            };
+            match self.at_owner(part, here, request).await {
                 Ok(()) => has_deleted = true,
                 // An earlier attempt may have got this far. Another broker's answer does not tell the two kinds apart.
                 Err(error)
@@ -201,10 +201,12 @@ impl Broker {
     }
 
     /// Acknowledges the whole backlog of a subscription.
-    pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = || self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply });
-            self.at_owner(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
+    pub async fn skip_all(&self, subscription: &FoundSubscription) -> Result<(), BrokerError> {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
+            let ask = |reply| SubscriptionRequest::SkipAll { reply };
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            self.at_owner(part, here, || ForwardedRequest::SkipAll { name: name.to_owned(), incarnation }).await?;
         }
         Ok(())
     }
@@ -466,27 +468,25 @@ impl Broker {
 
     /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
     /// ledger that is being written is kept with its contents. A compacted ledger is deleted.
-    pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        check_not_system_topic(topic, "Truncation")?;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = || self.truncate_here(&part);
-            self.at_owner(&part, here, || ForwardedRequest::Truncate).await?;
-        }
-        Ok(())
+    pub async fn truncate_topic(&self, topic: &Found<TopicName>) -> Result<(), BrokerError> {
+        check_not_system_topic(topic.name(), "Truncation")?;
+        let request = || ForwardedRequest::Truncate { incarnation: topic.incarnation() };
+        self.at_owner(topic.name(), || self.truncate_here(topic), request).await
     }
 
-    async fn truncate_here(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let names = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await?;
-        for name in names {
-            match self.ask_subscription(topic, &name, |reply| SubscriptionRequest::SkipAll { reply }).await {
+    async fn truncate_here(&self, topic: &Found<TopicName>) -> Result<(), BrokerError> {
+        let router = &self.inner().router;
+        for name in router.ask_found_topic(topic, |reply| TopicRequest::Subscriptions { reply }).await? {
+            let request = |reply| SubscriptionRequest::SkipAll { reply };
+            let ask = |reply| TopicRequest::Subscription { name, incarnation: None, request: request(reply) };
+            match router.ask_found_topic(topic, ask).await {
                 // The subscription was deleted in the meantime, so it retains nothing.
                 Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {}
                 result => result?,
             }
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::DiscardCompacted { reply }).await?;
-        let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Unconsumed, reply };
-        self.ask_topic(topic, Creation::Never, ask).await
+        router.ask_found_topic(topic, |reply| TopicRequest::DiscardCompacted { reply }).await?;
+        router.ask_found_topic(topic, |reply| TopicRequest::Trim { kept: TrimKeeps::Unconsumed, reply }).await
     }
 
     /// Terminates the topic permanently, and returns its last position (entry -1 if it has none). Durable on return,

@@ -15,6 +15,7 @@ use pulsar_proto::proto::{self, MessageMetadata};
 use pulsar_proto::{MessageId, TopicName};
 use runtime::clock;
 use tenancy::{NamespaceEphemeralData, Owner};
+use topics::options::PublishOptions;
 use topics::{NewProducer, Outgoing, Publish};
 
 use crate::attaching::TopicClients;
@@ -59,10 +60,11 @@ impl EventPublisher {
         topic: &TopicName,
         avro: &str,
         event: Event,
+        options: PublishOptions,
     ) -> Result<Position, BrokerError> {
         match self.owners.owner(topic).await? {
-            (_, Owner::Us { .. }) => self.publish_locally(topic, avro, event).await,
-            (_, Owner::Other(other)) => self.publish_remotely(topic, avro, event, &other).await,
+            (_, Owner::Us { .. }) => self.publish_locally(topic, avro, event, options).await,
+            (_, Owner::Other(other)) => self.publish_remotely(topic, avro, event, options, &other).await,
         }
     }
 
@@ -71,6 +73,7 @@ impl EventPublisher {
         topic: &'a TopicName,
         avro: &'a str,
         event: Event,
+        options: PublishOptions,
         owner: &'a NamespaceEphemeralData,
     ) -> BoxFuture<'a, Result<Position, BrokerError>> {
         Box::pin(async move {
@@ -83,6 +86,7 @@ impl EventPublisher {
             let client = self.peers.client_of(owner)?;
             let options = client::ProducerOptions {
                 batching: None,
+                properties: options.to_metadata(Default::default()).into_iter().collect(),
                 schema: Some(proto::Schema {
                     name: topic.local_name().to_owned(),
                     schema_data: Bytes::copy_from_slice(avro.as_bytes()),
@@ -109,9 +113,16 @@ impl EventPublisher {
         })
     }
 
-    async fn publish_locally(&self, topic: &TopicName, avro: &str, event: Event) -> Result<Position, BrokerError> {
+    async fn publish_locally(
+        &self,
+        topic: &TopicName,
+        avro: &str,
+        event: Event,
+        options: PublishOptions,
+    ) -> Result<Position, BrokerError> {
         let outbox = self.shards.new_outbox();
-        let request = NewProducer { schema: Some(schema(avro)), ..shared_producer(topic.clone(), outbox.clone()) };
+        let request =
+            NewProducer { schema: Some(schema(avro)), options, ..shared_producer(topic.clone(), outbox.clone()) };
         let (producer, created) = self.clients.create_producer(request).await?;
         let now = clock::unix();
         let metadata = MessageMetadata {

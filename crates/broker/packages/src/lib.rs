@@ -17,7 +17,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use ledger::{ErrorChain, Ledgers, OpenLedger, WriteError};
-use metadata::{Expected, MetadataStore};
+use metadata::{Expected, Guard, MetadataStore};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use serde::{Deserialize, Serialize};
@@ -147,7 +147,7 @@ impl Packages {
                 Ok(_) => {
                     let Err(refusal) = confirm.await else { return Ok(()) };
                     // `delete_all` may have removed the node without seeing its ledger, which is then deleted below.
-                    if self.delete_if_there(name).await? {
+                    if self.delete_if_there(&*self.store, name).await? {
                         return Err(refusal);
                     }
                     refusal
@@ -180,9 +180,13 @@ impl Packages {
 
     /// Deletes one version of a package: first its node, then its ledger.
     pub async fn delete(&self, name: &PackageName) -> Result<(), BrokerError> {
+        self.delete_in(&*self.store, name).await
+    }
+
+    async fn delete_in(&self, store: &dyn MetadataStore, name: &PackageName) -> Result<(), BrokerError> {
         loop {
             let (package, version) = self.read(name).await?;
-            match self.store.delete(&name.path(), version).await {
+            match store.delete(&name.path(), version).await {
                 Ok(()) => {
                     self.drop_ledger(package.ledger).await;
                     return Ok(());
@@ -194,30 +198,28 @@ impl Packages {
     }
 
     /// Deletes all packages of a namespace, so that a later namespace of that name finds none.
-    pub async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+    pub async fn delete_all(&self, guard: &Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
         if self.children(&[namespace.as_str()]).await?.is_empty() {
             return Ok(());
         }
         for kind in PACKAGE_KINDS {
             for name in self.names(namespace, kind).await? {
                 for version in self.versions(namespace, kind, &name).await? {
-                    self.delete_if_there(&PackageName {
-                        kind,
-                        namespace: namespace.clone(),
-                        name: name.clone(),
-                        version,
-                    })
+                    self.delete_if_there(
+                        guard,
+                        &PackageName { kind, namespace: namespace.clone(), name: name.clone(), version },
+                    )
                     .await?;
                 }
             }
         }
         let path = path(&[namespace.as_str()]);
-        self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+        guard.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
     /// Deletes a package, and returns whether it existed.
-    async fn delete_if_there(&self, name: &PackageName) -> Result<bool, BrokerError> {
-        match self.delete(name).await {
+    async fn delete_if_there(&self, store: &dyn MetadataStore, name: &PackageName) -> Result<bool, BrokerError> {
+        match self.delete_in(store, name).await {
             Err(error) if error.kind == BrokerErrorKind::NotFound => Ok(false),
             deleted => deleted.map(|()| true),
         }
@@ -229,7 +231,7 @@ impl Packages {
             return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("Package '{name}' does not exist")));
         };
         let broken = |error| BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse `{path}`: {error}"));
-        Ok((serde_json::from_slice(&node.value).map_err(broken)?, Expected::Version(node.stat.version)))
+        Ok((serde_json::from_slice(&node.value).map_err(broken)?, node.stat.unchanged()))
     }
 
     async fn children(&self, below: &[&str]) -> Result<Vec<String>, BrokerError> {

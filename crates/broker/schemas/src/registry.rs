@@ -13,7 +13,7 @@ use broker_types::{
 };
 use bytes::Bytes;
 use ledger::Ledgers;
-use metadata::MetadataStore;
+use metadata::{Incarnation, MetadataStore};
 use runtime::clock;
 use sha2::{Digest as _, Sha256};
 
@@ -253,8 +253,9 @@ impl SchemaRegistry {
     /// Deletes the schema by appending a tombstone version, after which version numbers continue. Returns the
     /// tombstone's version, or `None` if there is no schema.
     pub async fn mark_deleted(&self, id: &str) -> Result<Option<i64>, BrokerError> {
+        let mut meant = None;
         loop {
-            let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
+            let Some(found) = self.locate_again(id, &mut meant).await? else { return Ok(None) };
             if found.since_last_deletion().is_empty() {
                 return Ok(None);
             }
@@ -269,9 +270,28 @@ impl SchemaRegistry {
 
     /// Removes all versions. Returns the number of the newest one, or `None` if there is no schema.
     pub async fn delete(&self, id: &str) -> Result<Option<i64>, BrokerError> {
-        let newest = self.storage.locate(id).await?.map(|found| found.newest().version);
-        self.storage.delete(id).await?;
-        Ok(newest)
+        self.delete_in(&*self.storage.store, id).await
+    }
+
+    /// Like [`Self::delete`], but writes to `store`, which may be the guard of a larger deletion.
+    pub async fn delete_in(&self, store: &dyn MetadataStore, id: &str) -> Result<Option<i64>, BrokerError> {
+        let mut meant = None;
+        while let Some(found) = self.locate_again(id, &mut meant).await? {
+            if self.storage.delete(store, id, &found).await? {
+                return Ok(Some(found.newest().version));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads a locator for one attempt of a deletion. Later attempts find only the incarnation that the first has found.
+    async fn locate_again(
+        &self,
+        id: &str,
+        meant: &mut Option<Incarnation>,
+    ) -> Result<Option<VersionedLocator>, BrokerError> {
+        let found = self.storage.locate(id).await?;
+        Ok(found.filter(|found| *meant.get_or_insert(found.revision.incarnation) == found.revision.incarnation))
     }
 }
 

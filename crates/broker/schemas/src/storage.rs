@@ -9,7 +9,7 @@ use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaLocation, SchemaT
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ledger::{LedgerError, Ledgers};
-use metadata::{Expected, MetadataStore};
+use metadata::{Expected, MetadataStore, Revision};
 use parking_lot::Mutex;
 use prost::Message;
 use pulsar_proto::TopicName;
@@ -27,7 +27,7 @@ const PROPERTY_OVERHEAD_BYTES: usize = 128;
 
 /// Reads, appends and deletes schema versions.
 pub(super) struct SchemaStorage {
-    store: Arc<dyn MetadataStore>,
+    pub(super) store: Arc<dyn MetadataStore>,
     ledgers: Arc<Ledgers>,
     cache: Mutex<Cache>,
 }
@@ -74,7 +74,7 @@ pub(super) struct Stored {
 /// A schema's locator, with the node version at which it was read.
 pub(super) struct VersionedLocator {
     locator: SchemaLocator,
-    node_version: i64,
+    pub(super) revision: Revision,
     /// The fields that a newer broker has written.
     unknown: Vec<u8>,
 }
@@ -130,7 +130,7 @@ impl SchemaStorage {
         let locator = SchemaLocator::decode(node.value.clone()).map_err(|error| read_error(id, &error.to_string()))?;
         Ok(Some(VersionedLocator {
             locator,
-            node_version: node.stat.version,
+            revision: node.stat.revision(),
             unknown: LOCATOR.unknown_fields(&node.value),
         }))
     }
@@ -215,7 +215,7 @@ impl SchemaStorage {
         index.push(added.clone());
         let unknown = found.map_or(first_fields, |found| &found.unknown[..]);
         let value = LOCATOR.with_unknown(SchemaLocator { info: added, index }.encode_to_vec(), unknown).into();
-        let expected = found.map_or(Expected::Absent, |found| Expected::Version(found.node_version));
+        let expected = found.map_or(Expected::Absent, |found| Expected::Revision(found.revision));
         let path = path_of(id);
         match self.store.put(&path, value, expected).await {
             Ok(_) => Ok(Appended::Version(version)),
@@ -248,31 +248,32 @@ impl SchemaStorage {
             let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
             let Some(node) = node.filter(|node| Origin::is_automatic_in(&node.value)) else { return Ok(()) };
             let value = [&node.value[..], &Origin::field(false)].concat();
-            match self.store.put(&path, value.into(), Expected::Version(node.stat.version)).await {
+            match self.store.put(&path, value.into(), node.stat.unchanged()).await {
                 Err(error) if error.is_bad_version() || error.is_not_found() => {}
                 written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
             }
         }
     }
 
-    /// Deletes the locator and all ledgers of a schema. Idempotent.
-    pub(super) async fn delete(&self, id: &str) -> Result<(), BrokerError> {
+    /// Deletes the locator and all ledgers of a schema. Returns false if the locator has changed since it was read.
+    pub(super) async fn delete(
+        &self,
+        store: &dyn MetadataStore,
+        id: &str,
+        found: &VersionedLocator,
+    ) -> Result<bool, BrokerError> {
         let path = path_of(id);
-        loop {
-            let Some(found) = self.locate(id).await? else { return Ok(()) };
-            // Delete the locator first, so that no reader is directed to a deleted ledger.
-            match self.store.delete(&path, Expected::Version(found.node_version)).await {
-                Ok(()) => {
-                    for location in found.locations() {
-                        self.cache.lock().remove(location.ledger);
-                        self.drop_ledger(LedgerId(location.ledger)).await;
-                    }
-                    return Ok(());
-                }
-                Err(error) if error.is_bad_version() || error.is_not_found() => {}
-                Err(error) => return Err(metadata_error(&path, error)),
-            }
+        // Delete the locator first, so that no reader is directed to a deleted ledger.
+        match store.delete(&path, Expected::Revision(found.revision)).await {
+            Ok(()) => {}
+            Err(error) if error.is_bad_version() || error.is_not_found() => return Ok(false),
+            Err(error) => return Err(metadata_error(&path, error)),
         }
+        for location in found.locations() {
+            self.cache.lock().remove(location.ledger);
+            self.drop_ledger(LedgerId(location.ledger)).await;
+        }
+        Ok(true)
     }
 
     #[expect(clippy::disallowed_methods, reason = "its node was deleted, or the write of the node was refused")]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_types::BrokerError;
-use metadata::{Expected, MetadataError};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Revision};
 use policies::Policies;
 use policies::acls::{Acl, Acls, FIELD};
 use pulsar_proto::NamespaceName;
@@ -73,42 +73,43 @@ impl Changes {
 }
 
 impl Tenancy {
-    /// Completes the policies and the version that were read from a namespace's node.
+    /// Completes the policies and the revision that were read from a namespace's node.
     ///
     /// If the pages are corrupt, the field stays as it is stored. Then the namespace grants nothing, but its admins can
     /// still use it.
     pub(crate) async fn with_all_acls(
         &self,
         name: &NamespaceName,
-        mut found: Option<(Policies, i64)>,
-    ) -> Result<Option<(Policies, i64, PagedAcls)>, BrokerError> {
-        while let Some((policies, version)) = &mut found
+        mut found: Option<(Policies, Revision)>,
+    ) -> Result<Option<(Policies, Revision, PagedAcls)>, BrokerError> {
+        while let Some((policies, revision)) = &mut found
             && let Some(head) = Head::of(policies)
         {
             if let Some(paged) = Box::pin(self.read_acl_pages(name, head.chain)).await.map_err(failed)? {
                 let mut acls = BTreeSet::clone(&paged.acls);
                 head.changes.apply(&mut acls);
                 Acls::store(acls.into_iter().collect(), policies);
-                return Ok(Some((std::mem::take(policies), *version, paged)));
+                return Ok(Some((std::mem::take(policies), *revision, paged)));
             }
             let again = self.read::<Policies>(&policies_path(name)).await?;
-            if again.as_ref().is_some_and(|(_, now)| now == version) {
+            if again.as_ref().is_some_and(|(_, now)| now == revision) {
                 tracing::error!(namespace = %name, "a page of Kafka's ACLs is missing or corrupt: the namespace grants nothing");
                 break;
             }
             found = again;
         }
         self.paged_acls.lock().remove(name.as_str());
-        Ok(found.map(|(policies, version)| (policies, version, PagedAcls::default())))
+        Ok(found.map(|(policies, revision)| (policies, revision, PagedAcls::default())))
     }
 
     /// Writes policies that [`Self::with_all_acls`] has returned. Returns false if another writer was first.
     pub(crate) async fn write_policies(
         &self,
+        store: &dyn MetadataStore,
         name: &NamespaceName,
-        (mut policies, version, paged): (Policies, i64, PagedAcls),
+        (mut policies, revision, paged): (Policies, Revision, PagedAcls),
     ) -> Result<bool, BrokerError> {
-        let (path, pages) = (policies_path(name), Pages::new(&*self.store, ACL_PAGES, name));
+        let (path, pages) = (policies_path(name), Pages::new(store, ACL_PAGES, name));
         let mut new = NewPages::default();
         if let Ok(acls) = Acls::of(&policies)
             && acls.as_slice().len() > MAX_UNPAGED
@@ -127,14 +128,14 @@ impl Tenancy {
             new = pages.write(Chain::default(), Vec::new(), Vec::new).await.map_err(failed)?;
         }
         pages
-            .commit(&path, encode(&policies), Expected::Version(version), new)
+            .commit(&path, encode(&policies), Expected::Revision(revision), new)
             .await
             .map_err(|error| metadata_error(&path, error))
     }
 
-    pub(crate) async fn delete_acl_pages(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+    pub(crate) async fn delete_acl_pages(&self, guard: &Guard, name: &NamespaceName) -> Result<(), BrokerError> {
         self.paged_acls.lock().remove(name.as_str());
-        Pages::new(&*self.store, ACL_PAGES, name).delete_all().await.map_err(failed)
+        Pages::new(guard, ACL_PAGES, name).delete_all().await.map_err(failed)
     }
 
     /// Another cluster may share the configuration store, and the release of its brokers is unknown.
@@ -234,7 +235,7 @@ mod tests {
             assert!(store.get(NODE).await.unwrap().unwrap().value.len() < 2 * MAX_HEAD_BYTES);
         }
         assert_eq!([set(0..200).await, set(0..201).await], [0, 1]);
-        brokers[0].delete_namespace(&name).await.unwrap();
+        brokers[0].delete_namespace(&brokers[0].guard(), &name).await.unwrap();
         assert!(!store.exists(PARENT).await.unwrap());
     }
 }

@@ -1,7 +1,7 @@
 //! The stored home namespaces of roles. They are in the cluster's own metadata store, so each cluster has its own.
 
 use broker_types::BrokerError;
-use metadata::Expected;
+use metadata::{Expected, Guard, MetadataStore as _};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ impl Tenancy {
         if home.is_none() {
             tracing::error!(path, "the home of a role is corrupt or of a later release, and is ignored: set it again");
         }
-        Ok((home, Expected::Version(node.stat.version)))
+        Ok((home, node.stat.unchanged()))
     }
 
     pub async fn write_home(&self, role: &str, home: &Home, expected: Expected) -> Result<(), BrokerError> {
@@ -69,6 +69,20 @@ impl Tenancy {
             Err(error) if !error.is_not_found() => Err(metadata_error(&path, error)),
             _ => Ok(()),
         }
+    }
+
+    /// Removes a role's home if it is in this tenant, which `guard` is for.
+    pub async fn remove_home_in(&self, guard: &Guard, tenant: &str, role: &str) -> Result<(), BrokerError> {
+        let path = path(role);
+        while let (Some(home), expected) = self.home(role).await?
+            && home.namespace.tenant() == tenant
+        {
+            match guard.delete(&path, expected).await {
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                deleted => return deleted.map_err(|error| metadata_error(&path, error)),
+            }
+        }
+        Ok(())
     }
 }
 

@@ -187,7 +187,7 @@ impl Tenancy {
             let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
                 None => Expected::Absent,
                 // A child node was created first, which implicitly created this node as its empty parent.
-                Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
+                Some(node) if node.value.is_empty() => node.stat.unchanged(),
                 Some(_) => return Ok(()),
             };
             match self.store.put(path, value.clone(), expected).await {
@@ -210,11 +210,11 @@ impl Tenancy {
             if self.create_object(path, new).await? {
                 return Ok(());
             }
-            let Some((mut found, version)) = self.read::<T>(path).await? else { continue };
+            let Some((mut found, revision)) = self.read::<T>(path).await? else { continue };
             if !change(&mut found) {
                 return Ok(());
             }
-            match self.store.put(path, self.rewritten(path, found).await?, Expected::Version(version)).await {
+            match self.store.put(path, self.rewritten(path, found).await?, Expected::Revision(revision)).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(path, error)),

@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use broker_types::{BrokerError, BrokerErrorKind, Namespace};
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore, Node};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Node, Revision, Stat};
 use parking_lot::{Mutex, RwLock};
 use policies::TenantInfo;
 use rustc_hash::FxHashMap;
@@ -51,7 +51,7 @@ pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
 pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober};
 pub use self::homes::{HOMES, Home, HomeGiver, role_of_home};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
-pub use self::namespaces::ChangedNamespaces;
+pub use self::namespaces::{ChangedNamespaces, policies_path, tenant_path};
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
 pub use self::racks::{BookieInfo, BookieRacks, move_to_rack};
 pub use self::stored_info::StoredTopicInfo;
@@ -103,20 +103,20 @@ impl Tenancy {
         }
     }
 
-    /// Reads a node as JSON and returns its value with the node's version, or `None` if there is no such object.
-    async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
+    /// Reads a node as JSON and returns its value with the node's revision, or `None` if there is no such object.
+    async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, Revision)>, BrokerError> {
         Self::decode(path, self.store.get(path).await)
     }
 
     /// Like [`Self::read`], for what loaded topics need during an outage of the store.
-    async fn read_or_last_known<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
+    async fn read_or_last_known<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, Revision)>, BrokerError> {
         Self::decode(path, self.store.get_or_last_known(path).await)
     }
 
     fn decode<T: DeserializeOwned>(
         path: &str,
         read: Result<Option<Node>, MetadataError>,
-    ) -> Result<Option<(T, i64)>, BrokerError> {
+    ) -> Result<Option<(T, Revision)>, BrokerError> {
         let Some(node) = read.map_err(|error| metadata_error(path, error))? else {
             return Ok(None);
         };
@@ -128,7 +128,7 @@ impl Tenancy {
             // An unparsable value is never replaced by a default: that could authorize untrusted clients or lose data.
             BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse metadata node `{path}`: {error}"))
         })?;
-        Ok(Some((value, node.stat.version)))
+        Ok(Some((value, node.stat.revision())))
     }
 
     async fn write<T: Serialize>(&self, path: &str, value: &T, expected: Expected) -> Result<(), BrokerError> {
@@ -138,7 +138,7 @@ impl Tenancy {
 
     /// Encodes the new value of a node, and keeps the members that only a newer broker knows.
     async fn rewritten<T: Serialize + DeserializeOwned>(&self, path: &str, value: T) -> Result<Bytes, BrokerError> {
-        let (stored, _) = self.read::<serde_json::Value>(path).await?.unwrap_or_default();
+        let stored = self.read::<serde_json::Value>(path).await?.map(|(stored, _)| stored).unwrap_or_default();
         let merged = policies::with_unknown_members(&value, &stored);
         // Only the type writes its members in Pulsar's order.
         Ok(if merged == serde_json::json!(value) { encode(&value) } else { encode(&merged) })
@@ -146,16 +146,26 @@ impl Tenancy {
 
     /// Creates an object whose node may already exist as an empty parent. Returns false if the object already exists.
     async fn create_object<T: Serialize>(&self, path: &str, value: &T) -> Result<bool, BrokerError> {
+        Ok(self.try_create_object(path, value).await?.is_some())
+    }
+
+    /// Like [`Self::create_object`], but returns the attributes of the new object's node.
+    async fn try_create_object<T: Serialize>(&self, path: &str, value: &T) -> Result<Option<Stat>, BrokerError> {
         let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {
             None => Expected::Absent,
-            Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
-            Some(_) => return Ok(false),
+            Some(node) if node.value.is_empty() => node.stat.unchanged(),
+            Some(_) => return Ok(None),
         };
         match self.store.put(path, encode(value), expected).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_bad_version() => Ok(false),
+            Ok(stat) => Ok(Some(stat)),
+            Err(error) if error.is_bad_version() => Ok(None),
             Err(error) => Err(metadata_error(path, error)),
         }
+    }
+
+    /// Returns a guard that always holds.
+    pub fn guard(&self) -> Guard {
+        Guard::unconditional(self.store.clone())
     }
 
     async fn children(&self, path: &str) -> Result<Vec<String>, BrokerError> {
@@ -172,7 +182,15 @@ pub fn metadata_error(path: &str, error: MetadataError) -> BrokerError {
             format!("the name cannot be stored at metadata path `{path:.200}`: {reason}"),
         );
     }
+    if error.is_superseded() {
+        return BrokerError::new(BrokerErrorKind::NotFound, error.to_string());
+    }
     BrokerError::new(BrokerErrorKind::Metadata, format!("metadata of `{path}`: {error}"))
+}
+
+/// Treats the refusal of a [`Guard`] as success: a successor has the name, and what is left under it is its own.
+pub fn unless_superseded(removed: Result<(), BrokerError>) -> Result<(), BrokerError> {
+    removed.or_else(|error| if error.kind == BrokerErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Converts a failure to read or store the cluster version.

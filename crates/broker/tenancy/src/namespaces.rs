@@ -10,12 +10,12 @@ use std::task::Poll;
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits};
 use futures_util::future::BoxFuture;
-use metadata::{Event, Expected, Watch};
+use metadata::{Event, Expected, Guard, MetadataStore, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
 
 use super::resource_groups::{RESOURCE_GROUPS, group_of};
-use super::{Tenancy, metadata_error};
+use super::{Tenancy, metadata_error, unless_superseded};
 
 /// The namespaces whose policies a metadata event may have changed.
 pub enum ChangedNamespaces {
@@ -43,8 +43,14 @@ pub(crate) fn local_policies_path(namespace: impl std::fmt::Display) -> String {
     format!("/admin/local-policies/{namespace}")
 }
 
-pub(crate) fn policies_path(namespace: &NamespaceName) -> String {
+/// Returns the path of the node that makes a namespace exist.
+pub fn policies_path(namespace: &NamespaceName) -> String {
     format!("/admin/policies/{}", namespace.as_str())
+}
+
+/// Returns the path of the node that makes a tenant exist.
+pub fn tenant_path(tenant: &str) -> String {
+    format!("/admin/policies/{tenant}")
 }
 
 pub(super) fn not_found(what: &str, name: &str) -> BrokerError {
@@ -146,7 +152,7 @@ impl Tenancy {
             if self.create_object(&path, &local).await? {
                 // A deletion removes the policies and then this node, so one of us sees what the other has done.
                 if self.read::<Policies>(&policies_path(name)).await?.is_none() {
-                    self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+                    self.delete_local_policies(name).await?;
                     let tenant = local_policies_path(name.tenant());
                     self.delete_empty_cluster_nodes(&tenant).await?;
                     self.delete_if_empty(&tenant).await?;
@@ -165,10 +171,10 @@ impl Tenancy {
     ) -> Result<(), BrokerError> {
         let path = local_policies_path(name);
         loop {
-            let (mut local, version) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
+            let (mut local, revision) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
             change(&mut local)?;
             let written =
-                self.store.put(&path, self.rewritten(&path, local.clone()).await?, Expected::Version(version)).await;
+                self.store.put(&path, self.rewritten(&path, local.clone()).await?, Expected::Revision(revision)).await;
             self.invalidate_namespace(name);
             match written {
                 Err(error) if error.is_bad_version() => {}
@@ -280,11 +286,11 @@ impl Tenancy {
     ) -> Result<(), BrokerError> {
         let path = format!("/admin/clusters/{cluster}");
         loop {
-            let Some((mut data, version)) = self.read::<ClusterData>(&path).await? else {
+            let Some((mut data, revision)) = self.read::<ClusterData>(&path).await? else {
                 return Err(not_found("cluster", cluster));
             };
             change(&mut data);
-            match self.store.put(&path, super::encode(&data), Expected::Version(version)).await {
+            match self.store.put(&path, super::encode(&data), Expected::Revision(revision)).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(&path, error)),
@@ -319,7 +325,7 @@ impl Tenancy {
 
     /// Reads a tenant from the store, bypassing the cache.
     pub async fn tenant(&self, tenant: &str) -> Result<Option<TenantInfo>, BrokerError> {
-        Ok(self.read(&format!("/admin/policies/{tenant}")).await?.map(|(info, _)| info))
+        Ok(self.read(&tenant_path(tenant)).await?.map(|(info, _)| info))
     }
 
     /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
@@ -328,7 +334,7 @@ impl Tenancy {
             return Ok(Some(info.clone()));
         }
         let epoch = self.cache_epoch.load(Ordering::Acquire);
-        let found = self.read_or_last_known::<TenantInfo>(&format!("/admin/policies/{tenant}")).await?;
+        let found = self.read_or_last_known::<TenantInfo>(&tenant_path(tenant)).await?;
         let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
         let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
@@ -363,8 +369,8 @@ impl Tenancy {
         let limit = self.limits.read().max_tenants;
         check_count_limit("tenants", limit, self.tenants().await?.len())?;
         // An earlier tenant of this name has left them if its deletion was interrupted, or was made in another cluster.
-        self.remove_tenant_limits(tenant).await?;
-        match self.create_object(&format!("/admin/policies/{tenant}"), info).await? {
+        self.remove_limits_of_deleted(tenant).await?;
+        match self.create_object(&tenant_path(tenant), info).await? {
             true => Ok(()),
             false => Err(already_exists("tenant", tenant)),
         }
@@ -372,24 +378,28 @@ impl Tenancy {
 
     /// Replaces an existing tenant. Fails with `NotFound`, or with `InvalidArgument` like [`Self::create_tenant`].
     pub async fn update_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
-        let path = format!("/admin/policies/{tenant}");
-        let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
+        let path = tenant_path(tenant);
+        let Some((_, revision)) = self.read::<TenantInfo>(&path).await? else {
+            return Err(not_found("tenant", tenant));
+        };
         self.check_tenant(tenant, info).await?;
-        self.write(&path, info, Expected::Version(version)).await?;
+        self.write(&path, info, Expected::Revision(revision)).await?;
         self.invalidate_tenant(tenant);
         Ok(())
     }
 
     /// Fails with `NotFound`, or with `PreconditionFailed` while the tenant has namespaces.
-    pub async fn delete_tenant(&self, tenant: &str) -> Result<(), BrokerError> {
-        let path = format!("/admin/policies/{tenant}");
-        let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
+    pub async fn delete_tenant(&self, guard: &Guard, tenant: &str) -> Result<(), BrokerError> {
+        let path = tenant_path(tenant);
+        let Some((_, revision)) = self.read::<TenantInfo>(&path).await? else {
+            return Err(not_found("tenant", tenant));
+        };
         self.delete_empty_cluster_nodes(&path).await?;
-        match self.store.delete(&path, Expected::Version(version)).await {
+        match guard.delete(&path, Expected::Revision(revision)).await {
             Ok(()) => {
                 self.invalidate_tenant(tenant);
                 // The limits go last, because otherwise a tenant could remove them with a deletion that fails.
-                self.remove_tenant_limits(tenant).await
+                self.remove_limits_of_deleted(tenant).await
             }
             Err(metadata::MetadataError::NotEmpty { .. }) => {
                 let message = format!("tenant `{tenant}` still has namespaces");
@@ -431,7 +441,7 @@ impl Tenancy {
     pub(crate) async fn delete_if_empty(&self, path: &str) -> Result<(), BrokerError> {
         let node = self.store.get(path).await.map_err(|error| metadata_error(path, error))?;
         let Some(node) = node.filter(|node| node.value.is_empty()) else { return Ok(()) };
-        match self.store.delete(path, Expected::Version(node.stat.version)).await {
+        match self.store.delete(path, node.stat.unchanged()).await {
             Ok(()) | Err(metadata::MetadataError::NotEmpty { .. }) => Ok(()),
             Err(error) if error.is_not_found() || error.is_bad_version() => Ok(()),
             Err(error) => Err(metadata_error(path, error)),
@@ -456,7 +466,7 @@ impl Tenancy {
             return Err(not_found("tenant", tenant));
         }
         let mut names = Vec::new();
-        for child in self.children(&format!("/admin/policies/{tenant}")).await? {
+        for child in self.children(&tenant_path(tenant)).await? {
             let path = format!("/admin/policies/{tenant}/{child}");
             if self.read::<Policies>(&path).await?.is_some() {
                 names.push(format!("{tenant}/{child}"));
@@ -513,16 +523,26 @@ impl Tenancy {
     pub async fn update_namespace<E: From<BrokerError>>(
         &self,
         namespace: &NamespaceName,
+        change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
+    ) -> Result<(), E> {
+        self.update_namespace_in(&*self.store, namespace, change).await
+    }
+
+    /// Like [`Self::update_namespace`], but writes to `store`, which may be a [`Guard`].
+    pub async fn update_namespace_in<E: From<BrokerError>>(
+        &self,
+        store: &dyn MetadataStore,
+        namespace: &NamespaceName,
         mut change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
     ) -> Result<(), E> {
         let path = policies_path(namespace);
         loop {
-            let Some((mut policies, version, paged)) = self.with_all_acls(namespace, self.read(&path).await?).await?
+            let Some((mut policies, revision, paged)) = self.with_all_acls(namespace, self.read(&path).await?).await?
             else {
                 return Err(not_found("namespace", namespace.as_str()).into());
             };
             change(&mut policies)?;
-            if Box::pin(self.write_policies(namespace, (policies, version, paged))).await? {
+            if Box::pin(self.write_policies(store, namespace, (policies, revision, paged))).await? {
                 self.invalidate_namespace(namespace);
                 return Ok(());
             }
@@ -530,7 +550,7 @@ impl Tenancy {
     }
 
     /// Deletes the metadata nodes of a namespace. The caller must have ensured that it has no topics.
-    pub async fn delete_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+    pub async fn delete_namespace(&self, guard: &Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let path = policies_path(namespace);
         if self.read::<Policies>(&path).await?.is_none() {
             return Err(not_found("namespace", namespace.as_str()));
@@ -538,7 +558,7 @@ impl Tenancy {
         // With a legacy name this would be the path of another namespace's scalable topic.
         if namespace.cluster().is_none() {
             let layouts = format!("/topics/{namespace}");
-            self.store.delete_recursive(&layouts).await.map_err(|error| metadata_error(&layouts, error))?;
+            guard.delete_recursive(&layouts).await.map_err(|error| metadata_error(&layouts, error))?;
         }
         for root in ["/schemas", "/namespace"] {
             self.delete_if_empty(&format!("{root}/{namespace}")).await?;
@@ -549,20 +569,27 @@ impl Tenancy {
             format!("{}/{namespace}", crate::resource_quotas::QUOTAS),
             local_policies_path(namespace),
             path,
-            // A broker that read the policies before they were marked as deleted may have created this node again.
-            local_policies_path(namespace),
         ] {
-            self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+            guard.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
         }
+        // A broker that read the policies before they were marked as deleted may have created this node again.
+        self.delete_local_policies(namespace).await?;
         self.invalidate_namespace(namespace);
         // Policies without their pages would be corrupt, whereas a later namespace ignores pages that a crash has left.
-        self.delete_acl_pages(namespace).await
+        unless_superseded(self.delete_acl_pages(&self.guard().while_absent(policies_path(namespace)), namespace).await)
+    }
+
+    /// Deletes the local policies of a namespace that is gone, unless it has been created again.
+    async fn delete_local_policies(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let path = local_policies_path(namespace);
+        let deleted = self.guard().while_absent(policies_path(namespace)).delete_recursive(&path).await;
+        unless_superseded(deleted.map_err(|error| metadata_error(&path, error)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use metadata::{MemoryStore, MetadataStore as _};
+    use metadata::MemoryStore;
 
     use super::*;
     use crate::TenancyLimits;
@@ -581,7 +608,7 @@ mod tests {
         assert!(!store.exists("/admin/local-policies/t").await.unwrap());
 
         // This reader got the policies before the mark, and goes on when the deletion has ended.
-        tenancy.delete_namespace(&name).await.unwrap();
+        tenancy.delete_namespace(&tenancy.guard(), &name).await.unwrap();
         tenancy.local_policies(&name, &Policies::default()).await.unwrap();
         assert!(!store.exists("/admin/local-policies/t").await.unwrap());
     }

@@ -44,7 +44,7 @@ impl Tenancy {
     pub async fn set_rack(&self, bookie: &str, assignment: Option<(&str, BookieInfo)>) -> Result<bool, BrokerError> {
         loop {
             let found = self.read::<BookieRacks>(PATH).await?;
-            let version = found.as_ref().map(|(_, version)| *version);
+            let revision = found.as_ref().map(|(_, revision)| *revision);
             let mut racks = found.map(|(racks, _)| racks).unwrap_or_default();
             let was_assigned = racks.values_mut().filter_map(|group| group.remove(bookie)).count() > 0;
             if let Some((group, info)) = &assignment {
@@ -53,13 +53,13 @@ impl Tenancy {
                 return Ok(false);
             }
             racks.retain(|_, group| !group.is_empty());
-            let Some(version) = version else {
+            let Some(revision) = revision else {
                 if self.create_object(PATH, &racks).await? {
                     return Ok(was_assigned);
                 }
                 continue;
             };
-            match self.store.put(PATH, self.rewritten(PATH, racks).await?, Expected::Version(version)).await {
+            match self.store.put(PATH, self.rewritten(PATH, racks).await?, Expected::Revision(revision)).await {
                 Ok(_) => return Ok(was_assigned),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(PATH, error)),

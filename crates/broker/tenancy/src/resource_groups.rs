@@ -49,14 +49,14 @@ impl Tenancy {
         check_name("resource group", group)?;
         let path = path(group);
         loop {
-            let Some((mut present, version)) = self.read::<ResourceGroup>(&path).await? else {
+            let Some((mut present, revision)) = self.read::<ResourceGroup>(&path).await? else {
                 if self.create_object(&path, &given).await? {
                     break;
                 }
                 continue;
             };
             present.update(given.clone());
-            match self.store.put(&path, encode(&present), Expected::Version(version)).await {
+            match self.store.put(&path, encode(&present), Expected::Revision(revision)).await {
                 Ok(_) => break,
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(&path, error)),
@@ -91,7 +91,7 @@ impl Tenancy {
     /// Returns the group's limiters, updated to the stored rates. A group that does not exist imposes no limits.
     pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
         let (stored, version) = match self.read_or_last_known::<ResourceGroup>(&path(group)).await? {
-            Some((stored, version)) => (stored, version),
+            Some((stored, revision)) => (stored, revision.version),
             None => (ResourceGroup::default(), -1),
         };
         let rates = |messages: Option<i32>, bytes: Option<i64>| Rates {

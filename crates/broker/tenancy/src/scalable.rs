@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_pending_ack_log, is_system, layout_path};
-use metadata::Expected;
+use metadata::{Guard, MetadataStore as _, Stat};
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
@@ -23,12 +23,12 @@ impl Tenancy {
 
     /// Deletes the node that has just been created for a persistent topic, if a scalable one has taken the name
     /// meanwhile. Returns whether it did.
-    pub(crate) async fn yield_to_scalable(&self, topic: &TopicName, path: &str) -> bool {
+    pub(crate) async fn yield_to_scalable(&self, topic: &TopicName, path: &str, created: Stat) -> bool {
         topic.is_persistent()
             && topic.cluster().is_none()
             && !is_system(topic)
             && matches!(self.store.get(&layout_path(topic)).await, Ok(Some(layout)) if !layout.value.is_empty())
-            && self.store.delete(path, Expected::Version(0)).await.is_ok()
+            && self.store.delete(path, created.unchanged()).await.is_ok()
     }
 
     /// Returns once the cluster has had a scalable topic. Until then [`Self::is_scalable`] needs no read.
@@ -90,10 +90,10 @@ impl Tenancy {
     }
 
     /// Deletes the layout and the nodes below it, after the segments have been deleted.
-    pub async fn delete_scalable_nodes(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub async fn delete_scalable_nodes(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         self.delete_if_empty(&format!("/managed-ledgers/{}", segments_parent(topic))).await?;
         let path = layout_path(topic);
-        self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+        guard.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
     /// Fails with `AlreadyExists` for a legacy namespace `a/b/segment` while `a/b` has segments, which are stored there.

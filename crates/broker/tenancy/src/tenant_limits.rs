@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use broker_types::{BrokerError, BrokerErrorKind, LimitedResource, TenantLimits};
-use metadata::Expected;
+use metadata::{Expected, Guard, MetadataStore as _, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::namespaces::{check_name, not_found};
@@ -57,7 +57,7 @@ impl Tenancy {
         let path = path(tenant);
         loop {
             let (mut stored, expected) = match self.stored_limits(tenant).await? {
-                Some((stored, version)) => (stored, Expected::Version(version)),
+                Some((stored, revision)) => (stored, Expected::Revision(revision)),
                 None => (StoredLimits { version: VERSION, limits: BTreeMap::new() }, Expected::Absent),
             };
             for (resource, limit) in changes {
@@ -74,7 +74,7 @@ impl Tenancy {
         }
         // A deletion removes the tenant and then its limits, so one of the two sees what the other has done.
         if self.tenant(tenant).await?.is_none() {
-            self.remove_tenant_limits(tenant).await?;
+            self.remove_limits_of_deleted(tenant).await?;
             return Err(not_found("tenant", tenant));
         }
         Ok(())
@@ -82,17 +82,24 @@ impl Tenancy {
 
     /// Removes all limits of a tenant, also those that cannot be read. Idempotent.
     pub async fn remove_tenant_limits(&self, tenant: &str) -> Result<(), BrokerError> {
+        self.remove_limits(&self.guard(), tenant).await
+    }
+
+    /// Like [`Self::remove_tenant_limits`], unless a tenant of this name exists.
+    pub(crate) async fn remove_limits_of_deleted(&self, tenant: &str) -> Result<(), BrokerError> {
+        let guard = self.guard().while_absent(crate::tenant_path(tenant));
+        crate::unless_superseded(self.remove_limits(&guard, tenant).await)
+    }
+
+    async fn remove_limits(&self, guard: &Guard, tenant: &str) -> Result<(), BrokerError> {
         let path = path(tenant);
-        if self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?.is_none() {
-            return Ok(());
-        }
-        match self.store.delete(&path, Expected::Any).await {
+        match guard.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => Err(metadata_error(&path, error)),
             _ => Ok(()),
         }
     }
 
-    async fn stored_limits(&self, tenant: &str) -> Result<Option<(StoredLimits, i64)>, BrokerError> {
+    async fn stored_limits(&self, tenant: &str) -> Result<Option<(StoredLimits, Revision)>, BrokerError> {
         match self.read::<StoredLimits>(&path(tenant)).await? {
             Some((StoredLimits { version, .. }, _)) if version != VERSION => {
                 let message = format!("the limits of tenant `{tenant}` have format {version}: upgrade this broker");

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use broker_types::{BrokerError, BrokerErrorKind, partitioned_path};
 use bytes::Bytes;
 use managed_ledger::{CursorError, ManagedLedger};
-use metadata::{Expected, MetadataError, Node, Watch};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Node, Watch};
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
@@ -50,7 +50,8 @@ impl Tenancy {
         metadata: &PartitionedTopicMetadata,
     ) -> Result<bool, BrokerError> {
         let path = partitioned_path(topic);
-        Ok(self.create_object(&path, metadata).await? && !self.yield_to_scalable(topic, &path).await)
+        let Some(created) = self.try_create_object(&path, metadata).await? else { return Ok(false) };
+        Ok(!self.yield_to_scalable(topic, &path, created).await)
     }
 
     /// Updates the metadata by read-modify-write, retrying on a version conflict, and returns the previous value.
@@ -60,9 +61,19 @@ impl Tenancy {
         topic: &TopicName,
         change: impl Fn(&mut PartitionedTopicMetadata),
     ) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        self.change_partitioned_in(&*self.store, topic, change).await
+    }
+
+    /// Like [`Self::change_partitioned`], but writes to `store`, which may be a [`Guard`].
+    pub async fn change_partitioned_in(
+        &self,
+        store: &dyn MetadataStore,
+        topic: &TopicName,
+        change: impl Fn(&mut PartitionedTopicMetadata),
+    ) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
         let path = partitioned_path(topic);
         loop {
-            let Some((before, version)) = self.read::<PartitionedTopicMetadata>(&path).await? else { return Ok(None) };
+            let Some((before, revision)) = self.read::<PartitionedTopicMetadata>(&path).await? else { return Ok(None) };
             if before.deleted {
                 return Ok(None);
             }
@@ -71,7 +82,7 @@ impl Tenancy {
             if metadata == before {
                 return Ok(Some(before));
             }
-            match self.store.put(&path, super::encode(&metadata), Expected::Version(version)).await {
+            match store.put(&path, super::encode(&metadata), Expected::Revision(revision)).await {
                 Ok(_) => return Ok(Some(before)),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(&path, error)),
@@ -80,21 +91,22 @@ impl Tenancy {
     }
 
     /// Clears the `deleted` flag after a deletion has failed.
-    pub async fn undelete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub async fn undelete_partitioned(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         let path = partitioned_path(topic);
         match self.read::<PartitionedTopicMetadata>(&path).await? {
-            Some((metadata, version)) if metadata.deleted => {
+            Some((metadata, revision)) if metadata.deleted => {
                 let metadata = PartitionedTopicMetadata { deleted: false, ..metadata };
-                self.write(&path, &metadata, Expected::Version(version)).await
+                let written = guard.put(&path, super::encode(&metadata), Expected::Revision(revision)).await;
+                written.map(drop).map_err(|error| metadata_error(&path, error))
             }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Deletes the metadata of a partitioned topic, but not its partitions. Idempotent.
-    pub async fn delete_partitioned(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub async fn delete_partitioned(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         let path = partitioned_path(topic);
-        match self.store.delete(&path, Expected::Any).await {
+        match guard.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => Err(metadata_error(&path, error)),
             _ => Ok(()),
         }
@@ -124,7 +136,7 @@ impl Tenancy {
             error => metadata_error(&path, error),
         })?;
         match self.store.put(&path, node, Expected::Absent).await {
-            Ok(_) => Ok(!self.yield_to_scalable(topic, &path).await),
+            Ok(created) => Ok(!self.yield_to_scalable(topic, &path, created).await),
             Err(error) if error.is_bad_version() => Ok(false),
             Err(error) => Err(metadata_error(&path, error)),
         }
@@ -142,6 +154,7 @@ impl Tenancy {
     /// Deletes a partition's placeholder node, unless its managed ledger has been created. A shadow's has a `source`.
     pub async fn delete_partition_placeholder(
         &self,
+        guard: &Guard,
         partition: &TopicName,
         source: Option<&TopicName>,
     ) -> Result<(), BrokerError> {
@@ -149,7 +162,7 @@ impl Tenancy {
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
         let placeholder = source.map(|source| managed_ledger::new_shadow_node(source.as_str())).unwrap_or_default();
         let Some(node) = node.filter(|node| node.value == placeholder) else { return Ok(()) };
-        match self.store.delete(&path, Expected::Version(node.stat.version)).await {
+        match guard.delete(&path, node.stat.unchanged()).await {
             Err(error) if !error.is_not_found() && !error.is_bad_version() => Err(metadata_error(&path, error)),
             _ => Ok(()),
         }

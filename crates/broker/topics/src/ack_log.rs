@@ -15,9 +15,9 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use ledger::ErrorChain;
 use managed_ledger::{
-    Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, InitialPosition, ManagedLedger,
+    Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, Guard, InitialPosition, ManagedLedger,
     ManagedLedgerConfig, NewCursor, NewEntry, Now, OpenError, OpenOptions, Position, Read, ReadError, ReadLimit,
-    Retention, TaskResult,
+    Retention, Revision, TaskResult, stored_list,
 };
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::encode_form;
@@ -72,7 +72,7 @@ pub(crate) enum AckLogCommand {
 pub(crate) enum AckLogEvent {
     /// The log was created, and the topic's managed ledger had this version afterwards. `Opened` follows.
     Created {
-        topic_version: Option<i64>,
+        topic_revision: Option<Revision>,
     },
     /// The log is open. Carries the entries that are still needed, oldest first.
     Opened(Vec<(Position, Vec<Record>)>),
@@ -103,13 +103,19 @@ pub(crate) async fn find(
 /// Deletes a log that is not open. A log that cannot be deleted contains only acknowledgements of open transactions.
 #[expect(clippy::disallowed_methods, reason = "the log belongs to a subscription that is being deleted")]
 pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &str) {
+    // A later subscription of this name has a log of the same name.
+    let cursor = stored_list::cursor_path_of(&topic.managed_ledger_name(), subscription);
+    let guard = Guard::unconditional(context.metadata.clone()).while_absent(cursor);
+    let context = &Context { metadata: Arc::new(guard), ..context.clone() };
     let deleted = async {
         match log_owner(context, topic, subscription).await? {
             LogOwner::ThisTopic => ManagedLedger::delete(context, &name_of(topic, subscription)).await,
             LogOwner::Missing | LogOwner::OtherTopic => Ok(()),
         }
     };
-    if let Err(error) = deleted.await {
+    if let Err(error) = deleted.await
+        && !matches!(&error, OpenError::Metadata { source, .. } if source.is_superseded())
+    {
         tracing::warn!(%topic, subscription, error = %ErrorChain(&error), "cannot delete the pending-ack log; it remains in storage");
     }
 }
@@ -200,8 +206,8 @@ impl AckLog {
         };
         let ledger = ManagedLedger::open(context, &name, options).await.map_err(|error| failed(&name, &error))?;
         if !self.exists {
-            let version = ManagedLedger::stored_version(&*context.metadata, &self.topic.managed_ledger_name()).await;
-            notify(AckLogEvent::Created { topic_version: version.map_err(|error| failed(&name, &error))? });
+            let revision = ManagedLedger::stored_revision(&*context.metadata, &self.topic.managed_ledger_name()).await;
+            notify(AckLogEvent::Created { topic_revision: revision.map_err(|error| failed(&name, &error))? });
         }
         let mut log = LogDriver::new(ledger, context.clone(), self.now);
         let cursor = log.cursor().await?;

@@ -58,7 +58,7 @@ pub struct EvictedTopic {
     pub(crate) term: u64,
     pub(crate) inactive_since_ms: u64,
     /// The creation time in Unix milliseconds and the last version of its node, which show whether it was opened since.
-    pub(crate) node: (u64, i64),
+    pub(crate) node: managed_ledger::Revision,
     pub(crate) storage_bytes: u64,
     /// The [`digest`] of the policies from which `due_ms` follows.
     pub(crate) policies: u32,

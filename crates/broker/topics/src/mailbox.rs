@@ -14,7 +14,7 @@ use broker_types::{
     BackgroundFuture, BrokerConfig, BrokerError, Bundle, BundleHost, EffectivePolicies, Namespace, SharedLimits,
 };
 use managed_ledger::discarding::Reason;
-use managed_ledger::{Entry, OffloadStatus, Position, Scanned, TrimKeeps};
+use managed_ledger::{Entry, Incarnation, OffloadStatus, Position, Scanned, TrimKeeps};
 use parking_lot::Mutex;
 use policies::ClusterUrl;
 use pulsar_proto::transaction::{Outcome, TxnId};
@@ -62,6 +62,8 @@ pub struct OwnershipGrant {
     /// The number of partitions, if the metadata of a partitioned topic had this partition when the grant was issued, and
     /// otherwise 0.
     pub partitions: u32,
+    /// The only topic of this name that the request may reach, if it means a certain one.
+    pub incarnation: Option<Incarnation>,
     /// The only shard on which the grant may be used.
     pub pin: ShardPin,
 }
@@ -239,6 +241,8 @@ pub enum TopicRequest {
     /// A request to an existing subscription.
     Subscription {
         name: String,
+        /// The only subscription of this name that the request may reach, if it means a certain one.
+        incarnation: Option<Incarnation>,
         request: SubscriptionRequest,
     },
     LastMessageId {

@@ -1,5 +1,7 @@
 //! What a listener can ask of a topic beyond Pulsar's options. [`crate::formats`] has their wire and stored forms.
 
+use managed_ledger::Position;
+
 use crate::work_queue::Worker;
 
 /// The options of a consumer.
@@ -61,6 +63,9 @@ pub struct PublishOptions {
     /// Another broker releases due messages. They count against the publish rates, but do not wait for them, because
     /// the due messages of other topics would wait too.
     pub releases_due: bool,
+    /// The topic refuses the producer's first message if its log has grown beyond this position, or is about to. That
+    /// makes the message a compare-and-set.
+    pub only_after: Option<Position>,
 }
 
 /// An option that is stored with a subscription.

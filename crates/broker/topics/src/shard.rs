@@ -33,7 +33,8 @@ use bookkeeper_proto::{AddDone, AddSink, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle};
 use ledger::ErrorChain;
 use managed_ledger::{
-    Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, StoreSettings, TaskResult,
+    Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, Revision, StoreSettings,
+    TaskResult,
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -65,7 +66,7 @@ enum Completion {
     /// The version of a topic's node, which was read after a lost session.
     NodeRead {
         topic: u64,
-        version: Result<Option<i64>, ()>,
+        revision: Result<Option<Revision>, ()>,
     },
     /// A task of a topic's managed ledger has finished.
     Finished {
@@ -217,7 +218,6 @@ struct Shard<G> {
     window: Window,
     /// The minimum remaining lifetime of the metadata session at the moment this process pauses.
     session_left_ms: u64,
-    session_keys: managed_ledger::SessionKeys,
     /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
     /// Released bundles, each with the last [`OwnershipGrant::tenure`] (period of ownership) that has ended, and the
@@ -242,7 +242,6 @@ impl<G: ShardRuntime> Shard<G> {
             runtime,
             out: Outboxes::new(index, env.outbound.clone()),
             traces: Recorder::new(Tracer::installed()),
-            session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
             adds: Adds::new(sink, env.config.max_publish_buffer_bytes),
             completions: Rc::new(Completions { queue: RefCell::default(), mailbox: env.mailbox.clone() }),
             env,
@@ -433,15 +432,9 @@ impl<G: ShardRuntime> Shard<G> {
                     Effect::Run(task) => {
                         let (context, completions) = (self.context.clone(), self.completions.clone());
                         let read_since_us = task.is_read().then_some(now.monotonic_us);
-                        let needs_check =
-                            task.overwrites_node() && self.session_keys.may_have_ended(key, self.next_key);
-                        let node = needs_check.then(|| topic.node_identity()).flatten();
                         // The task ends before the topic's close, which waits for it, or with the runtime.
                         self.runtime.spawn(TaskKind::Critical("storage operation"), async move {
-                            let result = match node {
-                                Some(node) => Box::pin(task.run_unless_deleted(&context, node)).await,
-                                None => task.run(&context).await,
-                            };
+                            let result = task.run(&context).await;
                             completions.push(Completion::Finished { topic: key, result, read_since_us });
                         });
                     }
@@ -500,7 +493,8 @@ impl<G: ShardRuntime> Shard<G> {
         }
         if topic.is_closed() {
             let name = topic.name.clone();
-            let (delete, version) = (topic.delete.take(), topic.stored_version());
+            let delete = topic.delete.take();
+            let revision = topic.stored_revision();
             let store = topic.offload_store();
             let (others, ack_logs) = (topic.other_ledgers(), topic.ack_logs());
             tracing::info!(topic = %name, "topic closed");
@@ -511,9 +505,9 @@ impl<G: ShardRuntime> Shard<G> {
             }
             self.topics.remove(&key);
             self.names.remove(&name);
-            self.finish_eviction(key, &name, version, now);
+            self.finish_eviction(key, &name, revision, now);
             if let Some(reply) = delete {
-                self.delete(name, version, store, others, ack_logs, reply);
+                self.delete(name, revision, store, others, ack_logs, reply);
             }
         }
     }
@@ -524,15 +518,15 @@ impl<G: ShardRuntime> Shard<G> {
     fn delete(
         &mut self,
         name: TopicName,
-        version: Option<i64>,
+        revision: Option<Revision>,
         store: StoreSettings,
         other_ledgers: Vec<LedgerId>,
         ack_logs: Vec<Arc<str>>,
         reply: Reply<ClosedTopic>,
     ) {
         let (proceed, decision) = oneshot::channel();
-        drop(reply.send(Ok(ClosedTopic { version, other_ledgers: other_ledgers.clone(), proceed })));
-        let Some(version) = version else { return };
+        drop(reply.send(Ok(ClosedTopic { revision, other_ledgers: other_ledgers.clone(), proceed })));
+        let Some(revision) = revision else { return };
         self.names.insert(name.clone(), TopicSlot::Deleting);
         // The topic is in `closed_pins`, so this is a pin to this shard.
         let pin = self.env.placement.pin(&name);
@@ -542,7 +536,7 @@ impl<G: ShardRuntime> Shard<G> {
                 // The deletion was given up, so the name is only released.
                 return completions.push(Completion::Deleted { name, pin, result: Ok(()), reply: oneshot::channel().0 });
             };
-            let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), version, &store).await;
+            let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), revision, &store).await;
             for ledger in other_ledgers.into_iter().filter(|_| result.is_ok()) {
                 if let Err(error) = context.ledgers.delete(ledger).await {
                     tracing::warn!(topic = %name, %ledger, %error, "cannot delete a ledger of the deleted topic; it remains in storage");
@@ -661,7 +655,7 @@ impl<G: ShardRuntime> Shard<G> {
             Completion::AckLog { topic, subscription, event } => {
                 self.with_topic(topic, now, |topic, ctx| topic.on_ack_log_event(&subscription, event, ctx));
             }
-            Completion::NodeRead { topic, version } => self.node_was_read(topic, version, now),
+            Completion::NodeRead { topic, revision } => self.node_was_read(topic, revision, now),
             Completion::Timer { topic } => self.with_topic(topic, now, Topic::on_timer),
             Completion::Deleted { name, pin, result, reply } => {
                 self.names.remove(&name);

@@ -199,7 +199,7 @@ impl FunctionState {
 }
 
 fn expected(node: Option<&Node>) -> Expected {
-    node.map_or(Expected::Absent, |node| Expected::Version(node.stat.version))
+    Expected::unchanged(node)
 }
 
 #[cfg(test)]

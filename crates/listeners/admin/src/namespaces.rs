@@ -8,7 +8,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{AuthorizationError, HOLDING_CURSOR, NamespaceName, Resource, TopicName, TopicsMode};
+use broker::api::{AuthorizationError, FoundSubscription, HOLDING_CURSOR, Resource, TopicName, TopicsMode};
 use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -154,27 +154,23 @@ async fn remove(
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
     let name = path::namespace(&tenant, &namespace)?;
-    let Some(policies) = admin.broker.namespace(&name).await? else {
-        return Err(Refusal::not_found(format!("Namespace {name} does not exist.")));
-    };
-    if policies.replication_clusters.len() > 1 {
+    let missing = || Refusal::not_found(format!("Namespace {name} does not exist."));
+    let found = admin.broker.find().namespace(&name).await.map_err(|error| match error.kind {
+        Kind::NotFound => missing(),
+        _ => error.into(),
+    })?;
+    if admin.broker.namespace(&name).await?.ok_or_else(missing)?.replication_clusters.len() > 1 {
         return Err(Refusal::precondition(format!(
             "Cannot delete the global namespace {name}. There are still more than one replication clusters configured."
         )));
     }
     if query.force() {
-        delete_with_topics(&admin, name.as_str()).await?;
+        admin.broker.delete_namespace_with_topics(&found).await?;
         return reply::no_content();
     }
-    let done = admin.broker.delete_namespace(&name).await;
+    let done = admin.broker.delete_namespace(&found).await;
     done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty namespace")?;
     reply::no_content()
-}
-
-/// Deletes a namespace and all of its topics, even those that are in use.
-pub(crate) async fn delete_with_topics(admin: &Admin, name: &str) -> Result<(), Refusal> {
-    let name = NamespaceName::parse(name).map_err(|error| Refusal::precondition(error.to_string()))?;
-    Ok(admin.broker.delete_namespace_with_topics(&name).await?)
 }
 
 fn parse(topic: &str) -> Result<TopicName, Refusal> {
@@ -272,6 +268,20 @@ struct TopicSelection {
 }
 
 impl TopicSelection {
+    /// Finds all selected subscriptions before the first one is changed.
+    async fn find_subscriptions(
+        &self,
+        admin: &Admin,
+        caller: &Caller,
+        operation: TopicOperation,
+    ) -> Result<Vec<FoundSubscription>, Refusal> {
+        let mut found = Vec::new();
+        for (topic, name) in self.subscriptions(admin, caller, operation).await? {
+            found.push(admin.broker.find().subscription(&topic, &name).await?);
+        }
+        Ok(found)
+    }
+
     /// The selected persistent topics. As in Pulsar, a missing namespace gives an empty list unless a bundle is named.
     async fn topics(&self, admin: &Admin) -> Result<Vec<TopicName>, Refusal> {
         let name = path::namespace(&self.tenant, &self.namespace)?;
@@ -345,8 +355,8 @@ async fn clear_backlog(
     Extension(caller): Extension<Caller>,
     Path(selection): Path<TopicSelection>,
 ) -> Answer {
-    for (topic, subscription) in selection.subscriptions(&admin, &caller, TopicOperation::Skip).await? {
-        ignore_not_found(admin.broker.skip_all(&topic, &subscription).await)?;
+    for subscription in selection.find_subscriptions(&admin, &caller, TopicOperation::Skip).await? {
+        ignore_not_found(admin.broker.skip_all(&subscription).await)?;
     }
     reply::no_content()
 }
@@ -359,8 +369,8 @@ async fn unsubscribe(
     if selection.subscription.as_ref().is_some_and(|name| name.starts_with("pulsar.repl")) {
         return Err(Refusal::precondition("Cannot unsubscribe a replication cursor"));
     }
-    for (topic, subscription) in selection.subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
-        ignore_not_found(admin.broker.delete_subscription(&topic, &subscription, false).await)?;
+    for subscription in selection.find_subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
+        ignore_not_found(admin.broker.delete_subscription(&subscription, false).await)?;
     }
     if selection.subscription.as_deref() == Some(HOLDING_CURSOR) && selection.bundle.is_none() {
         policies::properties::accept_restore(&admin, &selection.tenant, &selection.namespace).await?;

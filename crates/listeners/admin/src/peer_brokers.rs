@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http_client::{HttpResponse, RequestError, escaped};
 use serde_json::{Value, json};
 
-use crate::request::ForceQuery;
+use crate::request::{ForceQuery, Meant};
 use crate::scalable::classic::FORWARDED;
 use crate::scalable::{segments, stats};
 
@@ -155,7 +155,9 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             (Method::GET, format!("/stats?{query}"))
         }
         ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
-        ForwardedRequest::Delete { force, reason } => (Method::DELETE, ForceQuery::encode(*force, *reason)),
+        ForwardedRequest::Delete { incarnation, force, reason } => {
+            (Method::DELETE, ForceQuery::encode(*incarnation, *force, *reason))
+        }
         ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
         ForwardedRequest::ControllerStatus => (Method::GET, "/stats?controllerOnly=true".to_owned()),
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
@@ -164,7 +166,9 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::Terminate => (Method::POST, "/terminate".to_owned()),
         ForwardedRequest::Trim => (Method::POST, "/trim".to_owned()),
         ForwardedRequest::TrimBefore { ledger } => (Method::POST, format!("/trim?beforeLedger={ledger}")),
-        ForwardedRequest::Truncate => (Method::DELETE, "/truncate".to_owned()),
+        ForwardedRequest::Truncate { incarnation } => {
+            (Method::DELETE, format!("/truncate{}", Meant::encode(*incarnation)))
+        }
         ForwardedRequest::Subscriptions => (Method::GET, "/subscriptions".to_owned()),
         ForwardedRequest::CreateSubscription { name, start } => {
             let id = json!({
@@ -174,8 +178,8 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             });
             return (Method::PUT, subscription(name), id);
         }
-        ForwardedRequest::DeleteSubscription { name, force, reason } => {
-            (Method::DELETE, subscription(name) + &ForceQuery::encode(*force, *reason))
+        ForwardedRequest::DeleteSubscription { name, incarnation, force, reason } => {
+            (Method::DELETE, subscription(name) + &ForceQuery::encode(*incarnation, *force, *reason))
         }
         ForwardedRequest::SubscriptionProperties { name } => {
             (Method::GET, format!("{}/properties", subscription(name)))
@@ -190,7 +194,9 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
                 json!(is_replicated),
             );
         }
-        ForwardedRequest::SkipAll { name } => (Method::POST, format!("{}/skip_all", subscription(name))),
+        ForwardedRequest::SkipAll { name, incarnation } => {
+            (Method::POST, format!("{}/skip_all{}", subscription(name), Meant::encode(*incarnation)))
+        }
         ForwardedRequest::ResetToTime { name, time_ms } => {
             (Method::POST, format!("{}/resetcursor/{time_ms}", subscription(name)))
         }
@@ -326,13 +332,20 @@ mod tests {
     #[test]
     fn forwarded_requests_map_to_http_requests() {
         let name = || "a b/c".to_owned();
+        let incarnation = broker::api::Incarnation(7);
         for (forwarded, expected) in [
-            (ForwardedRequest::Delete { force: true, reason: ReasonKind::Requested }, "DELETE ?force=true"),
             (
-                ForwardedRequest::Delete { force: true, reason: ReasonKind::Retention },
-                "DELETE ?force=true&reason=retention",
+                ForwardedRequest::Delete { incarnation, force: true, reason: ReasonKind::Requested },
+                "DELETE ?incarnation=7&force=true",
             ),
-            (ForwardedRequest::SkipAll { name: name() }, "POST /subscription/a%2520b%252Fc/skip_all"),
+            (
+                ForwardedRequest::Delete { incarnation, force: true, reason: ReasonKind::Retention },
+                "DELETE ?incarnation=7&force=true&reason=retention",
+            ),
+            (
+                ForwardedRequest::SkipAll { name: name(), incarnation },
+                "POST /subscription/a%2520b%252Fc/skip_all?incarnation=7",
+            ),
             (
                 ForwardedRequest::Expire { name: name(), older_than_seconds: 7 },
                 "POST /subscription/a%2520b%252Fc/expireMessages/7",

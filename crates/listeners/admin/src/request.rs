@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use broker::api::discarding::{Reason, ReasonKind};
+use broker::api::{BrokerError, Found, FoundSubscription, Incarnation, TopicName};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
@@ -116,10 +117,55 @@ impl ForceQuery {
     }
 
     /// Returns the query of a forwarded deletion.
-    pub(crate) fn encode(force: bool, reason: ReasonKind) -> String {
+    pub(crate) fn encode(incarnation: Incarnation, force: bool, reason: ReasonKind) -> String {
+        let meant = Meant::encode(incarnation);
         match reason {
-            ReasonKind::Requested => format!("?force={force}"),
-            _ => format!("?force={force}&reason={}", reason.label()),
+            ReasonKind::Requested => format!("{meant}&force={force}"),
+            _ => format!("{meant}&force={force}&reason={}", reason.label()),
+        }
+    }
+}
+
+/// The `incarnation` query parameter, with which another broker says which topic or subscription of a name it means.
+/// Without it, a request means the one that has the name now.
+#[derive(Deserialize)]
+pub(crate) struct Meant {
+    incarnation: Option<u64>,
+}
+
+impl Meant {
+    pub(crate) fn encode(incarnation: Incarnation) -> String {
+        format!("?incarnation={incarnation}")
+    }
+
+    pub(crate) async fn topic(&self, admin: &Admin, topic: &TopicName) -> Result<Found<TopicName>, BrokerError> {
+        match self.incarnation {
+            Some(incarnation) => Ok(admin.broker.find().named_topic(topic, Incarnation(incarnation))),
+            None => admin.broker.find().topic(topic).await,
+        }
+    }
+
+    /// Returns a topic, or each of its partitions.
+    pub(crate) async fn partitions(
+        &self,
+        admin: &Admin,
+        topic: &TopicName,
+    ) -> Result<Vec<Found<TopicName>>, BrokerError> {
+        match self.incarnation {
+            Some(_) => Ok(vec![self.topic(admin, topic).await?]),
+            None => admin.broker.find().partitions_or_topic(topic).await,
+        }
+    }
+
+    pub(crate) async fn subscription(
+        &self,
+        admin: &Admin,
+        topic: &TopicName,
+        name: &str,
+    ) -> Result<FoundSubscription, BrokerError> {
+        match self.incarnation {
+            Some(incarnation) => Ok(FoundSubscription::named(topic, name, Incarnation(incarnation))),
+            None => admin.broker.find().subscription(topic, name).await,
         }
     }
 }

@@ -139,7 +139,8 @@ async fn remove(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Q
     if matches!(admin.broker.scalable().has_java_controller(&topic).await, Ok(true)) {
         admin.broker.scalable().check_is_controller(&topic).await?;
     }
-    admin.broker.scalable().delete(&topic, query.force()).await?;
+    let found = admin.broker.scalable().find_topic(&topic).await?;
+    admin.broker.scalable().delete(&found, query.force()).await?;
     reply::no_content()
 }
 

@@ -22,7 +22,7 @@ use crate::audit::Unaudited;
 use crate::path::{ServedTopic, Subscription, Topic};
 use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::{Body, DeletionReason};
+use crate::request::{Body, DeletionReason, Meant};
 use crate::scalable::classic::{self, IsScalable};
 use crate::{Admin, producing, stored_message};
 
@@ -210,11 +210,12 @@ async fn remove(
     Subscription { topic, name }: Subscription,
     DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     if is_scalable {
         return classic::unsubscribe(&admin, &topic, &name, query.force()).await;
     }
-    admin.broker.discard_subscription(&topic, &name, query.force(), reason).await?;
+    admin.broker.discard_subscription(&meant.subscription(&admin, &topic, &name).await?, query.force(), reason).await?;
     reply::no_content()
 }
 
@@ -252,12 +253,13 @@ async fn skip_all(
     State(admin): State<Admin>,
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     if is_scalable {
         admin.broker.scalable().skip_backlog(&topic, &name).await?;
         return reply::no_content();
     }
-    admin.broker.skip_all(&topic, &name).await?;
+    admin.broker.skip_all(&meant.subscription(&admin, &topic, &name).await?).await?;
     reply::no_content()
 }
 
@@ -636,12 +638,21 @@ async fn trim(
     reply::empty_ok()
 }
 
-async fn truncate(State(admin): State<Admin>, is_scalable: IsScalable, ServedTopic(topic): ServedTopic) -> Answer {
+async fn truncate(
+    State(admin): State<Admin>,
+    is_scalable: IsScalable,
+    ServedTopic(topic): ServedTopic,
+    Query(meant): Query<Meant>,
+) -> Answer {
     if !topic.is_persistent() {
         return Err(Refusal::precondition("unsupport truncate"));
     }
+    let mut found = Vec::new();
     for part in is_scalable.parts(&admin, &topic).await? {
-        admin.broker.truncate_topic(&part).await?;
+        found.extend(meant.partitions(&admin, &part).await?);
+    }
+    for part in &found {
+        admin.broker.truncate_topic(part).await?;
     }
     reply::no_content()
 }

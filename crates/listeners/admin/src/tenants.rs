@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{LimitedResource, Resource, TenantInfo};
+use broker::api::{LimitedResource, NamespaceName, Resource, TenantInfo};
 
 use crate::Admin;
 use crate::audit::Changed;
@@ -131,18 +131,19 @@ async fn remove(
         let reason = "Broker doesn't allow forced deletion of tenants";
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
-    if admin.broker.tenant(&tenant).await?.is_none() {
-        return Err(Refusal::not_found("Tenant doesn't exist"));
-    }
+    let found = admin.broker.find().tenant(&tenant).await;
+    let found = found.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Tenant doesn't exist")?;
     if query.force() {
-        for namespace in admin.broker.namespaces(&tenant).await? {
-            crate::namespaces::delete_with_topics(&admin, &namespace).await?;
+        let finder = admin.broker.find().within(found.guard());
+        for name in admin.broker.namespaces(&tenant).await? {
+            let name = NamespaceName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?;
+            admin.broker.delete_namespace_with_topics(&finder.namespace(&name).await?).await?;
         }
     }
     if admin.broker.namespaces(&tenant).await?.is_empty() {
-        crate::users::delete_of_tenant(&admin, &tenant).await?;
+        crate::users::delete_of_tenant(&admin, &found).await?;
     }
-    let done = admin.broker.delete_tenant(&tenant).await;
+    let done = admin.broker.delete_tenant(&found).await;
     done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "The tenant still has active namespaces")?;
     reply::no_content()
 }

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::path::{self, ServedTopic, Topic};
 use crate::permission_checks::{Routes, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, OverrideError, Refusal};
-use crate::request::{DeletionReason, QueryParams, flag};
+use crate::request::{DeletionReason, Meant, QueryParams, flag};
 use crate::scalable::classic::IsScalable;
 use crate::{Admin, policies};
 
@@ -232,15 +232,17 @@ async fn remove(
     ServedTopic(topic): ServedTopic,
     DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
+    let found = meant.topic(&admin, &topic).await?;
     if admin.broker.partitioned_metadata(&topic).await?.is_some() {
         let reason = format!(
             "{topic} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.discard_topic(&topic, query.force(), reason).await?;
+    admin.broker.discard_topic(&found, query.force(), reason).await?;
     reply::no_content()
 }
 
@@ -352,13 +354,14 @@ async fn create_missed_partitions(State(admin): State<Admin>, Topic(topic): Topi
 }
 
 async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ForceQuery>) -> Answer {
+    let found = admin.broker.find().partitioned(&topic).await;
     if admin.broker.partitioned_metadata(&topic).await?.is_none() && admin.broker.topic_exists(&topic).await? {
         let reason = format!(
             "{topic} is a non-partitioned topic. Instead of calling delete-partitioned-topic please call delete."
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.delete_partitioned_topic(&topic, query.force()).await?;
+    admin.broker.delete_partitioned_topic(&found?, query.force()).await?;
     reply::no_content()
 }
 

@@ -9,7 +9,7 @@ use authorization::{Caller, Permission};
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{HomeGiver, NamespaceName};
+use broker::api::{Found, HomeGiver, NamespaceName, Tenant};
 use network::{UserAdmin, is_named_after};
 use runtime::clock::unix_ms;
 use serde::Deserialize;
@@ -43,13 +43,20 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Deletes the users of a tenant that is being deleted, so that a later tenant of that name does not inherit them.
-pub(crate) async fn delete_of_tenant(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
+pub(crate) async fn delete_of_tenant(admin: &Admin, tenant: &Found<Tenant>) -> Result<(), Refusal> {
     let Some(users) = &admin.settings().users else { return Ok(()) };
-    for (name, _) in users.list(Some(tenant)).await? {
-        let unless_moved = |user: Option<User>| Ok(user.filter(|user| user.tenant.as_deref() != Some(tenant)));
-        users.change_user(&name, admin.broker.cluster_version(), unless_moved).await?;
+    loop {
+        let listed = users.list(Some(&tenant.name().0)).await?;
+        if listed.is_empty() {
+            return Ok(());
+        }
+        tenant.confirm().await?;
+        for (name, listed) in listed {
+            // The random salts of its passwords tell a user from a later one of its name.
+            let unless_changed = |user: Option<User>| Ok(user.filter(|user| *user != *listed));
+            users.change_user(&name, admin.broker.cluster_version(), unless_changed).await?;
+        }
     }
-    Ok(())
 }
 
 /// Refuses the new tenant `shop-eu` while `shop` has a user `shop-eu-admin`, who would get the rights meant for its own.

@@ -108,12 +108,13 @@ impl Declarer<'_> {
         check_not_reserved("exchange", name)?;
         // An ACL on the exchange does not let its publishers remove the bindings of others.
         self.may_write(vhost.topic_of_exchange(name)?).await?;
+        let exchange = vhost.find_exchange(name).await?;
         vhost.catch_up().await?;
         if delete.if_unused && vhost.has_bindings_from(name) {
             return Err(Code::PreconditionFailed
                 .because(format!("{} in use", vhost.describe(&Name::Exchange(name.to_owned())))));
         }
-        vhost.delete_exchange(name).await
+        vhost.delete_exchange(exchange).await
     }
 
     pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<(), Exception> {
@@ -255,6 +256,7 @@ pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Que
     if queue.is_stream() {
         return Err(Code::NotImplemented.because("a stream cannot be purged"));
     }
+    let subscription = vhost.find_subscription(queue).await?;
     let has_dead_letters = queue.current().arguments.dead_letter_exchange.is_some();
     if has_dead_letters && vhost.broker().cluster_version() >= ClusterVersion::V0_7 {
         inspection::sweep_at_owner(vhost, caller, queue).await.map_err(|error| match Exception::from(error) {
@@ -269,7 +271,7 @@ pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Que
     }
     let purged = patiently(|| async {
         let ready = queue.settled_depth(vhost.broker()).await?.ready();
-        vhost.broker().skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| ready)
+        vhost.broker().skip_all(&subscription).await.map(|()| ready)
     });
     Ok(purged.await?)
 }

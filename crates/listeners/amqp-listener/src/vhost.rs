@@ -6,6 +6,7 @@
 mod announcing;
 mod bindings;
 mod declaring;
+mod deleting;
 mod registry;
 mod settings;
 mod upkeep;
@@ -268,12 +269,13 @@ impl VirtualHost {
         name: &Name,
         change: impl Fn(&mut Option<Record>) -> Result<T, Exception>,
     ) -> Result<T, Exception> {
-        self.update_with_version(name, |record, _| change(record)).await
+        self.update_in(&*self.store, name, |record, _| change(record)).await
     }
 
-    /// Like [`Self::update`], and also passes the version of the record.
-    async fn update_with_version<T>(
+    /// Like [`Self::update`], but writes to `store`, which may be a guard, and also passes the revision of the record.
+    async fn update_in<T>(
         self: &Arc<Self>,
+        store: &dyn MetadataStore,
         name: &Name,
         change: impl Fn(&mut Option<Record>, Expected) -> Result<T, Exception>,
     ) -> Result<T, Exception> {
@@ -289,8 +291,8 @@ impl VirtualHost {
                     let text = format!("the bindings of {what} would take more than {MAX_RECORD_BYTES} bytes");
                     return Err(Code::PreconditionFailed.because(text));
                 }
-                Some(after) => self.store.put(&path, after, expected).await.map(drop),
-                None => self.store.delete(&path, expected).await,
+                Some(after) => store.put(&path, after, expected).await.map(drop),
+                None => store.delete(&path, expected).await,
             };
             self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
             match written {
@@ -318,10 +320,7 @@ impl VirtualHost {
         let Some(node) = node else {
             return Ok((None, Expected::Absent));
         };
-        Ok((
-            Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?),
-            Expected::Version(node.stat.version),
-        ))
+        Ok((Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?), node.stat.unchanged()))
     }
 
     /// Takes a record into the copy, together with its bindings. The caller holds `reloading`.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use broker::api::log_configs::{LogConfigs, has_cleanup_policy, keeps_messages, retention_of};
 use broker::api::{
-    BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
-    TopicName, TopicsMode, is_system, node_property,
+    BrokerError, BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata,
+    RetentionPolicies, TopicName, TopicsMode, is_system, node_property,
 };
 use broker::log_rules::{LogRecords, RECORDS, assign_id, delete_records, record_path};
 use metadata::{Event, Expected, MetadataStore, Watch};
@@ -404,10 +404,23 @@ impl Shared {
 
     /// Deletes a topic, even if it has clients.
     pub(crate) async fn delete_topic(&self, topic: &Topic) -> Result<(), Refusal> {
-        let deleted = match topic.is_partitioned {
-            true => self.broker.delete_partitioned_topic(&topic.name, true).await,
-            false => self.broker.delete_topic(&topic.name, true).await,
+        // The id shows that the topic which has just been found is still the one that the client means.
+        let check_id = async || match self.log_records().identify(&topic.name).await? {
+            Some((id, _)) if id == topic.id => Ok(()),
+            Some(_) | None => Err(BrokerError::new(BrokerErrorKind::TopicNotFound, format!("{} is gone", topic.name))),
         };
+        let deleted = async {
+            if topic.is_partitioned {
+                let found = self.broker.find().partitioned(&topic.name).await?;
+                check_id().await?;
+                self.broker.delete_partitioned_topic(&found, true).await
+            } else {
+                let found = self.broker.find().topic(&topic.name).await?;
+                check_id().await?;
+                self.broker.delete_topic(&found, true).await
+            }
+        };
+        let deleted = deleted.await;
         self.catalog.forget(&topic.name);
         deleted?;
         info!(topic = %topic.name, "topic deleted by a Kafka client");

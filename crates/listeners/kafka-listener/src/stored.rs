@@ -37,7 +37,7 @@ pub(crate) async fn read<T: DeserializeOwned>(
     path: &str,
 ) -> Result<(Option<T>, Expected), Refusal> {
     Ok(match store.get_or_last_known(path).await? {
-        Some(node) => (Some(decode(path, &node.value)?), Expected::Version(node.stat.version)),
+        Some(node) => (Some(decode(path, &node.value)?), node.stat.unchanged()),
         None => (None, Expected::Absent),
     })
 }

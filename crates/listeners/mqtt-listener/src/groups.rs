@@ -125,11 +125,12 @@ async fn delete_group(
 
 async fn delete(session: &Session, topic: &TopicName, name: String) -> Result<(), BrokerError> {
     session.authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name.clone()) }).await?;
+    let found = session.broker().find().subscription(topic, &name).await?;
     if !SubscriptionFlag::Temporary.is_in(&session.broker().subscription_properties(topic, &name).await?) {
         return Ok(());
     }
     for _ in 0..ATTEMPTS {
-        match session.broker().delete_subscription(topic, &name, false).await {
+        match session.broker().delete_subscription(&found, false).await {
             Err(error) if error.kind == BrokerErrorKind::PreconditionFailed => sleep(ATTEMPT_INTERVAL).await,
             outcome => return outcome,
         }

@@ -386,12 +386,17 @@ impl Session {
             let (shared, connection) = (Arc::clone(&shared), connection.clone());
             async move {
                 session.authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name.clone()) }).await?;
-                // The next owner may have given the client a new session.
-                if partition.is_none_or(|partition| partition.is_closed()) {
-                    let (key, connection) = connection.ok_or_else(moved)?;
-                    Box::pin(calls::write(&shared, &key, connection, 0, &[])).await?;
+                let found = session.broker().find().subscription(&topic, &name).await?;
+                // The next owner may have given the client a new session, whose subscription has the same name.
+                match partition.filter(|partition| !partition.is_closed()) {
+                    Some(_) if !found.is_stored() => {}
+                    Some(partition) => partition.check_tenure(&shared).await?,
+                    None => {
+                        let (key, connection) = connection.ok_or_else(moved)?;
+                        Box::pin(calls::write(&shared, &key, connection, 0, &[])).await?;
+                    }
                 }
-                session.broker().discard_subscription(&topic, &name, true, reason).await
+                session.broker().discard_subscription(&found, true, reason).await
             }
         };
         let mut deletions = stream::iter(topics).map(delete).buffer_unordered(CONCURRENT_TOPICS).boxed();

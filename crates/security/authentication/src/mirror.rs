@@ -57,7 +57,7 @@ impl<T: Record> Mirror<T> {
     /// Reads a record from the store, with the precondition under which a write replaces exactly it.
     pub(crate) async fn read(&self, role: &str) -> Result<(Option<T>, Expected), MetadataError> {
         let Some(node) = self.store.get(&Self::path(role)).await? else { return Ok((None, Expected::Absent)) };
-        Ok((Some(T::decode(&node.value).unwrap_or_else(T::unreadable)), Expected::Version(node.stat.version)))
+        Ok((Some(T::decode(&node.value).unwrap_or_else(T::unreadable)), node.stat.unchanged()))
     }
 
     /// Changes a record by read-modify-write, retrying on a conflict. `None` stands for one that does not exist.

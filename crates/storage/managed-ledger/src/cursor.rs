@@ -16,6 +16,7 @@
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
+use metadata::{Expected, Revision};
 use prost::Message;
 
 use self::installation::Installation;
@@ -128,7 +129,7 @@ pub(crate) struct Cursor {
 /// The persistence state of a durable cursor.
 pub(crate) struct Persistence {
     /// Version of the metadata node, which the next compare-and-set expects.
-    pub info_version: i64,
+    pub revision: Revision,
     /// The fields that every entry of the cursor ledger repeats.
     extras: EntryExtras,
     cursor_properties: Vec<StringProperty>,
@@ -429,6 +430,11 @@ impl Cursor {
         }
     }
 
+    /// Returns the revision of the cursor's node after the last write.
+    pub(crate) fn revision(&self) -> Revision {
+        self.persistence.as_ref().map_or(Revision::NOT_STORED, |store| store.revision)
+    }
+
     /// Returns whether a write to the cursor's node is in flight.
     pub(crate) fn is_writing_node(&self) -> bool {
         let next = self.persistence.as_ref().map(|store| &store.next);
@@ -491,7 +497,7 @@ impl Cursor {
                     let Next::Snapshotting(mut next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
                         return;
                     };
-                    next.appender.cleanup.naming(metadata::Expected::Version(store.info_version));
+                    next.appender.cleanup.naming(Expected::Revision(store.revision));
                     let next = Installation::new(next, tokens);
                     store.next = Next::Installing { next, info: info.clone(), retry_at: None };
                     work.push(CursorWork::PutInfo(info));
@@ -536,15 +542,21 @@ impl Cursor {
     }
 
     /// Handles the result of a write to the cursor's node. `version` is the node's new version, or `None` on failure.
-    pub(crate) fn info_put(&mut self, now: Now, version: Option<i64>, out: &mut Effects, work: &mut Vec<CursorWork>) {
+    pub(crate) fn info_put(
+        &mut self,
+        now: Now,
+        revision: Option<Revision>,
+        out: &mut Effects,
+        work: &mut Vec<CursorWork>,
+    ) {
         let Some(store) = &mut self.persistence else { return };
         if matches!(store.next, Next::InNode { .. }) {
-            let count = if version.is_some() { &mut store.counts.node_writes } else { &mut store.counts.node_errors };
+            let count = if revision.is_some() { &mut store.counts.node_writes } else { &mut store.counts.node_errors };
             *count = count.saturating_add(1);
         }
-        match (std::mem::replace(&mut store.next, Next::NotNeeded), version) {
-            (Next::Installing { next, .. }, Some(version)) => {
-                store.info_version = version;
+        match (std::mem::replace(&mut store.next, Next::NotNeeded), revision) {
+            (Next::Installing { next, .. }, Some(revision)) => {
+                store.revision = revision;
                 let old = store.ledger_in_node.replace(next.ledger.appender.ledger());
                 work.extend(old.map(CursorWork::DeleteLedger));
                 let Installation { mut ledger, receipts, has_failed, .. } = *next;
@@ -560,25 +572,25 @@ impl Cursor {
             (Next::InNode { info, tokens, .. }, None) => {
                 store.next = Next::InNode { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
-            (Next::InNode { tokens, .. }, Some(version)) => {
-                store.info_version = version;
+            (Next::InNode { tokens, .. }, Some(revision)) => {
+                store.revision = revision;
                 work.extend(store.ledger_in_node.take().map(CursorWork::DeleteLedger));
                 confirm(tokens, out);
             }
             (Next::UpdatingProperties { info, tokens, .. }, None) => {
                 store.next = Next::UpdatingProperties { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
-            (Next::UpdatingProperties { info, tokens, .. }, Some(version)) => {
+            (Next::UpdatingProperties { info, tokens, .. }, Some(revision)) => {
                 let stored = ManagedCursorInfo::decode(info).ok().filter(|_| !store.property_updates.is_empty());
                 store.stored_properties = stored.map(|stored| stored.cursor_properties.into());
-                store.info_version = version;
+                store.revision = revision;
                 confirm(tokens, out);
             }
             (Next::Closing { info, .. }, None) => {
                 store.next = Next::Closing { info, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
-            (Next::Closing { .. }, Some(version)) => {
-                store.info_version = version;
+            (Next::Closing { .. }, Some(revision)) => {
+                store.revision = revision;
                 work.extend(store.ledger_in_node.take().map(CursorWork::DeleteLedger));
                 store.current = None;
                 store.next = Next::Closed;
@@ -742,9 +754,9 @@ fn confirm(tokens: Vec<u64>, out: &mut Effects) {
 
 impl Persistence {
     /// Creates the state for a cursor whose node holds `info` and the unrecognized protobuf fields `unknown`.
-    pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Persistence {
+    pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, revision: Revision) -> Persistence {
         Persistence {
-            info_version,
+            revision,
             extras: EntryExtras { properties: info.properties.clone(), unknown: Vec::new() },
             cursor_properties: info.cursor_properties.clone(),
             unknown,
@@ -810,7 +822,7 @@ impl Persistence {
         self.value_of(&ManagedCursorInfo {
             individual_deleted_messages: acks.ranges().map(range_info).collect(),
             batched_entry_deletion_index_info: acks.partial().map(partial_info).collect(),
-            version: Some(self.info_version + 1),
+            version: Some(self.revision.version + 1),
             ..self.info_of(acks.mark_delete(), now)
         })
     }

@@ -153,7 +153,7 @@ impl Attachment<'_> {
         self.rewind_all(context, first).await?;
         let value =
             MANAGED_LEDGER_INFO.with_unknown(list.info.encode_to_vec(), &MANAGED_LEDGER_INFO.unknown(&list.value));
-        let written = stored_list::write(&*context.metadata, name, value.into(), Expected::Version(list.stat.version));
+        let written = stored_list::write(&*context.metadata, name, value.into(), list.stat.unchanged());
         written.await.map_err(|error| unavailable(&error))?;
         // An owner that was just opening may have loaded the cursors with the former list.
         self.rewind_all(context, first).await
@@ -250,11 +250,11 @@ impl Attachment<'_> {
             |last| (last.ledger_id, last.properties),
         );
         if at < ledger || !(self.rewinds)(&name, &properties, ledger) {
-            return self.put_cursor(context, &name, &info, Expected::Version(stat.version)).await;
+            return self.put_cursor(context, &name, &info, stat.unchanged()).await;
         }
         let rewound =
             ManagedCursorInfo { properties, cursor_properties: info.cursor_properties, ..cursor_before(ledger) };
-        self.put_cursor(context, &name, &rewound, Expected::Version(stat.version)).await?;
+        self.put_cursor(context, &name, &rewound, stat.unchanged()).await?;
         if let Some(own) = own {
             task::remove(context, own).await;
         }

@@ -84,7 +84,6 @@ mod limits;
 mod log_throttle;
 mod managed_ledger;
 mod next_index;
-mod node_identity;
 mod offload;
 mod position;
 mod snapshot;
@@ -114,8 +113,8 @@ pub use managed_ledger::{
 };
 pub use managed_ledger::{LostTails, WriteCacheStats};
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
+pub use metadata::{Guard, Incarnation, Revision};
 pub use next_index::{HAS_LOG_CONFIGS, MAX_MESSAGES_PER_LEDGER, READ_BY_OFFSET, has_offsets, record_skipped};
-pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{UnfinishedDeletions, finish_deletions, has_deletions};
 pub use offload::{
     CopySummary, OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject,

@@ -264,8 +264,8 @@ impl ManagedLedger {
             }
             (Purpose::CreateCursor(id), Outcome::CursorNodeCreated(created)) => {
                 // An owner that does not know the cursor may be trimming its entries.
-                if let Ok((_, version)) = &created {
-                    self.fence_if_superseded(*version, out);
+                if let Ok((_, stored)) = &created {
+                    self.fence_if_superseded(*stored, out);
                 }
                 let result = self.cursors.created(id, created.map(|(stat, _)| stat), out);
                 self.fence_on(result, out);

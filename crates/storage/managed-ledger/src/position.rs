@@ -27,6 +27,13 @@ impl Position {
     pub const fn next_entry(self) -> Position {
         Position { ledger: self.ledger, entry: EntryId(self.entry.0 + 1) }
     }
+
+    /// Reads the form `ledger:entry`, in which a position is displayed.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Position> {
+        let (ledger, entry) = text.split_once(':')?;
+        Some(Position::new(ledger.parse().ok()?, entry.parse().ok()?))
+    }
 }
 
 impl fmt::Display for Position {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
+use pulsar_proto::topic_name::encode_form;
 
 pub use self::format::is_paged;
 use self::format::{Head, PageId};
@@ -121,8 +122,16 @@ pub(crate) fn properties_of(node: &[u8]) -> Result<Vec<KeyValue>, FormatError> {
     Ok(decode_node::<ManagedLedgerInfo>(head.as_ref().map_or(node, |head| &head.rest))?.properties)
 }
 
-pub(crate) fn path_of(name: &str) -> String {
+/// Returns the path of a managed ledger's node.
+#[must_use]
+pub fn path_of(name: &str) -> String {
     format!("/managed-ledgers/{name}")
+}
+
+/// Returns the path of a cursor's node.
+#[must_use]
+pub fn cursor_path_of(name: &str, cursor: &str) -> String {
+    format!("{}/{}", path_of(name), encode_form(cursor))
 }
 
 /// Works like [`read`], but may leave out the ledgers outside `range`.

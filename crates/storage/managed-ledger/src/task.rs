@@ -8,7 +8,7 @@ use bytes::Bytes;
 use ledger::{
     AbandonOnDrop, END_UNKNOWN, EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums,
 };
-use metadata::{Expected, MetadataError, MetadataStore, Stat};
+use metadata::{Expected, MetadataError, MetadataStore, Revision, Stat};
 
 use crate::appender::Appender;
 use crate::cache::CacheBudget;
@@ -190,7 +190,7 @@ pub(crate) enum Outcome {
     InfoPut(Result<Written, PutError>),
     Put(Result<Stat, PutError>),
     /// The new node of a cursor, and the version that the managed ledger's node had afterwards.
-    CursorNodeCreated(Result<(Stat, Option<i64>), MetadataError>),
+    CursorNodeCreated(Result<(Stat, Option<Revision>), MetadataError>),
     Deleted(Result<(), MetadataError>),
     Listed(Box<Result<SourceLedgers, OpenError>>),
     Copied(Result<Box<Copied>, CopyError>),
@@ -382,30 +382,22 @@ pub(crate) async fn put(
 ) -> Result<Stat, MetadataError> {
     match store.put(path, value.clone(), expected).await {
         Err(error) if error.is_bad_version() || error.is_outcome_unknown() => match store.get(path).await? {
-            Some(node) if node.value == value && is_next_version(expected, node.stat.version) => Ok(node.stat),
+            Some(node) if node.value == value && expected.is_followed_by(node.stat.revision()) => Ok(node.stat),
             _ => Err(error),
         },
         settled => settled,
     }
 }
 
-fn is_next_version(expected: Expected, version: i64) -> bool {
-    match expected {
-        Expected::Any => true,
-        Expected::Absent => version == 0,
-        Expected::Version(before) => version == before + 1,
-    }
-}
-
-/// Creates the node of a cursor, and then reads the version of its managed ledger's node at `parent`.
+/// Creates the node of a cursor, and then reads the revision of its managed ledger's node at `parent`.
 async fn create_cursor_node(
     store: &dyn MetadataStore,
     parent: &str,
     path: &str,
     value: Bytes,
-) -> Result<(Stat, Option<i64>), MetadataError> {
+) -> Result<(Stat, Option<Revision>), MetadataError> {
     let stat = put(store, path, value, Expected::Absent).await?;
-    Ok((stat, store.get(parent).await?.map(|node| node.stat.version)))
+    Ok((stat, store.get(parent).await?.map(|node| node.stat.revision())))
 }
 
 async fn delete_node(context: &Context, path: &str, expected: Expected) -> Result<(), MetadataError> {

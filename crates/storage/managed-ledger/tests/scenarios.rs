@@ -522,7 +522,7 @@ fn a_stale_owner_deletes_nothing() {
     let (mut first, mut driver) = (fixture.open(), Driver::default());
     add(&fixture, &mut first, &mut driver, 0..3);
     settle(&mut fixture, &mut first, &mut driver);
-    let closed_at = first.version();
+    let closed_at = first.revision();
     let (mut next, mut driver) = (fixture.open(), Driver::default());
     let id = cursor(&mut fixture, &mut next, &mut driver, "s", true);
     let refused = block_on(ManagedLedger::delete_closed(&fixture.context, NAME, closed_at, &Default::default()));
@@ -530,7 +530,7 @@ fn a_stale_owner_deletes_nothing() {
     add(&fixture, &mut next, &mut driver, 3..4);
     settle(&mut fixture, &mut next, &mut driver);
     assert_eq!(next.backlog_entries(id), 4);
-    let closed_at = next.version();
+    let closed_at = next.revision();
     drop((first, next));
     block_on(ManagedLedger::delete_closed(&fixture.context, NAME, closed_at, &Default::default())).unwrap();
     assert!(block_on(ManagedLedger::stored(&*fixture.context.metadata, NAME)).unwrap().is_none());

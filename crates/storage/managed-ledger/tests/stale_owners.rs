@@ -3,9 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
 use futures_util::FutureExt;
-use managed_ledger::{
-    Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, NodeIdentity,
-};
+use managed_ledger::{Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor};
 use metadata::{Expected, MetadataStore};
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
@@ -111,13 +109,12 @@ fn a_stale_owner_does_not_overwrite_a_later_topic_of_the_same_name_and_version()
     let path = format!("/managed-ledgers/{NAME}");
     block_on(fixture.store.delete_recursive(&path)).unwrap();
     fixture.advance_clock(1);
-    assert_eq!(fixture.open().version(), stale.version());
+    assert_eq!(fixture.open().revision().version, stale.revision().version);
     let stored = fixture.get(&path);
 
     assert!(stale.change_properties(&[], 1, &mut out));
     driver.take(&mut out);
-    let task = driver.tasks.pop().filter(|task| task.overwrites_node()).unwrap();
-    let result = block_on(task.run_unless_deleted(&fixture.context, NodeIdentity::of(&stale)));
+    let result = block_on(driver.tasks.pop().unwrap().run(&fixture.context));
     stale.on_event(fixture.now, Event::Finished(result), &mut out);
     driver.take(&mut out);
     assert!(is_fenced_without_success(&driver), "{:?}", driver.seen);

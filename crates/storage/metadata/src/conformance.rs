@@ -11,7 +11,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionState, WATCH_QUEUE_EVENTS, Watch};
+use crate::{
+    CreateMode, Event, Expected, Guard, MetadataError, MetadataStore, SessionState, WATCH_QUEUE_EVENTS, Watch,
+};
 
 /// A store under test.
 #[async_trait]
@@ -44,6 +46,9 @@ rules![
     versions_count_from_zero,
     put_compares_versions,
     a_node_created_again_starts_at_version_zero,
+    a_revision_does_not_match_a_later_node,
+    one_of_many_writers_of_a_revision_wins,
+    a_guard_ends_with_its_node,
     created_and_modified_times_are_kept,
     missing_parents_are_created_empty,
     create_refuses_an_existing_node,
@@ -130,6 +135,73 @@ pub async fn a_node_created_again_starts_at_version_zero(subject: &dyn Subject) 
     store.put("/a", value("1"), Expected::Any).await.unwrap();
     store.delete("/a", Expected::Any).await.unwrap();
     assert_eq!(store.put("/a", value("2"), Expected::Any).await.unwrap().version, 0);
+}
+
+/// A node that is created again has a higher incarnation, so a write that was meant for its predecessor is refused.
+pub async fn a_revision_does_not_match_a_later_node(subject: &dyn Subject) {
+    let store = subject.store();
+    let first = store.put("/a/b", value("0"), Expected::Absent).await.unwrap();
+    assert_eq!(store.get("/a/b").await.unwrap().unwrap().stat, first);
+    let written = store.put("/a/b", value("1"), first.unchanged()).await.unwrap();
+    assert_eq!(written.revision(), first.revision().next());
+    assert!(store.put("/a/b", value("x"), first.unchanged()).await.unwrap_err().is_bad_version());
+    assert!(store.delete("/a/b", first.unchanged()).await.unwrap_err().is_bad_version());
+    store.delete("/a/b", written.unchanged()).await.unwrap();
+    assert!(store.delete("/a/b", written.unchanged()).await.unwrap_err().is_not_found());
+    assert!(store.put("/a/b", value("x"), written.unchanged()).await.unwrap_err().is_bad_version());
+
+    let second = store.create("/a/b", value("2"), CreateMode::Persistent).await.unwrap().stat;
+    assert_eq!(second.version, first.version);
+    assert!(second.incarnation > first.incarnation, "{first:?} {second:?}");
+    assert!(store.put("/a/b", value("x"), first.unchanged()).await.unwrap_err().is_bad_version());
+    assert!(store.delete("/a/b", first.unchanged()).await.unwrap_err().is_bad_version());
+    assert_eq!(store.get("/a/b").await.unwrap().unwrap().stat, second);
+    let parent = store.get("/a").await.unwrap().unwrap().stat;
+    assert!(matches!(store.delete("/a", parent.unchanged()).await, Err(MetadataError::NotEmpty { .. })));
+}
+
+/// Concurrent writes of revisions, also beside deletions of other nodes, conflict only on their own node.
+pub async fn one_of_many_writers_of_a_revision_wins(subject: &dyn Subject) {
+    let store = &*subject.store();
+    let use_node = |index: usize| async move {
+        let path = format!("/a/{index}");
+        let created = store.put(&path, value("0"), Expected::Absent).await.unwrap();
+        let write = || store.put(&path, value("1"), created.unchanged());
+        let written = match tokio::join!(write(), write()) {
+            (Ok(stat), Err(error)) | (Err(error), Ok(stat)) if error.is_bad_version() => stat,
+            other => panic!("{other:?}"),
+        };
+        store.delete(&path, written.unchanged()).await.unwrap();
+    };
+    futures_util::future::join_all((0..100).map(use_node)).await;
+    assert_eq!(store.children("/a").await.unwrap(), Vec::<String>::new());
+}
+
+/// A [`Guard`] writes while its node exists, and changes nothing of a later one.
+pub async fn a_guard_ends_with_its_node(subject: &dyn Subject) {
+    let store = subject.store();
+    let create = async || {
+        store.put("/state/a/b", value("x"), Expected::Absent).await.unwrap();
+        store.put("/thing", value("x"), Expected::Absent).await.unwrap()
+    };
+    let guard = Guard::unconditional(store.clone()).while_exists("/thing".to_owned(), create().await.incarnation);
+    guard.put("/thing", value("marked"), Expected::Any).await.unwrap();
+    guard.delete_recursive("/state").await.unwrap();
+    assert!(!store.exists("/state").await.unwrap());
+    guard.delete("/thing", Expected::Any).await.unwrap();
+
+    create().await;
+    let successor = store.get("/state/a/b").await.unwrap().unwrap();
+    for refused in [
+        guard.put("/state/a/b", value("y"), Expected::Any).await.map(drop),
+        guard.put("/state/a/b", value("y"), successor.stat.unchanged()).await.map(drop),
+        guard.delete("/state/a/b", Expected::Version(0)).await,
+        guard.delete("/thing", Expected::Any).await,
+        guard.delete_recursive("/state").await,
+    ] {
+        assert!(matches!(refused, Err(MetadataError::Superseded { .. })), "{refused:?}");
+    }
+    assert_eq!(store.get("/state/a/b").await.unwrap(), Some(successor));
 }
 
 /// A write keeps the creation time and never moves the modification time backwards.

@@ -21,12 +21,14 @@
 //! - A write whose future returned `Ok` survives `kill -9` and power loss.
 //! - A write whose outcome is unknown is never reported as failed.
 //! - A sequence number is never issued twice.
+//! - A path never has the same [`Incarnation`] twice.
 //!
 //! # Where to start
 //!
 //! - To change the syntax of store addresses, start in `address`.
 //! - To change how corruption of the embedded file is detected, start in `embedded::file` (mind the format version and
 //!   the golden files of the tests) and `embedded::checksums`.
+//! - To see how a late step is kept from a later node of the same name, start in `guard`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
 //! - To change what a process knows while the servers are away, start in `last_known`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
@@ -44,6 +46,8 @@ mod address;
 pub mod conformance;
 mod connect;
 mod embedded;
+mod guard;
+mod incarnation;
 mod last_known;
 mod memory;
 mod path;
@@ -56,6 +60,8 @@ pub use connect::{BadConfig, ConnectError, ConnectOptions, MIGRATION_STATE, Migr
 pub use embedded::{
     CopyError, EmbeddedStore, Mode, OpenError, STORE_FILE, StoreCopy, StoreStats, Witness, sync_points,
 };
+pub use guard::Guard;
+pub use incarnation::{Incarnation, Revision};
 pub use last_known::{LastKnownStore, REJOIN_TIME, Remember};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
@@ -175,6 +181,7 @@ pub struct Node {
 /// The attributes of a node other than its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stat {
+    pub incarnation: Incarnation,
     /// Counts the node's writes from 0. It restarts when the node is deleted and created again.
     pub version: i64,
     /// Creation time in milliseconds since the Unix epoch, by the server's clock. Always 0 on etcd, which stores no
@@ -188,15 +195,72 @@ pub struct Stat {
     pub mine: bool,
 }
 
-/// The precondition of a write: the version that it expects to find.
+impl Stat {
+    pub fn revision(&self) -> Revision {
+        Revision { incarnation: self.incarnation, version: self.version }
+    }
+
+    /// Returns the precondition that the node is still as it was when this was read.
+    pub fn unchanged(&self) -> Expected {
+        Expected::Revision(self.revision())
+    }
+}
+
+/// The precondition of a write: what it expects to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
     /// No precondition: the node may have any version or be absent.
     Any,
     /// The node must not exist.
     Absent,
-    /// The node must exist with exactly this version.
+    /// The node must exist with exactly this version. A later node at the same path passes through the same versions,
+    /// so this is only for a path that is never used again, such as that of a ledger. It is cheaper on ZooKeeper.
     Version(i64),
+    /// The node must be this incarnation, with exactly this version.
+    Revision(Revision),
+}
+
+impl Expected {
+    /// Returns the precondition that the result of a read still holds.
+    pub fn unchanged(node: Option<&Node>) -> Expected {
+        node.map_or(Expected::Absent, |node| node.stat.unchanged())
+    }
+
+    /// Returns the version that the node must have, if that is one condition.
+    pub fn version(self) -> Option<i64> {
+        match self {
+            Expected::Any | Expected::Absent => None,
+            Expected::Version(version) | Expected::Revision(Revision { version, .. }) => Some(version),
+        }
+    }
+
+    /// Returns whether a node with this revision is what a write with this precondition leaves.
+    pub fn is_followed_by(self, found: Revision) -> bool {
+        match self {
+            Expected::Any => true,
+            Expected::Absent => found.version == 0,
+            Expected::Version(before) => found.version - 1 == before,
+            Expected::Revision(before) => found == before.next(),
+        }
+    }
+
+    /// Returns whether the precondition holds for a node with this revision, or for none.
+    pub fn holds_for(self, found: Option<Revision>) -> bool {
+        match self {
+            Expected::Any => true,
+            Expected::Absent => found.is_none(),
+            Expected::Version(expected) => found.is_some_and(|found| found.version == expected),
+            Expected::Revision(expected) => found == Some(expected),
+        }
+    }
+
+    /// Fails with [`MetadataError::BadVersion`] unless the precondition holds for what was found at `path`.
+    pub fn check(self, path: &str, found: Option<Revision>) -> Result<(), MetadataError> {
+        if self.holds_for(found) {
+            return Ok(());
+        }
+        Err(MetadataError::BadVersion { path: path.into(), expected: self, found: found.map(|found| found.version) })
+    }
 }
 
 /// Whether a new node outlives its session, and whether the store appends a sequence number to its name.
@@ -241,6 +305,9 @@ pub enum MetadataError {
     BadVersion { path: String, expected: Expected, found: Option<i64> },
     #[error("no metadata node `{path}`")]
     NotFound { path: String },
+    /// The condition of a [`Guard`] on this node has ended. Nothing was written.
+    #[error("metadata node `{path}` has been deleted, created or changed since this operation began")]
+    Superseded { path: String },
     #[error("metadata node `{path}` has children")]
     NotEmpty { path: String },
     #[error("metadata node `{path}` is ephemeral and cannot have children")]
@@ -276,6 +343,11 @@ impl MetadataError {
     /// Returns whether another writer was first. `BadVersion` also stands for "already exists".
     pub fn is_bad_version(&self) -> bool {
         matches!(self, MetadataError::BadVersion { .. })
+    }
+
+    /// Returns whether a [`Guard`] has refused the call.
+    pub fn is_superseded(&self) -> bool {
+        matches!(self, MetadataError::Superseded { .. })
     }
 
     pub fn is_not_found(&self) -> bool {

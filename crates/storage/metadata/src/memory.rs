@@ -14,7 +14,7 @@ use runtime::HashMap;
 
 use crate::path;
 use crate::session::SessionCell;
-use crate::tree::{self, ApplyContext, ApplyError, NodeStorage, Op, Record, Reply};
+use crate::tree::{self, ApplyContext, ApplyError, NodeStorage, Op, RecentDeletions, Record, Reply};
 use crate::watch::Watchers;
 use crate::{
     Clock, CreateMode, Created, Event, Expected, MetadataError, MetadataStore, Node, Session, SessionState,
@@ -40,6 +40,7 @@ struct Shared {
 #[derive(Default)]
 struct Tree {
     storage: MemoryStorage,
+    deletions: RecentDeletions,
     /// The watches of all sessions, so that each receives the changes made by the others.
     watchers: Vec<Arc<Watchers>>,
     /// Generation of the most recently started session.
@@ -150,9 +151,9 @@ impl MemoryStore {
     }
 
     fn write(&self, tree: &mut Tree, op: &Op, session: u64) -> Result<Reply, MetadataError> {
-        let now = ApplyContext { unix_ms: (self.shared.clock)(), session };
+        let mut context = ApplyContext { unix_ms: (self.shared.clock)(), session, deletions: &mut tree.deletions };
         let mut events = Vec::new();
-        let reply = match tree::apply(&mut tree.storage, op, now, &mut events) {
+        let reply = match tree::apply(&mut tree.storage, op, &mut context, &mut events) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(error)) => return Err(error),
             Err(ApplyError::Storage(never)) => match never {},

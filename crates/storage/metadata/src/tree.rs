@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use runtime::HashMap;
 
 use crate::path::{self, parent_of};
-use crate::{CreateMode, Created, Event, Expected, MAX_VALUE_BYTES, MetadataError, Node, Stat};
+use crate::{CreateMode, Created, Event, Expected, Incarnation, MAX_VALUE_BYTES, MetadataError, Node, Revision, Stat};
 
 /// One write.
 #[derive(Clone, Debug)]
@@ -117,8 +118,14 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    /// The creation time serves as the incarnation; see [`RecentDeletions`].
+    fn revision(&self) -> Revision {
+        Revision { incarnation: Incarnation(self.created_ms), version: self.version }
+    }
+
     pub(crate) fn stat(&self, session: u64) -> Stat {
         Stat {
+            incarnation: self.revision().incarnation,
             version: self.version,
             created_ms: self.created_ms,
             modified_ms: self.modified_ms,
@@ -168,22 +175,52 @@ impl<E> From<E> for ApplyError<E> {
     }
 }
 
+/// The creation times of deleted nodes that the clock has not passed yet. A node that is created again within one
+/// millisecond gets a later time, and so another incarnation.
+#[derive(Debug, Default)]
+pub(crate) struct RecentDeletions {
+    created_ms: HashMap<String, u64>,
+    /// The time of the last operation.
+    unix_ms: u64,
+}
+
+impl RecentDeletions {
+    fn advance(&mut self, unix_ms: u64) {
+        if std::mem::replace(&mut self.unix_ms, unix_ms) != unix_ms {
+            self.created_ms.retain(|_, created_ms| *created_ms >= unix_ms);
+        }
+    }
+
+    fn note(&mut self, path: &str, created_ms: u64) {
+        if created_ms >= self.unix_ms {
+            self.created_ms.insert(path.to_owned(), created_ms);
+        }
+    }
+
+    /// Returns the creation time for a new node, which is never that of [`Incarnation::NOT_STORED`].
+    fn creation_time(&mut self, path: &str) -> u64 {
+        self.unix_ms.max(self.created_ms.remove(path).unwrap_or(0) + 1)
+    }
+}
+
 /// The time and the session in which operations are applied.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ApplyContext {
+#[derive(Debug)]
+pub(crate) struct ApplyContext<'a> {
     /// The current time in Unix milliseconds.
     pub(crate) unix_ms: u64,
     /// The caller's current session. Any other session has ended or, in a shared tree, belongs to another client.
     pub(crate) session: u64,
+    pub(crate) deletions: &'a mut RecentDeletions,
 }
 
 /// Checks and performs one operation, and appends its watch events to `events`.
 pub(crate) fn apply<S: NodeStorage>(
     storage: &mut S,
     op: &Op,
-    context: ApplyContext,
+    context: &mut ApplyContext<'_>,
     events: &mut Vec<Event>,
 ) -> Result<Reply, ApplyError<S::Error>> {
+    context.deletions.advance(context.unix_ms);
     match op {
         Op::Put { path, value, expected } => put(storage, path, value, *expected, context, events).map(Reply::Stat),
         Op::Create { session, .. } if *session != context.session => {
@@ -192,14 +229,14 @@ pub(crate) fn apply<S: NodeStorage>(
         Op::Create { path, value, mode, .. } => {
             create(storage, path, value, *mode, context, events).map(Reply::Created)
         }
-        Op::Delete { path, expected } => delete(storage, path, *expected, events).map(|()| Reply::Done),
+        Op::Delete { path, expected } => delete(storage, path, *expected, context, events).map(|()| Reply::Done),
         Op::DeleteRecursive { path } => {
             let mut to_delete = storage.descendants(path)?;
             if storage.exists(path)? {
                 to_delete.insert(0, path.clone());
             }
             for path in to_delete.iter().rev() {
-                remove(storage, path, events)?;
+                remove(storage, path, context, events)?;
             }
             Ok(Reply::Done)
         }
@@ -213,7 +250,7 @@ pub(crate) fn apply<S: NodeStorage>(
         }
         Op::EndSession { session } => {
             for path in storage.ephemerals(*session)? {
-                remove(storage, &path, events)?;
+                remove(storage, &path, context, events)?;
             }
             Ok(Reply::Done)
         }
@@ -225,7 +262,7 @@ fn put<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     expected: Expected,
-    context: ApplyContext,
+    context: &mut ApplyContext<'_>,
     events: &mut Vec<Event>,
 ) -> Result<Stat, ApplyError<S::Error>> {
     let found = storage.get(path)?;
@@ -233,7 +270,8 @@ fn put<S: NodeStorage>(
     match found {
         Some(found) => {
             let version = found.version + 1;
-            let record = Record { version, modified_ms: context.unix_ms, value: value.clone(), ..found };
+            let modified_ms = context.unix_ms.max(found.created_ms);
+            let record = Record { version, modified_ms, value: value.clone(), ..found };
             storage.put(path, &record)?;
             events.push(Event::Modified { path: path.into() });
             Ok(record.stat(context.session))
@@ -247,7 +285,7 @@ fn create<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     mode: CreateMode,
-    context: ApplyContext,
+    context: &mut ApplyContext<'_>,
     events: &mut Vec<Event>,
 ) -> Result<Created, ApplyError<S::Error>> {
     let path = if mode.is_sequential() {
@@ -273,6 +311,7 @@ fn delete<S: NodeStorage>(
     storage: &mut S,
     path: &str,
     expected: Expected,
+    context: &mut ApplyContext<'_>,
     events: &mut Vec<Event>,
 ) -> Result<(), ApplyError<S::Error>> {
     let Some(found) = storage.get(path)? else {
@@ -282,20 +321,11 @@ fn delete<S: NodeStorage>(
     if storage.has_children(path)? {
         return Err(ApplyError::Refused(MetadataError::NotEmpty { path: path.into() }));
     }
-    Ok(remove(storage, path, events)?)
+    Ok(remove(storage, path, context, events)?)
 }
 
 fn check_version<E>(path: &str, expected: Expected, found: Option<&Record>) -> Result<(), ApplyError<E>> {
-    let found = found.map(|record| record.version);
-    let as_expected = match expected {
-        Expected::Any => true,
-        Expected::Absent => found.is_none(),
-        Expected::Version(version) => found == Some(version),
-    };
-    if as_expected {
-        return Ok(());
-    }
-    Err(ApplyError::Refused(MetadataError::BadVersion { path: path.into(), expected, found }))
+    expected.check(path, found.map(Record::revision)).map_err(ApplyError::Refused)
 }
 
 /// Checks that no ancestor of `path` is ephemeral, and returns the missing ancestors, nearest first.
@@ -321,21 +351,18 @@ fn add<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     owner: Option<u64>,
-    context: ApplyContext,
+    context: &mut ApplyContext<'_>,
     events: &mut Vec<Event>,
 ) -> Result<Stat, ApplyError<S::Error>> {
-    let fresh = |value: Bytes, owner| Record {
-        version: 0,
-        created_ms: context.unix_ms,
-        modified_ms: context.unix_ms,
-        owner,
-        value,
+    let mut fresh = |path: &str, value: Bytes, owner| {
+        let created_ms = context.deletions.creation_time(path);
+        Record { version: 0, created_ms, modified_ms: created_ms, owner, value }
     };
     for parent in check_parents(storage, path)?.iter().rev() {
-        storage.put(parent, &fresh(Bytes::new(), None))?;
+        storage.put(parent, &fresh(parent, Bytes::new(), None))?;
         announce_creation(parent, events);
     }
-    let record = fresh(value.clone(), owner);
+    let record = fresh(path, value.clone(), owner);
     storage.put(path, &record)?;
     announce_creation(path, events);
     Ok(record.stat(context.session))
@@ -346,7 +373,15 @@ fn announce_creation(path: &str, events: &mut Vec<Event>) {
     announce_parent(path, events);
 }
 
-fn remove<S: NodeStorage>(storage: &mut S, path: &str, events: &mut Vec<Event>) -> Result<(), S::Error> {
+fn remove<S: NodeStorage>(
+    storage: &mut S,
+    path: &str,
+    context: &mut ApplyContext<'_>,
+    events: &mut Vec<Event>,
+) -> Result<(), S::Error> {
+    if let Some(record) = storage.get(path)? {
+        context.deletions.note(path, record.created_ms);
+    }
     storage.remove(path)?;
     events.push(Event::Deleted { path: path.into() });
     announce_parent(path, events);

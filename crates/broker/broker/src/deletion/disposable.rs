@@ -7,6 +7,7 @@ use std::time::Duration;
 use broker_types::BrokerError;
 use futures_util::future::join_all;
 use managed_ledger::{ManagedLedger, Retention, RetentionTime};
+use metadata::Revision;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
 use runtime::clock::since_start;
@@ -31,8 +32,8 @@ pub struct DisposableSweep(HashMap<TopicName, Seen>);
 
 #[derive(Clone, Copy)]
 struct Seen {
-    /// The version of the node and its last ledger, and since when it has them. `None` if the topic stays.
-    node: Option<((i64, Option<i64>), Duration)>,
+    /// The revision of the node, and since when it has it. `None` if the topic stays.
+    node: Option<(Revision, Duration)>,
     next_look: Duration,
 }
 
@@ -82,7 +83,8 @@ async fn look(broker: &Broker, topic: &TopicName, before: Option<Seen>) -> Optio
     {
         return Some(stays);
     }
-    let (node, now) = ((stored.stat.version, stored.info.ledger_info.last().map(|last| last.ledger_id)), since_start());
+    let node = stored.stat.revision();
+    let now = since_start();
     let since = before.and_then(|seen| seen.node).filter(|(old, _)| *old == node).map_or(now, |(_, since)| since);
     let needed = retained.max(Duration::from_secs(policies.inactive_topics.max_inactive_duration_seconds.into()));
     if let Some(left) = needed.checked_sub(now - since) {
@@ -90,5 +92,5 @@ async fn look(broker: &Broker, topic: &TopicName, before: Option<Seen>) -> Optio
     }
     let ask = |reply| TopicRequest::WasInactive { duration: now - since, reply };
     // Only the open topic knows every reason to stay.
-    broker.ask_topic(topic, Creation::Never, ask).await.ok().map(|()| stays)
+    inner.router.ask_found_topic(&broker.find().named_topic(topic, node.incarnation), ask).await.ok().map(|()| stays)
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use topics::ClosedTopic;
 use tracing::debug;
 
-use super::store_failed;
+use super::{opened_elsewhere, store_failed};
 use crate::registration::REGISTRATIONS;
 
 /// The name has the version of the format.
@@ -44,14 +44,13 @@ pub(super) async fn record(
     topic: &TopicName,
     closed: &ClosedTopic,
 ) -> Result<Vec<String>, BrokerError> {
-    let Some(version) = closed.version else { return Ok(Vec::new()) };
+    let Some(revision) = closed.revision else { return Ok(Vec::new()) };
     let managed_ledger = topic.managed_ledger_name();
     let created_ms = created_ms(storage, &managed_ledger).await?;
     let stored = ManagedLedger::stored(&*storage.metadata, &managed_ledger).await.map_err(|error| failed(&error))?;
     let Some((stored, created_ms)) = stored.zip(created_ms) else { return Ok(Vec::new()) };
-    if stored.stat.version != version {
-        let message = format!("cannot delete topic {topic}: another broker has opened it, so try again");
-        return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
+    if stored.stat.revision() != revision {
+        return Err(opened_elsewhere(topic));
     }
     // A shadow topic may list the ledgers of its source.
     let is_shadow = stored.info.properties.iter().any(|property| property.key == SHADOW_SOURCE);

@@ -2,7 +2,8 @@
 //!
 //! A *reader* registers once, as the node `/hulse/deletions-1/<topics|namespaces>/<reader>`. From then on each deletion
 //! leaves a child there, which stays until the reader confirms it. Its name is the URL-encoded name of the topic or
-//! namespace, and its value the time in Unix milliseconds, in decimal. This is a stored format.
+//! namespace, and its value the time in Unix milliseconds, in decimal. An empty child is no notice. This is a stored
+//! format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use broker_types::BrokerError;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use metadata::{Expected, MetadataError, MetadataStore, Node, Watch};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Node, Revision, Watch};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use pulsar_proto::{NamespaceName, TopicName};
 
@@ -32,7 +33,7 @@ pub struct Deletion {
     pub topic: Option<TopicName>,
     /// In Unix milliseconds, by the clock of the deleting broker.
     pub at_ms: u64,
-    version: i64,
+    revision: Revision,
 }
 
 /// A copy of the deletions that one reader has not confirmed. Any number of processes may have one. All methods are
@@ -113,7 +114,7 @@ impl Deletions {
         let name = encode_form(deletion.topic.as_ref().map_or(deletion.namespace.as_str(), TopicName::as_str));
         let path = format!("{}/{name}", self.path);
         self.changed.insert(name);
-        match self.store.delete(&path, Expected::Version(deletion.version)).await {
+        match self.store.delete(&path, Expected::Revision(deletion.revision)).await {
             Err(error) if !error.is_not_found() && !error.is_bad_version() => Err(store_failed(error)),
             Ok(()) | Err(_) => self.refresh().await,
         }
@@ -135,23 +136,48 @@ impl Deletion {
         let topic = name.contains("://").then(|| TopicName::parse(&name)).transpose().ok()?;
         let namespace = topic.as_ref().map(TopicName::namespace).or_else(|| NamespaceName::parse(&name).ok())?;
         let at_ms = str::from_utf8(&node.value).ok()?.parse().ok()?;
-        Some(Deletion { namespace, topic, at_ms, version: node.stat.version })
+        Some(Deletion { namespace, topic, at_ms, revision: node.stat.revision() })
     }
 }
 
 /// Stores a notice for each reader of these kinds.
-pub(super) async fn post(store: &dyn MetadataStore, name: &str, kinds: &[DeletionsOf]) -> Result<(), BrokerError> {
+pub(super) async fn post(guard: &Guard, name: &str, kinds: &[DeletionsOf]) -> Result<(), BrokerError> {
     let mut writes = Vec::new();
     for kind in kinds {
-        for reader in store.children(kind.root()).await.map_err(store_failed)? {
+        for reader in guard.children(kind.root()).await.map_err(store_failed)? {
             let path = format!("{}/{reader}/{}", kind.root(), encode_form(name));
-            writes.push(async move { store.put(&path, unix_ms().to_string().into(), Expected::Any).await });
+            writes.push(write(guard, path));
         }
     }
     match try_join_all(writes).await {
         // A name that is too long for a notice must still be deletable. No reader accepts such names.
         Ok(_) | Err(MetadataError::InvalidPath { .. }) => Ok(()),
         Err(error) => Err(store_failed(error)),
+    }
+}
+
+/// Stores one notice. It is created empty, because a creation that comes late could not be refused.
+async fn write(guard: &Guard, path: String) -> Result<(), MetadataError> {
+    let store = guard.store();
+    loop {
+        let stat = match store.get(&path).await? {
+            Some(node) => node.stat,
+            None => match store.put(&path, Bytes::new(), Expected::Absent).await {
+                Err(error) if error.is_bad_version() => continue,
+                created => created?,
+            },
+        };
+        match guard.put(&path, unix_ms().to_string().into(), stat.unchanged()).await {
+            Err(error) if error.is_bad_version() => {}
+            Err(error) if error.is_superseded() => {
+                if let Some(empty) = store.get(&path).await?.filter(|node| node.value.is_empty()) {
+                    // If another deletion is about to write it, that one starts again.
+                    let _ = store.delete(&path, empty.stat.unchanged()).await;
+                }
+                return Err(error);
+            }
+            written => return written.map(drop),
+        }
     }
 }
 
@@ -170,7 +196,7 @@ mod tests {
         let first = deletions.of("persistent://a/b/c").unwrap().clone();
         assert_eq!((first.namespace.as_str(), first.at_ms), ("a/b", 7));
         for name in ["persistent://a/b/c", "a/cluster/b"] {
-            post(&*store, name, &[kind]).await.unwrap();
+            post(&Guard::unconditional(store.clone()), name, &[kind]).await.unwrap();
         }
         deletions.confirm(&first).await.unwrap();
         let pending: Vec<_> = deletions.pending().cloned().collect();

@@ -120,7 +120,7 @@ impl LogRecords {
     /// Returns a record, and the precondition under which a write replaces exactly that.
     pub(super) async fn read(&self, id: Uuid) -> Result<Option<(LogRecord, Expected)>, BrokerError> {
         let Some(node) = self.get(&record_path(id)).await? else { return Ok(None) };
-        Ok(Some((decode(id, &node)?, Expected::Version(node.stat.version))))
+        Ok(Some((decode(id, &node)?, node.stat.unchanged())))
     }
 
     /// Returns false if another writer was first.

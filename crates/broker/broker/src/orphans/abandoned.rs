@@ -59,8 +59,9 @@ fn may_succeed(naming: Expected, guard: &Guard) -> bool {
     match (naming, guard) {
         (Expected::Any, _) | (Expected::Absent, Guard::FenceAndWait) => true,
         (Expected::Version(expected), Guard::Rewrite { version, .. }) => *version <= expected,
+        (Expected::Revision(expected), Guard::Rewrite { version, .. }) => *version <= expected.version,
         (Expected::Absent, Guard::Rewrite { .. } | Guard::Superseded)
-        | (Expected::Version(_), Guard::FenceAndWait | Guard::Superseded) => false,
+        | (Expected::Version(_) | Expected::Revision(_), Guard::FenceAndWait | Guard::Superseded) => false,
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use managed_ledger::discarding::{Reason, ReasonKind};
-use metadata::{Expected, Watch};
+use metadata::{Expected, Revision, Watch};
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use runtime::{Backoff, clock};
@@ -34,9 +34,9 @@ pub(crate) struct ControllerDriver {
     scalable: Arc<ScalableTopics>,
     topic: TopicName,
     controller: Controller<Reply>,
-    /// The version of the layout that was read or written last.
-    version: i64,
-    step: Option<LocalBoxFuture<'static, (Event<Reply>, i64)>>,
+    /// The revision of the layout that was read or written last.
+    revision: Revision,
+    step: Option<LocalBoxFuture<'static, (Event<Reply>, Revision)>>,
     /// The number of failures since the controller was last without work.
     failures: u32,
     wake_at: Option<Instant>,
@@ -72,7 +72,7 @@ impl StateMachine for ControllerDriver {
                 scalable,
                 topic,
                 controller,
-                version: 0,
+                revision: Revision::NOT_STORED,
                 step: None,
                 failures: 0,
                 wake_at: Some(now),
@@ -107,7 +107,7 @@ impl StateMachine for ControllerDriver {
                 Effect::SurveyAfter(delay) => self.survey_after(delay),
                 Effect::Perform(step) => {
                     let is_regular = matches!(step, Step::Survey(_)) && std::mem::take(&mut self.is_regular);
-                    let (scalable, topic, mut version) = (self.scalable.clone(), self.topic.clone(), self.version);
+                    let (scalable, topic, mut revision) = (self.scalable.clone(), self.topic.clone(), self.revision);
                     let journals = self.journals.clone();
                     self.step = Some(Box::pin(async move {
                         if let (Step::Survey(layout), true) = (&step, is_regular)
@@ -118,8 +118,8 @@ impl StateMachine for ControllerDriver {
                         if is_regular && let Err(error) = Box::pin(scalable.expire_journals(&topic, &journals)).await {
                             debug!(%topic, %error, "cannot expire the journals of producers");
                         }
-                        let event = scalable.perform(&topic, step, &mut version).await.unwrap_or_else(Event::Failed);
-                        (event, version)
+                        let event = scalable.perform(&topic, step, &mut revision).await.unwrap_or_else(Event::Failed);
+                        (event, revision)
                     }));
                 }
             }
@@ -131,8 +131,9 @@ impl StateMachine for ControllerDriver {
 
     async fn next_event(&mut self) -> Event<Reply> {
         if let Some(step) = &mut self.step {
-            let (event, version) = step.await;
-            (self.step, self.version) = (None, version);
+            let (event, revision) = step.await;
+            self.step = None;
+            self.revision = revision;
             return event;
         }
         loop {
@@ -191,9 +192,9 @@ impl ScalableTopics {
         let topic = &topic.scalable_topic().ok_or_else(|| not_found(topic))?;
         if self.has_java_controller(topic).await? {
             // Pulsar does not know the record.
-            let (layout, mut version) = self.live_layout(topic).await?;
+            let (layout, mut revision) = self.live_layout(topic).await?;
             for step in remaining_steps(&layout, clock::unix_ms()).unwrap_or_default() {
-                Box::pin(self.perform(topic, step, &mut version)).await?;
+                Box::pin(self.perform(topic, step, &mut revision)).await?;
             }
         } else if let Some(tenure) = self.controllers.get(topic) {
             tenure.post(Event::Wake);
@@ -201,11 +202,16 @@ impl ScalableTopics {
         Ok(())
     }
 
-    async fn perform(&self, topic: &TopicName, step: Step, version: &mut i64) -> Result<Event<Reply>, BrokerError> {
+    async fn perform(
+        &self,
+        topic: &TopicName,
+        step: Step,
+        revision: &mut Revision,
+    ) -> Result<Event<Reply>, BrokerError> {
         match step {
             Step::Read => {
                 let layout;
-                (layout, *version) = self.live_layout(topic).await?;
+                (layout, *revision) = self.live_layout(topic).await?;
                 return Ok(Event::Read(layout));
             }
             Step::Survey(layout) => {
@@ -216,12 +222,12 @@ impl ScalableTopics {
                 // A classic topic may have been created at the same time. No client has seen this layout yet.
                 let is_new = layout.epoch == 0 && layout.pending.is_none() && !layout.has_classic_parts();
                 layout.deleted = is_new && self.has_classic_topic(topic).await?;
-                let written = self.write_layout(topic, &layout, Expected::Version(*version)).await?;
-                *version = written.ok_or_else(|| changed_meanwhile(topic))?;
+                let written = self.write_layout(topic, &layout, Expected::Revision(*revision)).await?;
+                *revision = written.ok_or_else(|| changed_meanwhile(topic))?;
                 info!(%topic, epoch = layout.epoch, segments = layout.segments.len(), begins = ?layout.pending, "layout stored");
             }
             // The names of these segments may belong to a new topic by now.
-            Step::Seal(_) | Step::Delete(_) if self.live_layout(topic).await?.1 != *version => {
+            Step::Seal(_) | Step::Delete(_) if self.live_layout(topic).await?.1 != *revision => {
                 return Err(changed_meanwhile(topic));
             }
             Step::Open { children, parents } => self.open_children(topic, &children, &parents).await?,
@@ -232,7 +238,8 @@ impl ScalableTopics {
                 try_join_all(sealing).await?;
             }
             Step::Delete(segment) => {
-                self.remove_segment(topic, &segment, Reason::Decided(ReasonKind::Retention)).await?
+                let found = self.find().named_scalable(topic, revision.incarnation);
+                self.remove_segment(&found, &segment, Reason::Decided(ReasonKind::Retention)).await?
             }
         }
         Ok(Event::Done)

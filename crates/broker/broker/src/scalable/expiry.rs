@@ -19,7 +19,6 @@ use topics::{NewConsumer, TopicRequest};
 
 use super::ScalableTopics;
 use super::group_nodes::groups_path;
-use super::layouts::subscription_path;
 use super::segments::COUNTS_ONLY;
 use crate::catalog::Creation;
 
@@ -71,7 +70,7 @@ impl ScalableTopics {
         for name in unused {
             let unused = self.add_unused_time(topic, &name).await?;
             if unused >= limit {
-                self.delete_unused(topic, layout, &name, Reason::UnusedSubscription { unused, limit }).await?;
+                self.delete_unused(topic, &name, Reason::UnusedSubscription { unused, limit }).await?;
             }
         }
         Ok(())
@@ -104,7 +103,7 @@ impl ScalableTopics {
         let (sum, expected) = match store.get(&path).await.map_err(|error| metadata_error(&path, error))? {
             Some(node) => {
                 let before = Duration::from_millis(serde_json::from_slice(&node.value).unwrap_or(0));
-                (before + self.config.scalable.survey_interval, Expected::Version(node.stat.version))
+                (before + self.config.scalable.survey_interval, node.stat.unchanged())
             }
             None => (Duration::ZERO, Expected::Absent),
         };
@@ -113,22 +112,9 @@ impl ScalableTopics {
     }
 
     /// Fails if a consumer has come. The time is deleted last, so that the next survey goes on after a crash.
-    async fn delete_unused(
-        &self,
-        topic: &TopicName,
-        layout: &Layout,
-        name: &str,
-        reason: Reason,
-    ) -> Result<(), BrokerError> {
+    async fn delete_unused(&self, topic: &TopicName, name: &str, reason: Reason) -> Result<(), BrokerError> {
         tracing::info!(%topic, subscription = name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
-        for segment in layout.segments.values() {
-            let segment = segment.topic(topic);
-            if self.stored_subscriptions(&segment).await?.contains(name) {
-                self.host.delete_subscription(&segment, name, false, reason).await?;
-            }
-        }
-        let path = subscription_path(topic, name);
-        self.storage.metadata.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+        self.discard_subscription(topic, name, false, reason).await?;
         self.restart_expiry(topic, name).await
     }
 }

@@ -21,6 +21,7 @@ use tenancy::metadata_error;
 
 use super::ScalableTopics;
 use crate::deletion::{Deleted, DeletingNodes};
+use crate::finding::{Found, Scalable};
 
 const ROOT: &str = "/hulse/stream-groups-1";
 
@@ -76,9 +77,9 @@ impl ScalableTopics {
     }
 
     /// Deletes the groups of a topic that is being deleted.
-    pub(super) async fn forget_stream_groups(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let path = groups_path(topic);
-        self.storage.metadata.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    pub(super) async fn forget_stream_groups(&self, topic: &Found<Scalable>) -> Result<(), BrokerError> {
+        let path = groups_path(&topic.name().0);
+        topic.guard().delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 }
 

@@ -27,6 +27,7 @@ use tracing::{debug, warn};
 
 use super::ScalableTopics;
 use super::layouts::metadata_path;
+use crate::finding::{Found, Scalable};
 use crate::owners::not_ready;
 
 /// The `component` in the custom metadata of a journal's ledger.
@@ -189,8 +190,9 @@ impl ScalableTopics {
     }
 
     /// Deletes the journals of a topic that is being deleted.
-    pub(super) async fn delete_journals(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for journal in self.journals(topic, None).await? {
+    pub(super) async fn delete_journals(&self, topic: &Found<Scalable>) -> Result<(), BrokerError> {
+        for journal in self.journals(&topic.name().0, None).await? {
+            topic.confirm().await?;
             self.delete_journal(&journal).await?;
         }
         Ok(())

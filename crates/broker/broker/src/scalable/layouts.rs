@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use metadata::{Expected, MetadataError, Node, Watch};
+use metadata::{Expected, MetadataError, Node, Revision, Watch};
 use pulsar_proto::topic_name::encode_form;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::ScalableTopics;
+use crate::finding::{Finder, Found, Scalable};
 use crate::owners::not_ready;
 
 pub use broker_types::layout_path as metadata_path;
@@ -111,29 +112,38 @@ impl ScalableTopics {
     }
 
     /// Returns the layout with the version of its node, also of a topic that is being deleted.
-    pub(super) async fn stored_layout(&self, topic: &TopicName) -> Result<Option<(Layout, i64)>, BrokerError> {
+    pub(super) async fn stored_layout(&self, topic: &TopicName) -> Result<Option<(Layout, Revision)>, BrokerError> {
         let Some(topic) = topic.scalable_topic() else { return Ok(None) };
         let path = metadata_path(&topic);
         decode(&path, self.storage.metadata.get(&path).await)
     }
 
-    pub(super) async fn live_layout(&self, topic: &TopicName) -> Result<(Layout, i64), BrokerError> {
+    pub(super) async fn live_layout(&self, topic: &TopicName) -> Result<(Layout, Revision), BrokerError> {
         self.stored_layout(topic).await?.filter(|(layout, _)| !layout.deleted).ok_or_else(|| not_found(topic))
     }
 
-    /// Returns the new version, or `None` if the node is not as expected.
+    /// Returns the new revision, or `None` if the node is not as expected.
     pub(super) async fn write_layout(
         &self,
         topic: &TopicName,
         layout: &Layout,
         expected: Expected,
-    ) -> Result<Option<i64>, BrokerError> {
+    ) -> Result<Option<Revision>, BrokerError> {
         let path = metadata_path(topic);
         match self.storage.metadata.put(&path, layout.to_json().to_string().into(), expected).await {
-            Ok(stat) => Ok(Some(stat.version)),
+            Ok(stat) => Ok(Some(stat.revision())),
             Err(error) if error.is_bad_version() => Ok(None),
             Err(error) => Err(metadata_error(&path, error)),
         }
+    }
+
+    /// Also finds a topic whose deletion was interrupted. Fails with `TopicNotFound`.
+    pub async fn find_topic(&self, topic: &TopicName) -> Result<Found<Scalable>, BrokerError> {
+        self.find().scalable(topic).await?.ok_or_else(|| not_found(topic))
+    }
+
+    pub(super) fn find(&self) -> Finder {
+        Finder::new(&self.storage.metadata, &self.catalog)
     }
 
     pub(super) fn check_enabled(&self) -> Result<(), BrokerError> {
@@ -191,10 +201,10 @@ async fn next_change(events: &mut Watch, topic: &TopicName) -> bool {
     std::future::pending().await
 }
 
-fn decode(path: &str, read: Result<Option<Node>, MetadataError>) -> Result<Option<(Layout, i64)>, BrokerError> {
+fn decode(path: &str, read: Result<Option<Node>, MetadataError>) -> Result<Option<(Layout, Revision)>, BrokerError> {
     // A late write below a deleted topic creates its node again, without a value.
     let node = read.map_err(|error| metadata_error(path, error))?.filter(|node| !node.value.is_empty());
     let Some(node) = node else { return Ok(None) };
     let unreadable = |why| BrokerError::new(BrokerErrorKind::Metadata, format!("cannot parse layout `{path}`: {why}"));
-    Ok(Some((Layout::decode(&node.value).map_err(unreadable)?, node.stat.version)))
+    Ok(Some((Layout::decode(&node.value).map_err(unreadable)?, node.stat.revision())))
 }

@@ -16,6 +16,7 @@ use topics::stats::{StatsDetail, TopicStats};
 
 use super::ScalableTopics;
 use super::layouts::{metadata_path, not_found};
+use crate::finding::{Found, Scalable};
 use crate::input_limits::check_topic_properties;
 
 /// The layout of a migrated topic grows with the square of this number.
@@ -50,10 +51,11 @@ impl ScalableTopics {
         let created = self.store_first_layout(&topic, Layout { properties, ..layout }).await;
         // The controller has given way to a classic topic.
         if created.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::TopicNotFound)
-            && self.stored_layout(&topic).await?.is_some_and(|(layout, _)| layout.deleted)
+            && let Some((_, revision)) = self.stored_layout(&topic).await?.filter(|(layout, _)| layout.deleted)
         {
-            Box::pin(self.delete_segments(&topic)).await?;
-            self.tenancy.delete_scalable_nodes(&topic).await?;
+            let found = self.find().named_scalable(&topic, revision.incarnation);
+            Box::pin(self.delete_segments(&found)).await?;
+            self.tenancy.delete_scalable_nodes(found.guard(), &topic).await?;
             return Err(taken());
         }
         created
@@ -117,30 +119,38 @@ impl ScalableTopics {
     ///
     /// # Errors
     /// `TopicNotFound`; `PreconditionFailed` without `force` while a segment has clients.
-    pub async fn delete(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
-        let (layout, classic) = (self.mark_deleted(topic, force).await?, topic.partitioned_topic());
-        self.delete_segments(topic).await?;
+    pub async fn delete(&self, topic: &Found<Scalable>, force: bool) -> Result<(), BrokerError> {
+        topic.unless_gone(&topic.name().0, self.delete_with_segments(topic, force).await).await
+    }
+
+    async fn delete_with_segments(&self, found: &Found<Scalable>, force: bool) -> Result<(), BrokerError> {
+        let Scalable(topic) = found.name();
+        let layout = self.mark_deleted(found, force).await?;
+        self.delete_segments(found).await?;
         for segment in layout.segments.values() {
             if segment.legacy_topic_name.is_some() {
-                self.remove_segment(topic, segment, Reason::Requested).await?;
+                self.remove_segment(found, segment, Reason::Requested).await?;
             }
         }
         // Pulsar lets a persistent topic have the same name, and then these are shared.
         if !self.has_classic_topic(topic).await? {
-            self.host.delete_state_of(&classic).await?;
+            self.host.delete_state_of(found.guard(), &topic.partitioned_topic()).await?;
         }
-        self.forget_stream_groups(topic).await?;
-        self.delete_journals(topic).await?;
-        self.tenancy.delete_scalable_nodes(topic).await
+        self.forget_stream_groups(found).await?;
+        self.delete_journals(found).await?;
+        self.tenancy.delete_scalable_nodes(found.guard(), topic).await
     }
 
     /// Deletes the scalable topics of a namespace, and the segments that no layout names.
-    pub(crate) async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        for topic in self.tenancy.scalable_names(namespace).await? {
-            crate::namespace_deletion::ignore_not_found(self.delete(&topic, true).await)?;
+    pub(crate) async fn delete_all(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
+        let finder = self.find().within(namespace.guard());
+        for topic in self.tenancy.scalable_names(namespace.name()).await? {
+            if let Some(found) = finder.scalable(&topic).await? {
+                crate::namespace_deletion::ignore_not_found(self.delete(&found, true).await)?;
+            }
         }
-        for segment in self.segments_in(namespace).await? {
-            self.delete_segment(&segment, true, Reason::Requested).await?;
+        for segment in self.segments_in(namespace.name()).await? {
+            self.delete_segment(&finder.topic(&segment).await?, true, Reason::Requested).await?;
         }
         Ok(())
     }
@@ -150,16 +160,20 @@ impl ScalableTopics {
     }
 
     /// Includes the children of an unfinished change, which are not in the layout.
-    async fn delete_segments(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for segment in self.tenancy.segments_of(topic).await? {
-            self.delete_segment(&segment, true, Reason::Requested).await?;
+    async fn delete_segments(&self, topic: &Found<Scalable>) -> Result<(), BrokerError> {
+        let finder = self.find().within(topic.guard());
+        for segment in self.tenancy.segments_of(&topic.name().0).await? {
+            self.delete_segment(&finder.topic(&segment).await?, true, Reason::Requested).await?;
         }
         Ok(())
     }
 
-    async fn mark_deleted(&self, topic: &TopicName, force: bool) -> Result<Layout, BrokerError> {
+    async fn mark_deleted(&self, found: &Found<Scalable>, force: bool) -> Result<Layout, BrokerError> {
+        let Scalable(topic) = found.name();
         loop {
-            let (mut layout, version) = self.stored_layout(topic).await?.ok_or_else(|| not_found(topic))?;
+            let stored =
+                self.stored_layout(topic).await?.filter(|(_, stored)| stored.incarnation == found.incarnation());
+            let (mut layout, revision) = stored.ok_or_else(|| not_found(topic))?;
             let checked = layout.segments.values().filter(|_| !force && !layout.deleted);
             let checked = Vec::from_iter(checked.map(|segment| segment.topic(topic)));
             for segment in &checked {
@@ -169,7 +183,7 @@ impl ScalableTopics {
                 }
             }
             layout.deleted = true;
-            if self.write_layout(topic, &layout, Expected::Version(version)).await?.is_some() {
+            if self.write_layout(topic, &layout, Expected::Revision(revision)).await?.is_some() {
                 return Ok(layout);
             }
         }
@@ -209,7 +223,7 @@ impl ScalableTopics {
         layout.check_size()?;
         let path = metadata_path(topic);
         let expected = match self.storage.metadata.get(&path).await.map_err(|error| metadata_error(&path, error))? {
-            Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
+            Some(node) if node.value.is_empty() => node.stat.unchanged(),
             _ => Expected::Absent,
         };
         if self.write_layout(topic, &layout, expected).await?.is_none() {

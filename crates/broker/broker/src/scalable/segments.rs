@@ -16,6 +16,7 @@ use topics::{SubscriptionRequest, TopicRequest, is_reserved_cursor};
 
 use super::ScalableTopics;
 use crate::catalog::Creation;
+use crate::finding::Found;
 use crate::owners::not_ready;
 use crate::peer_brokers::ForwardedRequest;
 
@@ -100,9 +101,14 @@ impl ScalableTopics {
     }
 
     /// Deletes a segment's messages and subscriptions. It does not change the layout.
-    pub async fn delete_segment(&self, segment: &TopicName, force: bool, reason: Reason) -> Result<(), BrokerError> {
+    pub async fn delete_segment(
+        &self,
+        segment: &Found<TopicName>,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
         let deleted = self.host.delete(segment, force, reason).await;
-        self.unless_removed(segment, deleted).await.map(drop)
+        self.unless_removed(segment.name(), deleted).await.map(drop)
     }
 
     /// Loads segments, and gives their producers time to resend what has no receipt. The V5 client would send that to

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_types::{AutoScalePolicy, BrokerError};
 use managed_ledger::discarding::Reason;
-use metadata::Expected;
+use metadata::{Expected, MetadataStore as _};
 use policies::Policies;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::BackgroundJob;
@@ -19,6 +19,7 @@ use topics::stats::StatsDetail;
 use super::ScalableTopics;
 use super::layouts::metadata_path;
 use super::segments::COUNTS_ONLY;
+use crate::finding::{Found, Scalable};
 
 /// The member of a namespace's policies that overrides the broker's [`AutoScalePolicy`].
 pub const NAMESPACE_POLICY: &str = "scalableTopicAutoScalePolicy";
@@ -41,10 +42,10 @@ impl ScalableTopics {
     pub async fn set_auto_scale_policy(&self, topic: &TopicName, own: Option<Value>) -> Result<(), BrokerError> {
         self.auto_scale_policy(topic, own.as_ref()).await?;
         loop {
-            let (mut layout, version) = self.live_layout(topic).await?;
+            let (mut layout, revision) = self.live_layout(topic).await?;
             layout.rest.remove(TOPIC_POLICY);
             layout.rest.extend(own.clone().map(|own| (TOPIC_POLICY.to_owned(), own)));
-            if self.write_layout(topic, &layout, Expected::Version(version)).await?.is_some() {
+            if self.write_layout(topic, &layout, Expected::Revision(revision)).await?.is_some() {
                 return Ok(());
             }
         }
@@ -149,16 +150,17 @@ impl ScalableTopics {
     /// Deletes a sealed segment with its load, and a migrated topic's count of partitions with the last of them.
     pub(super) async fn remove_segment(
         &self,
-        topic: &TopicName,
+        found: &Found<Scalable>,
         segment: &Segment,
         reason: Reason,
     ) -> Result<(), BrokerError> {
+        let Scalable(topic) = found.name();
         let (name, classic, path) = (segment.topic(topic), topic.partitioned_topic(), segment_path(topic, segment.id));
-        self.delete_segment(&name, true, reason).await?;
+        self.delete_segment(&self.find().within(found.guard()).topic(&name).await?, true, reason).await?;
         if name.is_partition() && !self.host.is_any_stored(&self.catalog.partitions_or_self(&classic).await?).await? {
-            self.tenancy.delete_partitioned(&classic).await?;
+            self.tenancy.delete_partitioned(found.guard(), &classic).await?;
         }
-        self.storage.metadata.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+        found.guard().delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
     async fn is_segment_drained(&self, segment: &TopicName) -> Result<bool, BrokerError> {

@@ -12,22 +12,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Namespace, is_system};
+use managed_ledger::Position;
+use metadata::Guard;
 use policies::events::{CHANGE_EVENTS, Event, SCHEMA_TEXT};
 use policies::{Scope, TopicPolicies};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
-use runtime::TaskKind;
+use runtime::{Backoff, TaskKind};
 use tenancy::{ChangedNamespaces, Owner, Tenancy};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use topics::Command;
+use topics::options::PublishOptions;
 
 use self::followed::{FollowedNamespace, Refresh};
 use crate::attaching::TopicClients;
 use crate::catalog::{Catalog, HEARTBEAT_TENANT};
 use crate::dynamic_settings::Settings;
+use crate::finding::confirm;
 use crate::owners::{Owners, served_elsewhere_error};
 use crate::parts::Resources;
 use crate::peer_client::PeerClient;
+use crate::routing::TopicRouter;
 use crate::schema_checks::TopicSchemas;
 use crate::shards::{CONTROL_SHARD, Shards};
 use crate::system_events::EventPublisher;
@@ -39,6 +44,9 @@ const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the deletion of a topic waits for the latest policies.
 const CATCH_UP_BEFORE_REMOVAL: Duration = Duration::from_secs(2);
+
+/// For how long the removal of policies is repeated while other events are written first.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
     TopicName::of(Domain::Persistent, namespace, CHANGE_EVENTS)
@@ -55,6 +63,7 @@ pub struct TopicPolicyStore {
     catalog: Arc<Catalog>,
     followed: Arc<FollowedNamespaces>,
     owners: Arc<Owners>,
+    router: Arc<TopicRouter>,
     topic_schemas: Arc<TopicSchemas>,
     clients: Arc<TopicClients>,
     events: Arc<EventPublisher>,
@@ -79,6 +88,7 @@ impl TopicPolicyStore {
             catalog: catalog.clone(),
             followed: followed.clone(),
             owners: owners.clone(),
+            router: clients.router.clone(),
             topic_schemas: topic_schemas.clone(),
             clients: clients.clone(),
             events: events.clone(),
@@ -278,7 +288,7 @@ impl TopicPolicyStore {
         }
         if changed != own || followed.effective.is_unreadable(topic, scope) {
             let (event, schema) = self.encode_event(topic, &changed).await?;
-            self.write_event(&topic.namespace(), event, &schema, followed).await?;
+            self.write_event(&topic.namespace(), event, &schema, None, followed).await?;
             // The first event of a namespace is loaded by the initial read, which notifies open topics slightly later.
             // Notify this one now.
             self.push_topic_policies(&topic.partitioned_topic(), followed);
@@ -287,7 +297,7 @@ impl TopicPolicyStore {
     }
 
     /// Removes the policies of a deleted topic, so that a later topic of that name starts without them.
-    pub(crate) async fn drop_topic_policies(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub(crate) async fn drop_topic_policies(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         if is_system(topic) || !self.followed.has_topic_policies(&topic.namespace()) {
             return Ok(());
         }
@@ -300,12 +310,15 @@ impl TopicPolicyStore {
         // Another broker may just have set policies. Those that are known are removed even if this fails.
         let _ = tokio::time::timeout(CATCH_UP_BEFORE_REMOVAL, self.catch_up(&topic.namespace(), &followed)).await;
         let _write_guard = followed.write_lock.lock().await;
-        followed.effective.set_log_record(topic, None);
+        if followed.effective.log_record(topic).is_some() {
+            confirm(guard).await?;
+            followed.effective.set_log_record(topic, None);
+        }
         let (name, cluster) = (topic.namespace(), &self.config.cluster);
         if followed.effective.topic_policies(topic, Scope::Local).is_some()
             || followed.effective.is_unreadable(topic, Scope::Local)
         {
-            self.write_event(&name, Event::remove_local(topic, cluster), SCHEMA_TEXT, &followed).await?;
+            self.write_removal(guard, &name, Event::remove_local(topic, cluster), &followed).await?;
         }
         if followed
             .effective
@@ -316,9 +329,42 @@ impl TopicPolicyStore {
             let none = TopicPolicies::of(Scope::Global);
             let event = Event::set(topic, &none, cluster, policies::events::schema());
             let event = event.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
-            self.write_event(&name, event, SCHEMA_TEXT, &followed).await?;
+            self.write_removal(guard, &name, event, &followed).await?;
         }
         Ok(())
+    }
+
+    /// Writes an event that removes policies, unless they may be those of a later topic of the same name.
+    ///
+    /// What the log has before the guard is confirmed is not a successor's, and its owner refuses the event after anything
+    /// else. Pulsar's brokers and older releases ignore that condition.
+    async fn write_removal(
+        &self,
+        guard: &Guard,
+        name: &NamespaceName,
+        event: Event,
+        followed: &FollowedNamespace,
+    ) -> Result<(), BrokerError> {
+        let log = change_events_topic(name)?;
+        let read_end = async || {
+            let stats = self.router.topic_internal_stats(&log).await?;
+            let unreadable = || BrokerError::new(BrokerErrorKind::Unknown, format!("cannot read the end of {log}"));
+            Position::parse(&stats.last_confirmed_entry).ok_or_else(unreadable)
+        };
+        let mut backoff = Backoff::from_millis(2, 100);
+        let mut end = read_end().await?;
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        loop {
+            confirm(guard).await?;
+            let Err(error) = self.write_event(name, event.clone(), SCHEMA_TEXT, Some(end), followed).await else {
+                return Ok(());
+            };
+            backoff.wait().await;
+            // Unless another event was first, the error has another cause.
+            if std::mem::replace(&mut end, read_end().await?) == end || Instant::now() >= deadline {
+                return Err(error);
+            }
+        }
     }
 
     fn check_topic_policies_enabled(&self) -> Result<(), BrokerError> {
@@ -348,11 +394,15 @@ impl TopicPolicyStore {
         name: &NamespaceName,
         event: Event,
         schema: &str,
+        only_after: Option<Position>,
         followed: &FollowedNamespace,
     ) -> Result<(), BrokerError> {
         debug_assert!(followed.write_lock.try_lock().is_err(), "the policies of {name} are written without the lock");
         let topic = change_events_topic(name)?;
-        let position = self.events.publish_event(&topic, schema, event).await?;
+        let position = self
+            .events
+            .publish_event(&topic, schema, event, PublishOptions { only_after, ..Default::default() })
+            .await?;
         if followed.reads_up_to(position).await {
             return Ok(());
         }

@@ -74,6 +74,7 @@ impl RecordLog {
             let from = needed.last().map_or(Position::EARLIEST, |last| last.entry.position.next_entry());
             let ask = |reply| TopicRequest::Subscription {
                 name: cursor.to_owned(),
+                incarnation: None,
                 request: SubscriptionRequest::Unacked { from, reply },
             };
             let next = router.ask_topic(topic, Creation::Never, ask).await?;

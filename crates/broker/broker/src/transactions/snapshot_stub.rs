@@ -35,7 +35,10 @@ impl Transactions {
         let value = write_snapshot(topic.as_str(), Position::new(-1, -1), std::iter::empty());
         let event =
             Event { key: topic.to_string(), value: Some(value), replicate_to: Some(vec!["__local__".to_owned()]) };
-        self.events.publish_event(&snapshots, SNAPSHOT_SCHEMA, event).await.map_err(|error| write_error(&error))?;
+        self.events
+            .publish_event(&snapshots, SNAPSHOT_SCHEMA, event, Default::default())
+            .await
+            .map_err(|error| write_error(&error))?;
         let mut announced = self.announced.lock();
         if announced.len() >= MAX_ANNOUNCED {
             announced.clear();

@@ -206,7 +206,7 @@ async fn a_shadow_that_pulsar_has_served_leaves_the_ledgers_of_its_source_alone(
     env.store.put("/managed-ledgers/public/default/persistent/shadow", node.into(), Expected::Absent).await.unwrap();
     let shadow = topic("persistent://public/default/shadow");
     assert_eq!(broker.topic_internal_stats(&shadow).await.unwrap().number_of_entries, 0);
-    broker.delete_topic(&shadow, false).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&shadow).await.unwrap(), false).await.unwrap();
     send(&mut client, &producer, "b").await;
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     let mut client = Client::new(&broker);

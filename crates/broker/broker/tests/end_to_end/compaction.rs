@@ -443,7 +443,7 @@ async fn truncating_deletes_the_compacted_ledger() {
         // This is the first request to a topic that was unloaded.
         let before = ledger().await;
         assert_eq!((vec![before.ledger_id], before.entries), (compacted_ledgers(&env).await, 2));
-        broker.truncate_topic(&name).await.unwrap();
+        broker.truncate_topic(&broker.find().topic(&name).await.unwrap()).await.unwrap();
         assert_eq!((ledger().await.ledger_id, backlog(&broker, "old").await), (-1, 0));
         let reader = read(&mut Client::new(&broker), Position::EARLIEST).await;
         assert_eq!(reader.last_message_id().await.unwrap().position, Position::EARLIEST);
@@ -782,7 +782,7 @@ async fn killed_at_every_step() {
             (compacted_ledgers(&env).await == [compacted]).then_some(())
         })
         .await;
-        next.delete_topic(&topic(TOPIC), true).await.unwrap();
+        next.delete_topic(&next.find().topic(&topic(TOPIC)).await.unwrap(), true).await.unwrap();
         assert_eq!(compacted_ledgers(&env).await, [0; 0], "it goes with its topic");
         next.shutdown().await;
         if whole {

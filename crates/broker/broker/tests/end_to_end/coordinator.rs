@@ -160,7 +160,10 @@ async fn only_the_owner_of_the_log_has_its_state() {
 async fn the_state_and_its_memory_go_with_the_namespace() {
     let node = Node::start(&TestEnv::new(), "one").await;
     node.add("a").await.unwrap();
-    node.broker.delete_namespace_with_topics(&topic(LOG).namespace()).await.unwrap();
+    node.broker
+        .delete_namespace_with_topics(&node.broker.find().namespace(&topic(LOG).namespace()).await.unwrap())
+        .await
+        .unwrap();
     eventually("the release", async || (node.charged_words() == 0).then_some(())).await;
     assert!(node.coordinators.all().is_empty());
     node.broker.create_system_log(&topic(LOG), 1).await.unwrap();

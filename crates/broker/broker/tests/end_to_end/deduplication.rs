@@ -283,7 +283,7 @@ async fn deduplication_can_be_toggled_while_the_topic_is_open() {
     assert_eq!(last, -1);
     send_ids(&producer, [3]);
     assert_eq!(receipts(&mut client, 1).await, "3");
-    broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap(), true).await.unwrap();
     assert!(env.store.children("/managed-ledgers/public/default/persistent").await.unwrap().is_empty());
     broker.shutdown().await;
 }

@@ -216,7 +216,7 @@ async fn a_foreign_ledger_listed_as_a_bucket_is_not_deleted() {
     fixture.restart_with(&[foreign, LedgerId(999_999)]).await;
     let _consumer = fixture.consume(SubscriptionType::Shared).await;
     fixture.each_comes_once().await;
-    fixture.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    fixture.broker.delete_topic(&fixture.broker.find().topic(&topic(TOPIC)).await.unwrap(), true).await.unwrap();
     assert!(fixture.ledgers.metadata(foreign).await.unwrap().is_some());
     fixture.broker.shutdown().await;
 }
@@ -235,9 +235,21 @@ async fn bucket_ledgers_are_deleted_when_they_become_useless() {
                     assert_eq!(fixture.client.messages(8).await, "0 1 2 3 4 5 6 7");
                 }
                 "seek" => fixture.broker.reset_cursor_to_time(topic, "s", 0).await.unwrap(),
-                "skip" => fixture.broker.skip_all(topic, "s").await.unwrap(),
-                "subscription" => fixture.broker.delete_subscription(topic, "s", false).await.unwrap(),
-                _ => fixture.broker.delete_topic(topic, false).await.unwrap(),
+                "skip" => fixture
+                    .broker
+                    .skip_all(&fixture.broker.find().subscription(topic, "s").await.unwrap())
+                    .await
+                    .unwrap(),
+                "subscription" => fixture
+                    .broker
+                    .delete_subscription(&fixture.broker.find().subscription(topic, "s").await.unwrap(), false)
+                    .await
+                    .unwrap(),
+                _ => fixture
+                    .broker
+                    .delete_topic(&fixture.broker.find().topic(topic).await.unwrap(), false)
+                    .await
+                    .unwrap(),
             }
             assert!(
                 !["subscription", "topic"].contains(&how) || fixture.buckets().await == 0,

@@ -300,8 +300,8 @@ async fn topics_are_created_as_policies_allow() {
     let names =
         ["parted-partition-0", "parted-partition-1", "t"].map(|name| format!("persistent://public/default/{name}"));
     assert_eq!(broker.topics(&namespace, TopicsMode::All, false).await.unwrap(), names);
-    broker.delete_partitioned_topic(&partitioned, true).await.unwrap();
-    broker.delete_topic(&topic(TOPIC), false).await.unwrap();
+    broker.delete_partitioned_topic(&broker.find().partitioned(&partitioned).await.unwrap(), true).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap(), false).await.unwrap();
     assert!(broker.topics(&namespace, TopicsMode::All, false).await.unwrap().is_empty());
     assert_eq!(broker.namespaces("public").await.unwrap(), ["public/default"]);
     assert_eq!(broker.tenants().await.unwrap(), ["public", "pulsar"]);

@@ -35,7 +35,7 @@ async fn the_life_of_a_topic_costs_the_same_beside_many_others() {
         broker.unload_topic(&name).await.unwrap();
         let _producer = client.produce_to(TOPIC).await.unwrap();
         let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
-        broker.delete_topic(&name, true).await.unwrap();
+        broker.delete_topic(&broker.find().topic(&name).await.unwrap(), true).await.unwrap();
         store.take().len()
     };
     // The first life also acquires the bundle, and creates the topic of the policies.

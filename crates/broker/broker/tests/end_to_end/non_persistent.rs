@@ -102,13 +102,13 @@ async fn a_subscription_ends_with_its_last_consumer_and_a_topic_with_its_broker(
     assert!(broker.subscriptions(&topic(TOPIC)).await.unwrap().is_empty());
 
     let producer = client.produce_to(TOPIC).await.unwrap();
-    let busy = broker.delete_topic(&topic(TOPIC), false).await.err().unwrap();
+    let busy = broker.delete_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap(), false).await.err().unwrap();
     assert_eq!(busy.kind, BrokerErrorKind::PreconditionFailed);
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     drop(producer);
     let _producer = client.produce_to(TOPIC).await.unwrap();
-    broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap(), true).await.unwrap();
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     assert!(list(&broker, TopicsMode::All).await.is_empty());
     broker.shutdown().await;

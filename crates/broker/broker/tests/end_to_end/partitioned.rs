@@ -46,12 +46,12 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
         assert_eq!(broker.subscriptions(&p.partition(index)).await.unwrap(), ["s"], "partition {index}");
     }
     // Repeating the call, as after a failure, creates what is missing.
-    broker.delete_subscription(&p.partition(3), "s", false).await.unwrap();
-    broker.delete_topic(&p.partition(2), false).await.unwrap();
+    broker.delete_subscription(&broker.find().subscription(&p.partition(3), "s").await.unwrap(), false).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&p.partition(2)).await.unwrap(), false).await.unwrap();
     broker.update_partitions(&p, 4, false).await.unwrap();
     assert_eq!(broker.subscriptions(&p.partition(2)).await.unwrap(), ["s"]);
     assert_eq!(broker.subscriptions(&p.partition(3)).await.unwrap(), ["s"]);
-    broker.delete_topic(&p.partition(1), false).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&p.partition(1)).await.unwrap(), false).await.unwrap();
     broker.create_missed_partitions(&p).await.unwrap();
     let names = broker.topics(&p.namespace(), TopicsMode::Persistent, false).await.unwrap();
     assert_eq!(names, [0, 1, 2, 3].map(|index| p.partition(index).to_string()));
@@ -65,13 +65,16 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
     broker.update_partitions(&q, 2, true).await.unwrap();
 
     // While a client is connected nothing is deleted, not even the unused partitions.
-    assert_eq!(kind(broker.delete_partitioned_topic(&p, false).await), BrokerErrorKind::PreconditionFailed);
+    assert_eq!(
+        kind(broker.delete_partitioned_topic(&broker.find().partitioned(&p).await.unwrap(), false).await),
+        BrokerErrorKind::PreconditionFailed
+    );
     assert_eq!(broker.topics(&p.namespace(), TopicsMode::All, false).await.unwrap().len(), 6);
-    broker.delete_partitioned_topic(&p, true).await.unwrap();
+    broker.delete_partitioned_topic(&broker.find().partitioned(&p).await.unwrap(), true).await.unwrap();
     assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
     drop(durable);
     assert_eq!(broker.topics(&p.namespace(), TopicsMode::All, false).await.unwrap().len(), 2);
-    assert_eq!(kind(broker.delete_partitioned_topic(&p, true).await), BrokerErrorKind::TopicNotFound);
+    assert_eq!(kind(broker.find().partitioned(&p).await.map(drop)), BrokerErrorKind::TopicNotFound);
     broker.shutdown().await;
 }
 
@@ -123,8 +126,11 @@ async fn non_persistent_partitions_are_created_by_their_clients() {
     send(&mut client, &producer, "a").await;
     let stats = broker.partitioned_stats(&p, true, StatsDetail::default()).await.unwrap();
     assert_eq!((stats.sum.msg_in_counter, stats.sum.msg_drop_rate, stats.partitions.len()), (1, Some(0.0), 3));
-    assert_eq!(kind(broker.delete_partitioned_topic(&p, false).await), BrokerErrorKind::PreconditionFailed);
-    broker.delete_partitioned_topic(&p, true).await.unwrap();
+    assert_eq!(
+        kind(broker.delete_partitioned_topic(&broker.find().partitioned(&p).await.unwrap(), false).await),
+        BrokerErrorKind::PreconditionFailed
+    );
+    broker.delete_partitioned_topic(&broker.find().partitioned(&p).await.unwrap(), true).await.unwrap();
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     assert_eq!(broker.partitioned_metadata(&p).await.unwrap(), None);
     broker.shutdown().await;
@@ -228,8 +234,8 @@ async fn a_partition_that_its_topic_lacks_is_never_created_but_stays_readable() 
             consumer.close().await;
         }
     }
-    broker.delete_topic(&stored, true).await.unwrap();
-    broker.delete_namespace_with_topics(&stored.namespace()).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&stored).await.unwrap(), true).await.unwrap();
+    broker.delete_namespace_with_topics(&broker.find().namespace(&stored.namespace()).await.unwrap()).await.unwrap();
     assert_eq!(kind(client.produce_to(topic(TOPIC).partition(0).as_str()).await.map(drop)), TopicNotFound);
     broker.shutdown().await;
 }

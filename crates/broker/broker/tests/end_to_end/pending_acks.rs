@@ -296,7 +296,7 @@ async fn the_log_is_not_a_topic_and_is_deleted_with_its_subscription() {
     fixture.consumer.as_ref().unwrap().unsubscribe(false).await.unwrap();
     assert!(fixture.log().await.is_none());
     fixture.play("+1 join =abc 2a").await;
-    fixture.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    fixture.broker.delete_topic(&fixture.broker.find().topic(&topic(TOPIC)).await.unwrap(), true).await.unwrap();
     assert!(fixture.log().await.is_none());
     fixture.play("+2").await;
     fixture.broker.shutdown().await;
@@ -313,7 +313,7 @@ async fn two_subscriptions_never_share_a_log() {
         let acks = Acks::Individual(vec![(entry(send(&mut client, &producer, "a").await[0]), EntryPart::Whole)]);
         assert_eq!(acknowledge(&mut client, &consumer, 1, acks).await, expected);
     }
-    broker.delete_topic(&topic("x-y"), true).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic("x-y")).await.unwrap(), true).await.unwrap();
     broker.unload_topic(&topic("x")).await.unwrap();
     broker.transactions().pending_ack_log_stats(&topic("x"), "y-z").await.expect("it has not gone with the other");
     broker.shutdown().await;

@@ -75,7 +75,10 @@ async fn a_seek_by_time_goes_to_the_first_message_published_then_or_later() {
         while !matches!(client.next().await, Outgoing::CloseConsumer { .. }) {}
         let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
         assert_eq!(stats.subscriptions["s"].msg_backlog, 0, "after everything");
-        broker.delete_subscription(&topic(TOPIC), "s", false).await.unwrap();
+        broker
+            .delete_subscription(&broker.find().subscription(&topic(TOPIC), "s").await.unwrap(), false)
+            .await
+            .unwrap();
     }
     broker.shutdown().await;
 }
@@ -315,7 +318,10 @@ async fn operators_skip_expire_and_reset() {
     assert_eq!(stats.subscriptions["s"].unacked_messages, 0, "nor does the consumer hold them");
     consumer.flow(10);
     assert_eq!(client.messages(1).await, "e");
-    assert_eq!(kind(broker.delete_subscription(&name, "s", false).await), BrokerErrorKind::PreconditionFailed);
+    assert_eq!(
+        kind(broker.delete_subscription(&broker.find().subscription(&name, "s").await.unwrap(), false).await),
+        BrokerErrorKind::PreconditionFailed
+    );
     consumer.close().await;
 
     let to_time = |position, excluded| ResetTo { position, batch_index: -1, excluded };
@@ -343,7 +349,7 @@ async fn operators_skip_expire_and_reset() {
     assert!(stats.subscriptions["s"].last_expire_timestamp >= now);
     let beyond = Expiry::Through(Position::new(sent[4].ledger.0, 99));
     assert_eq!(kind(broker.expire_messages(&name, "s", beyond).await), BrokerErrorKind::AlreadyExists);
-    broker.skip_all(&name, "s").await.unwrap();
+    broker.skip_all(&broker.find().subscription(&name, "s").await.unwrap()).await.unwrap();
     assert_eq!(backlog(&broker).await, 0);
     assert_eq!(kind(broker.expire_messages(&name, "s", older(1)).await), BrokerErrorKind::AlreadyExists);
     assert_eq!(kind(broker.skip(&name, "nobody", 1).await), BrokerErrorKind::SubscriptionNotFound);
@@ -433,7 +439,10 @@ async fn a_cursor_can_be_reset_into_a_batch() {
             assert_eq!(message.ack_set.as_deref().map(|words| words[0]), word, "index {batch_index}, {excluded}");
         }
         consumer.close().await;
-        broker.delete_subscription(&topic(TOPIC), "s", false).await.unwrap();
+        broker
+            .delete_subscription(&broker.find().subscription(&topic(TOPIC), "s").await.unwrap(), false)
+            .await
+            .unwrap();
     }
     broker.shutdown().await;
 }
@@ -606,7 +615,7 @@ async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_on
         backlogs
     };
     assert_eq!(backlogs().await, [2, 2, 2]);
-    broker.skip_all(&name, "s").await.unwrap();
+    broker.skip_all(&broker.find().subscription(&name, "s").await.unwrap()).await.unwrap();
     assert_eq!(backlogs().await, [0, 0, 0]);
     broker.reset_cursor_to_time(&name, "s", 0).await.unwrap();
     assert_eq!(backlogs().await, [2, 2, 2]);
@@ -629,7 +638,7 @@ async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_on
     assert_eq!(broker.stored_info(&name).await.unwrap().partitions.unwrap().len(), 3);
     let ends = broker.terminate_partitions(&name).await.unwrap();
     assert_eq!(ends.iter().map(|end| end.entry.0).collect::<Vec<_>>(), [1, 1, 1]);
-    broker.delete_subscription(&name, "s", false).await.unwrap();
+    broker.delete_subscription(&broker.find().subscription(&name, "s").await.unwrap(), false).await.unwrap();
     assert!(broker.subscriptions(&name).await.unwrap().is_empty());
     broker.shutdown().await;
 }

@@ -84,7 +84,7 @@ async fn versions_are_given_once_and_outlive_the_broker() {
     let partition = format!("{TOPIC}-partition-3");
     assert_eq!(broker.topic_schemas().schema(&topic(&partition), None).await.unwrap().unwrap().version, 1);
     // Deleting the topic deletes all versions.
-    broker.delete_topic(&name, false).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&name).await.unwrap(), false).await.unwrap();
     assert_eq!(numbers(&broker, TOPIC).await, []);
     broker.shutdown().await;
 }

@@ -111,7 +111,7 @@ async fn stats_have_the_requested_level_of_detail() {
         producer.send(publish_at(time_ms, sequence_id, b"x", None));
         positions.push(client.receipt().await.1);
     }
-    broker.skip_all(&topic(TOPIC), "t").await.unwrap();
+    broker.skip_all(&broker.find().subscription(&topic(TOPIC), "t").await.unwrap()).await.unwrap();
     consumer.ack(ack(positions[0], None, None));
     let all = when(&broker, "the acknowledgement", |stats| stats.subscriptions["s"].msg_backlog == 2).await;
     assert_eq!(all.subscriptions["s"].earliest_msg_publish_time_in_backlog, 0, "not asked for");

@@ -59,7 +59,7 @@ async fn policies_apply_at_once_and_survive_the_broker_but_not_the_topic() {
     assert_eq!(own.max_producer_per_topic, Some(2));
     assert!(broker.topic_policy_store().topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
 
-    broker.delete_topic(&topic(TOPIC), false).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap(), false).await.unwrap();
     assert_eq!(producer_capacity(&broker, TOPIC).await, 5, "a new topic begins without them");
     broker.shutdown().await;
     let broker = env.start().await;
@@ -87,7 +87,7 @@ async fn partitions_have_the_policies_of_their_topic_and_local_ones_override_glo
     assert_eq!(producer_capacity(&broker, part).await, 1);
     set(&broker, parts.as_str(), |policies| policies.max_producer_per_topic = None).await;
     assert_eq!(producer_capacity(&broker, part).await, 3);
-    broker.delete_partitioned_topic(&parts, true).await.unwrap();
+    broker.delete_partitioned_topic(&broker.find().partitioned(&parts).await.unwrap(), true).await.unwrap();
     assert!(broker.topic_policy_store().topic_policies(&parts, Scope::Local).await.unwrap().is_none());
     assert_eq!(producer_capacity(&broker, "persistent://public/default/parts").await, 5);
     broker.shutdown().await;
@@ -207,10 +207,10 @@ async fn the_policy_topic_does_not_count_as_content_of_its_namespace() {
     broker.create_topic(&topic(one)).await.unwrap();
     set(&broker, one, |policies| policies.max_producer_per_topic = Some(2)).await;
     assert_eq!(broker.topics(&namespace, TopicsMode::All, false).await.unwrap(), [one]);
-    let refused = broker.delete_namespace(&namespace).await.unwrap_err();
+    let refused = broker.delete_namespace(&broker.find().namespace(&namespace).await.unwrap()).await.unwrap_err();
     assert_eq!(refused.kind, BrokerErrorKind::PreconditionFailed);
-    broker.delete_topic(&topic(one), false).await.unwrap();
-    broker.delete_namespace(&namespace).await.unwrap();
+    broker.delete_topic(&broker.find().topic(&topic(one)).await.unwrap(), false).await.unwrap();
+    broker.delete_namespace(&broker.find().namespace(&namespace).await.unwrap()).await.unwrap();
     assert!(broker.namespace(&namespace).await.unwrap().is_none());
     broker.shutdown().await;
 }

@@ -9,7 +9,7 @@ use std::task::{Context, Wake, Waker};
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore, Watch};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar_proto::NamespaceName;
@@ -181,11 +181,11 @@ impl Indexes {
         Ok(is_written)
     }
 
-    pub(super) async fn delete(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+    pub(super) async fn delete(&self, guard: &Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let path = index_path(namespace);
-        match self.store.delete(&path, Expected::Any).await {
+        match guard.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() && !error.is_invalid_path() => Err(metadata_error(&path, error)),
-            _ => Pages::new(&*self.store, SUBJECT_PAGES, namespace).delete_all().await.map_err(failed),
+            _ => Pages::new(guard, SUBJECT_PAGES, namespace).delete_all().await.map_err(failed),
         }
     }
 
@@ -232,7 +232,7 @@ impl Indexes {
             Freshness::LastKnown => self.store.get_or_last_known(&path).await,
         };
         let (encoded, expected) = match node {
-            Ok(Some(node)) => (node.value, Expected::Version(node.stat.version)),
+            Ok(Some(node)) => (node.value, node.stat.unchanged()),
             Err(error) if !error.is_invalid_path() => return Err(metadata_error(&path, error)),
             _ => (Bytes::new(), Expected::Absent),
         };

@@ -34,8 +34,8 @@ impl Draft {
 
 impl Subjects {
     /// Deletes the index of a namespace. The texts go with the schemas of its topics.
-    pub async fn delete_index(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.indexes.delete(namespace).await
+    pub async fn delete_index(&self, guard: &metadata::Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.indexes.delete(guard, namespace).await
     }
 
     /// Like [`Self::read`], but may miss the changes of which the store has not told this broker yet. It also

@@ -255,7 +255,7 @@ async fn racing_brokers_move_an_index_into_pages_once_all_can_read_them() {
             }
         }
     }
-    brokers[0].delete(namespace).await.unwrap();
+    brokers[0].delete(&metadata::Guard::unconditional(store.clone()), namespace).await.unwrap();
     assert!(!store.exists(PAGES).await.unwrap());
     assert_eq!(brokers[1].load(namespace, Freshness::Current).await.unwrap().index.bytes, 0);
 }

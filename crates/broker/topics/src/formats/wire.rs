@@ -38,6 +38,7 @@ const SOURCE_POSITIONS: &str = "hulse.source-positions";
 const GAPLESS: &str = "hulse.gapless";
 const STORES_COPIES: &str = "hulse.stores-copies";
 const RELEASES_DUE: &str = "hulse.releases-due";
+const ONLY_AFTER: &str = "hulse.only-after";
 
 /// The keys in both. The first is that of Pulsar's V5 client.
 const V5_MARK: &str = "__pulsar.v5.managed";
@@ -167,6 +168,7 @@ impl PublishOptions {
             is_gapless: metadata.contains_key(GAPLESS),
             stores_copies: metadata.contains_key(STORES_COPIES),
             releases_due: metadata.contains_key(RELEASES_DUE),
+            only_after: metadata.get(ONLY_AFTER).and_then(|text| Position::parse(text)),
         }
     }
 
@@ -179,6 +181,7 @@ impl PublishOptions {
         set_flag(&mut metadata, GAPLESS, self.is_gapless.then_some("true"));
         set_flag(&mut metadata, STORES_COPIES, self.stores_copies.then_some("true"));
         set_flag(&mut metadata, RELEASES_DUE, self.releases_due.then_some("true"));
+        metadata.extend(self.only_after.map(|end| (ONLY_AFTER.to_owned(), end.to_string())));
         metadata
     }
 }

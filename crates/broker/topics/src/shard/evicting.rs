@@ -101,14 +101,20 @@ impl<G: ShardRuntime> Shard<G> {
         self.count_memory(key);
     }
 
-    /// To be called when a topic has been closed for any reason. `version` is the last one of its node.
-    pub(super) fn finish_eviction(&mut self, key: u64, name: &TopicName, version: Option<i64>, now: Now) {
+    /// To be called when a topic has been closed for any reason. `revision` is the last one of its node.
+    pub(super) fn finish_eviction(
+        &mut self,
+        key: u64,
+        name: &TopicName,
+        revision: Option<managed_ledger::Revision>,
+        now: Now,
+    ) {
         self.evictions.unused.remove(&key);
         shrink(&mut self.evictions.unused);
         let Some(Closing { record, waiting }) = self.evictions.closing.remove(&key) else { return };
         shrink(&mut self.evictions.closing);
-        if let Some(((record, figures), version)) = record.zip(version) {
-            let record = EvictedTopic { node: (record.node.0, version), ..record };
+        if let Some(((record, figures), node)) = record.zip(revision) {
+            let record = EvictedTopic { node, ..record };
             self.env.memory.evicted.insert(name.clone(), record, figures);
         }
         for (grant, request) in waiting {

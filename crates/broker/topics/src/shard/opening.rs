@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system, layout_path, partitioned_path, topic_not_found};
 use ledger::ErrorChain;
-use managed_ledger::{Context, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions};
+use managed_ledger::{Context, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Revision};
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::{Domain, TopicName};
 use runtime::TaskKind;
@@ -13,6 +13,7 @@ use super::load_queue::Requester;
 use super::{Completion, ServiceState, Shard, ShardRuntime, TopicSlot};
 use crate::ack_log;
 use crate::backoff::Backoff;
+use crate::deleting::check_incarnation;
 use crate::formats::cleaning::initial_properties;
 use crate::mailbox::{OwnershipGrant, TopicRequest};
 use crate::placement::ShardPin;
@@ -56,6 +57,10 @@ impl<G: ShardRuntime> Shard<G> {
                     return waiting.push((grant, request));
                 }
                 self.with_topic(key, now, |topic, ctx| {
+                    let open = topic.stored_revision().unwrap_or(Revision::NOT_STORED).incarnation;
+                    if let Err(error) = check_incarnation(grant.incarnation, open, || topic_not_found(&name)) {
+                        return request.refuse(error);
+                    }
                     topic.note_partitions(grant.partitions, ctx);
                     topic.request(request, ctx);
                 });
@@ -112,10 +117,11 @@ impl<G: ShardRuntime> Shard<G> {
                         true => ManagedLedger::open_for_adds(&context, &log_name, options).await?,
                         false => ManagedLedger::open(&context, &log_name, options).await?,
                     });
-                    if ledger.version() == 0 {
-                        Box::pin(yield_to_scalable(&context, &name)).await?;
+                    let revision = ledger.revision();
+                    if revision.version == 0 {
+                        Box::pin(yield_to_scalable(&context, &name, revision)).await?;
                         if grant.partitions > 0 && ledger.next_index() == 0 {
-                            Box::pin(yield_to_deletion(&context, &name)).await?;
+                            Box::pin(yield_to_deletion(&context, &name, revision)).await?;
                         }
                     }
                     let ack_logs =
@@ -272,30 +278,30 @@ fn requester(request: &TopicRequest) -> Requester {
 
 /// Deletes a topic that has just been created, if a scalable one has taken its name meanwhile. The creation of that one
 /// also looks again after its write, so at least one of the two sees the other.
-async fn yield_to_scalable(context: &Context, topic: &TopicName) -> Result<(), OpenError> {
+async fn yield_to_scalable(context: &Context, topic: &TopicName, created: Revision) -> Result<(), OpenError> {
     if topic.domain() != Domain::Persistent || topic.is_partition() || topic.cluster().is_some() || is_system(topic) {
         return Ok(());
     }
     if !matches!(context.metadata.get(&layout_path(topic)).await, Ok(Some(layout)) if !layout.value.is_empty()) {
         return Ok(());
     }
-    undo_creation(context, topic).await
+    undo_creation(context, topic, created).await
 }
 
 /// Deletes a partition that has just been created, if the deletion of its topic has begun since the grant. That may have
 /// passed the partition already.
-async fn yield_to_deletion(context: &Context, partition: &TopicName) -> Result<(), OpenError> {
+async fn yield_to_deletion(context: &Context, partition: &TopicName, created: Revision) -> Result<(), OpenError> {
     let lacks_it =
         |topic: PartitionedTopicMetadata| topic.deleted || partition.partition_index() >= Some(topic.partitions);
     let node = context.metadata.get(&partitioned_path(&partition.partitioned_topic())).await;
     let is_gone =
         node.is_ok_and(|node| node.is_none_or(|node| serde_json::from_slice(&node.value).is_ok_and(lacks_it)));
-    if is_gone { undo_creation(context, partition).await } else { Ok(()) }
+    if is_gone { undo_creation(context, partition, created).await } else { Ok(()) }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the node has version 0, so the topic has never had a message")]
-async fn undo_creation(context: &Context, topic: &TopicName) -> Result<(), OpenError> {
+async fn undo_creation(context: &Context, topic: &TopicName, created: Revision) -> Result<(), OpenError> {
     let name = topic.managed_ledger_name();
-    ManagedLedger::delete_closed(context, &name, 0, &context.config.offload.store).await?;
+    ManagedLedger::delete_closed(context, &name, created, &context.config.offload.store).await?;
     Err(OpenError::NotFound { name })
 }

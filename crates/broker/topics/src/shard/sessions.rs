@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::runtime::TaskKind;
 use broker_types::Bundle;
-use managed_ledger::Now;
+use managed_ledger::{ManagedLedger, Now, Revision};
 
 use super::{Completion, Shard, ShardRuntime};
 
@@ -18,23 +18,23 @@ impl<G: ShardRuntime> Shard<G> {
         topics.for_each(|topic| self.read_node(topic.key, Duration::ZERO));
     }
 
-    pub(super) fn node_was_read(&mut self, key: u64, version: Result<Option<i64>, ()>, now: Now) {
-        match version {
-            Ok(version) => self.visit(key, now, |topic, ctx| topic.fence_if_superseded(version, ctx)),
+    pub(super) fn node_was_read(&mut self, key: u64, revision: Result<Option<Revision>, ()>, now: Now) {
+        match revision {
+            Ok(revision) => self.visit(key, now, |topic, ctx| topic.fence_if_superseded(revision, ctx)),
             Err(()) => self.read_node(key, RETRY_DELAY),
         }
     }
 
     fn read_node(&self, key: u64, delay: Duration) {
-        let Some(node) = self.topics.get(&key).and_then(|topic| topic.node_identity()) else {
-            return;
-        };
+        let Some(topic) = self.topics.get(&key).filter(|topic| topic.stored_revision().is_some()) else { return };
+        let name = topic.name.managed_ledger_name();
         let (store, completions) = (self.context.metadata.clone(), self.completions.clone());
         let delay = self.runtime.sleep(delay);
         // The task ends by itself. Its result is dropped if the topic is closed.
         self.runtime.spawn(TaskKind::Critical("checking the node of a topic"), async move {
             delay.await;
-            completions.push(Completion::NodeRead { topic: key, version: node.version(&*store).await.map_err(drop) });
+            let revision = ManagedLedger::stored_revision(&*store, &name).await.map_err(drop);
+            completions.push(Completion::NodeRead { topic: key, revision });
         });
     }
 }

@@ -73,7 +73,7 @@ impl Topic {
             evicted_ms: now.monotonic_ms,
             term: self.term,
             inactive_since_ms,
-            node: (log.created_ms(), log.version()),
+            node: log.revision(),
             storage_bytes: storage.bytes,
             policies: digest(&self.policies),
             has_log_rules,
@@ -115,8 +115,7 @@ impl Topic {
         self.is_for_survey = record.is_some_and(|record| record.is_surveyed && record.is_opened_for_upkeep);
         let Some(record) = record.filter(|record| !record.is_surveyed) else { return };
         // Each opening writes the node, so this proves that the topic had no client on another broker meanwhile.
-        let is_untouched =
-            self.ledger.managed().is_some_and(|log| (log.created_ms(), log.version() - 1) == record.node);
+        let is_untouched = self.ledger.managed().is_some_and(|log| log.revision() == record.node.next());
         // No client could connect while the session was lost, and an open topic would have begun anew too.
         let was_unused = is_untouched && record.term == self.term;
         if was_unused {

@@ -58,7 +58,9 @@ use bookkeeper_proto::{AddDone, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
 use ledger::ErrorChain;
 use managed_ledger::discarding::DiscardCounts;
-use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, WriteFailure};
+use managed_ledger::{
+    Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, Revision, WriteFailure,
+};
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
 use rustc_hash::FxHashMap;
@@ -85,7 +87,7 @@ use self::work_queues::WorkQueues;
 use crate::ack_log::AckLog;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::cleaning::retention::{LogRetention, RetentionEvent, guard_unknown_rules};
-use crate::deleting::ClosedTopic;
+use crate::deleting::{ClosedTopic, check_incarnation};
 use crate::links::Remotes;
 use crate::mailbox::{Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::{Charge, TopicMemory};
@@ -409,18 +411,14 @@ impl Topic {
     }
 
     /// The version of the managed ledger's metadata as this topic last wrote it; `None` for a non-persistent topic.
-    pub(crate) fn stored_version(&self) -> Option<i64> {
-        self.ledger.managed().map(ManagedLedger::version)
-    }
-
-    pub(crate) fn node_identity(&self) -> Option<managed_ledger::NodeIdentity> {
-        self.ledger.managed().map(managed_ledger::NodeIdentity::of)
+    pub(crate) fn stored_revision(&self) -> Option<Revision> {
+        self.ledger.managed().map(ManagedLedger::revision)
     }
 
     /// See [`ManagedLedger::fence_if_superseded`].
-    pub(crate) fn fence_if_superseded(&mut self, version: Option<i64>, ctx: &mut ShardContext<'_>) {
+    pub(crate) fn fence_if_superseded(&mut self, revision: Option<Revision>, ctx: &mut ShardContext<'_>) {
         if let Some(ledger) = self.ledger.managed_mut() {
-            ledger.fence_if_superseded(version, ctx.effects);
+            ledger.fence_if_superseded(revision, ctx.effects);
         }
     }
 
@@ -498,7 +496,15 @@ impl Topic {
             TopicRequest::CreateSubscription { name, start, reply } => {
                 self.create_subscription(&name, start, reply, ctx);
             }
-            TopicRequest::Subscription { name, request } => {
+            TopicRequest::Subscription { name, incarnation, request } => {
+                let gone = || BrokerError::new(BrokerErrorKind::SubscriptionNotFound, "Subscription not found");
+                let cursor = self.consuming.subscriptions.get(name.as_str()).map(|one| one.cursor);
+                if let Some(log) = self.ledger.managed()
+                    && let Some(open) = cursor.or_else(|| log.cursor_named(&name)).map(|id| log.cursor_incarnation(id))
+                    && let Err(error) = check_incarnation(incarnation, open, gone)
+                {
+                    return request.refuse(error);
+                }
                 match self.consuming.subscriptions.get_key_value(name.as_str()) {
                     Some((name, _)) => self.subscription_request(&name.clone(), request, ctx),
                     None => self

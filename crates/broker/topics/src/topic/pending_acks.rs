@@ -427,9 +427,9 @@ impl TransactionalAcks<'_> {
         let pending_acks = self.subscription.pending_acks.as_mut()?;
         match event {
             // An owner that does not know the log would commit a transaction without its acknowledgements.
-            AckLogEvent::Created { topic_version } => {
+            AckLogEvent::Created { topic_revision } => {
                 if let Some(ledger) = self.ledger.managed_mut() {
-                    ledger.fence_if_superseded(topic_version, ctx.effects);
+                    ledger.fence_if_superseded(topic_revision, ctx.effects);
                 }
             }
             AckLogEvent::Opened(entries) => return self.replay_acks(entries, ctx).map(Consequence::Reset),

@@ -351,6 +351,12 @@ impl Topic {
         if producer.has_refused {
             return self.refuse_publish(key, &publish, "an earlier message of this producer was refused", ctx);
         }
+        if !producer.has_published
+            && let Some(end) = producer.options.only_after
+            && (self.ledger.last_confirmed() > end || !self.publishing.pending.is_empty())
+        {
+            return self.refuse_publish(key, &publish, "the topic has a later message than this producer expects", ctx);
+        }
         if producer.is_replicator && self.ledger.shadow_source().is_some() {
             let receipt = shadows::take_announcement(producer, &publish, &mut self.ledger, ctx);
             return self.answer_in_order(key, receipt, ctx);

@@ -15,7 +15,7 @@ use crate::Admin;
 use crate::path::{PathParams, redirect_to_owner};
 use crate::permission_checks::{Routes, get, post, put};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::{Body, DeletionReason, QueryParams};
+use crate::request::{Body, DeletionReason, Meant, QueryParams};
 
 /// Where Pulsar takes a forwarded request about a segment.
 pub(crate) struct SegmentPath {
@@ -45,10 +45,14 @@ pub(crate) fn path_of(segment: &TopicName, request: &ForwardedRequest) -> Option
     let subscription = |name: &str| format!("{root}/subscription/{}", escaped(name));
     let (path, loses_detail) = match request {
         ForwardedRequest::CreateSegment => (root.clone(), false),
-        ForwardedRequest::Delete { force, reason } => (format!("{root}{}", ForceQuery::encode(*force, *reason)), false),
+        ForwardedRequest::Delete { incarnation, force, reason } => {
+            (format!("{root}{}", ForceQuery::encode(*incarnation, *force, *reason)), false)
+        }
         ForwardedRequest::Terminate => (format!("{root}/terminate"), false),
         ForwardedRequest::Backlog { name } => (format!("{}/backlog", subscription(name)), false),
-        ForwardedRequest::SkipAll { name } => (format!("{}/skip-all", subscription(name)), false),
+        ForwardedRequest::SkipAll { name, incarnation } => {
+            (format!("{}/skip-all{}", subscription(name), Meant::encode(*incarnation)), false)
+        }
         ForwardedRequest::ResetToTime { name, time_ms } => {
             (format!("{}/seek?timestamp={time_ms}", subscription(name)), false)
         }
@@ -92,8 +96,9 @@ async fn remove(
     Owned(segment, _): Owned,
     DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
-    admin.broker.scalable().delete_segment(&segment, query.force(), reason).await?;
+    admin.broker.scalable().delete_segment(&meant.topic(&admin, &segment).await?, query.force(), reason).await?;
     reply::no_content()
 }
 
@@ -110,7 +115,7 @@ async fn subscribe(State(admin): State<Admin>, Owned(segment, name): Owned) -> A
 }
 
 async fn unsubscribe(State(admin): State<Admin>, Owned(segment, name): Owned) -> Answer {
-    match admin.broker.delete_subscription(&segment, &name, false).await {
+    match admin.broker.delete_subscription(&admin.broker.find().subscription(&segment, &name).await?, false).await {
         Err(error) if !matches!(error.kind, Kind::SubscriptionNotFound | Kind::TopicNotFound) => Err(error.into()),
         _ => reply::no_content(),
     }
@@ -130,7 +135,7 @@ async fn seek(
     reply::no_content()
 }
 
-async fn skip_all(State(admin): State<Admin>, Owned(segment, name): Owned) -> Answer {
-    admin.broker.skip_all(&segment, &name).await?;
+async fn skip_all(State(admin): State<Admin>, Owned(segment, name): Owned, Query(meant): Query<Meant>) -> Answer {
+    admin.broker.skip_all(&meant.subscription(&admin, &segment, &name).await?).await?;
     reply::no_content()
 }

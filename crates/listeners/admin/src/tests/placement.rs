@@ -133,7 +133,7 @@ fn an_upload_that_races_with_a_namespace_deletion_leaves_nothing() {
                 let (broker, namespace) = (&fixture.admin.broker, "public/n".parse().unwrap());
                 let name = PackageName { kind: "sink", namespace, name: "s".into(), version: "1".into() };
                 if ["before the node", "by the last sweep"].contains(&overtaken) {
-                    broker.delete_namespace(&name.namespace).await.unwrap();
+                    broker.delete_namespace(&broker.find().namespace(&name.namespace).await.unwrap()).await.unwrap();
                 }
                 let confirm = async {
                     let marked = r#"{"deleted":true}"#.into();
@@ -141,7 +141,10 @@ fn an_upload_that_races_with_a_namespace_deletion_leaves_nothing() {
                         "by the mark" => {
                             _ = fixture.store.put("/admin/policies/public/n", marked, Expected::Any).await.unwrap()
                         }
-                        "after the node" => broker.delete_namespace(&name.namespace).await.unwrap(),
+                        "after the node" => broker
+                            .delete_namespace(&broker.find().namespace(&name.namespace).await.unwrap())
+                            .await
+                            .unwrap(),
                         "by the last sweep" => fixture.store.delete_recursive("/packages").await.unwrap(),
                         _ => {}
                     }

@@ -40,6 +40,7 @@ impl Call {
         let (broker, namespace) = (vhost.broker(), &vhost.namespace);
         let permission = Permission::Tenant(TenantOperation::DeleteNamespace);
         self.session.check(permission, Resource::Tenant(namespace.tenant()), "delete a vhost").await?;
+        let found = broker.find().namespace(namespace).await?;
         vhost.catch_up().await?;
         let shown = self.shared.name_of(namespace);
         if shown == "/" {
@@ -56,18 +57,21 @@ impl Call {
             return Err(bad_request(format!("nothing was deleted: others than its queues use the topic {topic}")));
         }
         self.shared.close_connections_to(&self.caller, namespace).await?;
-        for queue in vhost.queues() {
+        let queues = vhost.queues();
+        found.confirm().await?;
+        for queue in queues {
             vhost.delete_queue(&queue).await?;
         }
         for topic in broker.topics(namespace, TopicsMode::All, false).await? {
             if let Some(topic) = TopicName::parse(&topic).ok().filter(is_of_listener) {
+                let topic = broker.find().within(found.guard()).topic(&topic).await?;
                 match patiently(|| broker.delete_topic(&topic, true)).await {
                     Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {}
                     deleted => deleted?,
                 }
             }
         }
-        broker.delete_namespace(namespace).await?;
+        broker.delete_namespace(&found).await?;
         // Clients may have connected again until now.
         self.shared.close_connections_to(&self.caller, namespace).await.map(|()| Answer::NoContent)
     }

@@ -73,7 +73,7 @@ impl VirtualHost {
             bindings.extend(is_new.then(|| binding.clone()));
             Ok(is_new)
         };
-        match self.change_in_record(destination, add).await? {
+        match self.change_in_record(&*self.store, destination, add).await? {
             InRecord::MovedTo(set) => {
                 self.add_node(&BindingNode { destination: destination.clone(), set, id }, binding).await
             }
@@ -84,6 +84,7 @@ impl VirtualHost {
     /// Returns whether any of the bindings existed.
     pub(super) async fn remove_bindings(
         self: &Arc<Self>,
+        store: &dyn MetadataStore,
         destination: &Name,
         ids: &BTreeSet<BindingId>,
     ) -> Result<bool, Exception> {
@@ -91,14 +92,14 @@ impl VirtualHost {
             let Some(record) = record else { return Ok(false) };
             Ok(record.bindings.extract_if(.., |binding| ids.contains(&binding.id())).count() > 0)
         };
-        let set = match self.change_in_record(destination, remove).await? {
+        let set = match self.change_in_record(store, destination, remove).await? {
             InRecord::MovedTo(set) => set,
             done => return Ok(matches!(done, InRecord::Done { has_changed: true })),
         };
         let nodes = Vec::from_iter(ids.iter().map(|id| BindingNode { destination: destination.clone(), set, id: *id }));
         let mut has_removed = false;
         for some in nodes.chunks(CONCURRENCY) {
-            let removals = Vec::from_iter(some.iter().map(|node| self.remove_node(node)));
+            let removals = Vec::from_iter(some.iter().map(|node| self.remove_node(store, node)));
             has_removed |= try_join_all(removals).await?.contains(&true);
         }
         Ok(has_removed)
@@ -117,6 +118,7 @@ impl VirtualHost {
     /// Applies `change`, which returns whether it has had an effect, unless the bindings are in a set or move there now.
     async fn change_in_record(
         self: &Arc<Self>,
+        store: &dyn MetadataStore,
         destination: &Name,
         change: impl Fn(&mut Option<Record>) -> Result<bool, Exception>,
     ) -> Result<InRecord, Exception> {
@@ -134,7 +136,7 @@ impl VirtualHost {
                 *record = Some(large.clone());
                 Ok(InRecord::TooLarge(Box::new(large)))
             };
-            match self.update(destination, attempt).await? {
+            match self.update_in(store, destination, |record, _| attempt(record)).await? {
                 InRecord::TooLarge(_) if self.broker().cluster_version() < ClusterVersion::V0_5 => may_move = false,
                 InRecord::TooLarge(record) => Box::pin(self.move_to_set(destination, &record)).await?,
                 outcome => return Ok(outcome),
@@ -186,8 +188,8 @@ impl VirtualHost {
         self.announce_node(destination, &path).await.map(|()| is_new)
     }
 
-    async fn remove_node(&self, node: &BindingNode) -> Result<bool, Exception> {
-        self.after_write(node, self.store.delete(&node.path(&self.path), Expected::Any).await).await
+    async fn remove_node(&self, store: &dyn MetadataStore, node: &BindingNode) -> Result<bool, Exception> {
+        self.after_write(node, store.delete(&node.path(&self.path), Expected::Any).await).await
     }
 
     /// Brings the copy up to date, and returns whether the write has changed anything.

@@ -1,9 +1,7 @@
-//! Creates and deletes queues, exchanges and bindings. Callers have checked the permissions.
+//! Creates queues and exchanges, and notes their use. Callers have checked the permissions.
 //!
-//! A queue's subscription exists for as long as clients can see the queue. So it is created before the record, and a
-//! deletion first marks the record, which hides the queue and keeps its name taken until the topic is dealt with.
+//! A queue's subscription exists for as long as clients can see the queue, so it is created before the record.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,15 +10,13 @@ use broker::api::{
     BrokerError, BrokerErrorKind, ClusterVersion, Position, SubscriptionFlag, SubscriptionStart, TopicName,
 };
 use gateway::now_ms;
-use metadata::Expected;
 use tokio::time::sleep;
 
 use super::{VirtualHost, store_failed};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue, SUBSCRIPTION, patiently};
-use crate::records::{Binding, Declared, ExchangeSpec, QueueSpec, Record};
-use crate::routing::{Name, by_id};
-use crate::streams;
+use crate::records::{Declared, ExchangeSpec, QueueSpec, Record};
+use crate::routing::Name;
 
 /// The most exchanges of a virtual host. Queues are limited as topics are.
 const MAX_EXCHANGES: usize = 1 << 16;
@@ -167,80 +163,6 @@ impl VirtualHost {
         .await
     }
 
-    /// Deletes a queue with its messages and bindings, unless it has gone already.
-    pub(crate) async fn delete_queue(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
-        self.delete_queue_at(queue, Expected::Any).await
-    }
-
-    /// Like [`Self::delete_queue`], but only if the queue's record still has this version.
-    pub(crate) async fn delete_queue_at(self: &Arc<Self>, queue: &Queue, version: Expected) -> Result<(), Exception> {
-        if self.begin_deletion(queue, version).await? {
-            // A broker that has not heard of the deletion would refuse the publishes that also reach this queue.
-            let announced = self.announce(&Name::Queue(queue.name.clone())).await;
-            return Box::pin(self.finish_deletion(&queue.name)).await.and(announced);
-        }
-        Ok(())
-    }
-
-    /// Returns whether this call has marked the record.
-    pub(super) async fn begin_deletion(self: &Arc<Self>, queue: &Queue, version: Expected) -> Result<bool, Exception> {
-        self.update_with_version(&Name::Queue(queue.name.clone()), |record, found| {
-            let is_unchanged = version == Expected::Any || version == found;
-            let record = record.as_mut().filter(|record| is_unchanged && queue.spec.is_same(record.queue()));
-            Ok(record.is_some_and(|record| !std::mem::replace(&mut record.is_deleting, true)))
-        })
-        .await
-    }
-
-    pub(super) async fn finish_deletion(self: &Arc<Self>, name: &str) -> Result<(), Exception> {
-        let (broker, key) = (self.broker(), Name::Queue(name.to_owned()));
-        let Some(marked) = self.read(&key).await?.0.filter(|record| record.is_deleting) else { return Ok(()) };
-        let topic = queue::topic_of(&self.namespace, name)?;
-        let created_topic = marked.queue().is_some_and(|spec| spec.created_topic);
-        let is_stream = marked.queue().is_some_and(|spec| spec.arguments.stream.is_some());
-        let delete = || async {
-            // What other subscriptions have not read yet is not the queue's to delete.
-            if marked.queue().is_some_and(|spec| spec.joined_subscription) {
-                Ok(())
-            } else if created_topic && !self.has_other_readers(&topic, is_stream).await? {
-                broker.delete_topic(&topic, true).await
-            } else {
-                broker.delete_subscription(&topic, SUBSCRIPTION, true).await
-            }
-        };
-        match patiently(delete).await {
-            Ok(())
-            | Err(BrokerError {
-                kind: BrokerErrorKind::TopicNotFound | BrokerErrorKind::SubscriptionNotFound, ..
-            }) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let bindings = match marked.binding_set() {
-            Some(set) => self.read_binding_set(&key, set).await?,
-            None => by_id(marked.bindings.clone()),
-        };
-        let is_marked = |record: &mut Record| marked.queue().is_some_and(|spec| spec.is_same(record.queue()));
-        self.update(&key, |record| Ok(record.take_if(is_marked))).await?;
-        self.delete_unused_sets(&key).await?;
-        self.delete_unused_exchanges(sources_of(bindings.into_values())).await
-    }
-
-    /// Whether a subscription that is not the queue's keeps its topic.
-    pub(crate) async fn has_other_readers(&self, topic: &TopicName, is_stream: bool) -> Result<bool, BrokerError> {
-        let is_own = |name: &str| name == SUBSCRIPTION || is_stream && name.starts_with(streams::READER_PREFIX);
-        for name in self.broker().subscriptions(topic).await? {
-            if is_own(&name) {
-                continue;
-            }
-            match self.broker().subscription_properties(topic, &name).await {
-                Ok(properties) if !SubscriptionFlag::Incidental.is_in(&properties) => return Ok(true),
-                Err(error) if error.kind != BrokerErrorKind::SubscriptionNotFound => return Err(error),
-                Ok(_) | Err(_) => {}
-            }
-        }
-        Ok(false)
-    }
-
     /// Returns the exchange of this name, which is created with `spec` if there is none.
     pub(crate) async fn declare_exchange(
         self: &Arc<Self>,
@@ -259,49 +181,4 @@ impl VirtualHost {
         self.announce(&Name::Exchange(name.to_owned())).await?;
         Ok(self.exchange(name))
     }
-
-    /// Deletes an exchange with the bindings from and to it.
-    pub(crate) async fn delete_exchange(self: &Arc<Self>, name: &str) -> Result<(), Exception> {
-        let sources = self.remove_exchange(name).await?;
-        self.delete_unused_exchanges(sources).await
-    }
-
-    pub(crate) async fn unbind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<(), Exception> {
-        if self.remove_bindings(destination, &[binding.id()].into()).await? {
-            self.delete_unused_exchanges([binding.source.clone()].into()).await?;
-        }
-        self.announce_binding(destination, binding.id()).await
-    }
-
-    /// Returns the exchanges that it was bound to. Its own bindings go first, so that a crash leaves none without it.
-    async fn remove_exchange(self: &Arc<Self>, name: &str) -> Result<BTreeSet<String>, Exception> {
-        self.catch_up().await?;
-        let bound = self.topology.read().routes.bindings_from(name);
-        for (destination, ids) in &bound {
-            self.remove_bindings(destination, ids).await?;
-        }
-        let key = Name::Exchange(name.to_owned());
-        let sources = sources_of(self.bindings_to(&key));
-        self.update(&key, |record| Ok(record.take())).await?;
-        self.announce(&key).await?;
-        self.delete_unused_sets(&key).await?;
-        Ok(sources)
-    }
-
-    /// Deletes the auto-delete exchanges among those that have lost a binding, if it was their last.
-    async fn delete_unused_exchanges(self: &Arc<Self>, mut sources: BTreeSet<String>) -> Result<(), Exception> {
-        while let Some(source) = sources.pop_first() {
-            if self.exchange(&source).is_some_and(|spec| spec.auto_delete) {
-                self.catch_up().await?;
-                if !self.has_bindings_from(&source) {
-                    sources.extend(self.remove_exchange(&source).await?);
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-fn sources_of(bindings: impl IntoIterator<Item = Arc<Binding>>) -> BTreeSet<String> {
-    bindings.into_iter().map(|binding| binding.source.clone()).collect()
 }

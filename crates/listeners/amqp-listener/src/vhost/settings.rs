@@ -38,7 +38,7 @@ impl VirtualHost {
         let path = self.path_of_settings();
         let outcome = loop {
             let node = self.store.get(&path).await.map_err(store_failed)?;
-            let expected = node.as_ref().map_or(Expected::Absent, |node| Expected::Version(node.stat.version));
+            let expected = Expected::unchanged(node.as_ref());
             let old = self.decode_settings(node)?;
             let mut new = old.clone();
             let outcome = change(&mut new, old.date_of_change(self.broker().cluster_version(), now_ms()));

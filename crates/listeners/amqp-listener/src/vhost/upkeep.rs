@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use metadata::Expected;
+use metadata::{Expected, MetadataStore as _};
 use runtime::BackgroundJob;
 use tokio::time::sleep;
 use tracing::info;
@@ -58,7 +58,7 @@ impl VirtualHost {
         let mut exchanges = self.topology.read().routes.exchanges.clone();
         exchanges.retain(|_, spec| is_alone && !spec.durable);
         for name in exchanges.keys() {
-            self.delete_exchange(name).await?;
+            self.delete_exchange(self.find_exchange(name).await?).await?;
         }
         Ok(())
     }
@@ -107,11 +107,12 @@ impl VirtualHost {
         let has_settings = self.policies().settings != HostSettings::default();
         if (self.counts() != (0, 0) || has_settings) && self.broker().namespace(&self.namespace).await?.is_none() {
             info!(namespace = %self.namespace, "deleting the AMQP declarations of a namespace that was deleted");
-            self.store.delete_recursive(&self.path_of_settings()).await.map_err(store_failed)?;
+            let guard = self.broker().find().without_namespace(&self.namespace);
+            guard.delete_recursive(&self.path_of_settings()).await.map_err(store_failed)?;
             let queues = self.queues().into_iter().map(|queue| Name::Queue(queue.name.clone()));
             let exchanges = self.topology.read().routes.exchanges.clone().into_keys().map(Name::Exchange);
             for name in queues.chain(exchanges) {
-                self.update(&name, |record| Ok(record.take())).await?;
+                self.update_in(&guard, &name, |record, _| Ok(record.take())).await?;
                 suspects.has_checked_bindings = false;
             }
         }

@@ -350,6 +350,10 @@ pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
     if !is_empty {
         return Err(Refusal::new(Code::NonEmptyGroup, "the group has members"));
     }
+    let mut subscriptions = Vec::new();
+    for topic in &topics {
+        subscriptions.push(cx.broker().find().subscription(topic, id).await.map_err(|error| retriable(error.into()))?);
+    }
     for topic in &topics {
         if has_other_users(cx, topic, id).await.map_err(retriable)? {
             return Err(Refusal::new(
@@ -358,9 +362,9 @@ pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
             ));
         }
     }
-    for topic in &topics {
+    for subscription in &subscriptions {
         // The consumer of a partition outlives the group's last member, so it has to be closed by force.
-        match cx.broker().delete_subscription(topic, id, true).await {
+        match cx.broker().delete_subscription(subscription, true).await {
             Err(error)
                 if matches!(error.kind, BrokerErrorKind::SubscriptionNotFound | BrokerErrorKind::TopicNotFound) => {}
             deleted => deleted.map_err(|error| retriable(error.into()))?,

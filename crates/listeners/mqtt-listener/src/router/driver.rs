@@ -459,10 +459,11 @@ async fn delete_holder(
     audience: Audience,
     topic: &TopicName,
 ) -> Result<(), BrokerError> {
+    let holder = shared.broker.find().subscription(topic, &holder_name(partition)).await?;
     let owned = shared.partitions.all()[partition as usize].here().filter(|open| open.keeper.audience == audience);
     owned.ok_or_else(super::moved)?.check_tenure(shared).await?;
     use BrokerErrorKind::{NotFound, SubscriptionNotFound, TopicNotFound};
-    match shared.broker.delete_subscription(topic, &holder_name(partition), false).await {
+    match shared.broker.delete_subscription(&holder, false).await {
         Err(error) if matches!(error.kind, NotFound | SubscriptionNotFound | TopicNotFound) => Ok(()),
         outcome => outcome,
     }

@@ -194,7 +194,14 @@ fn watchers_are_notified_of_created_and_deleted_topics() {
         let Command::WatchTopicUpdate(update) = client.next_command().await else { panic!("no update") };
         assert_eq!((update.watcher_id, update.new_topics, update.deleted_topics), (1, vec![b.clone()], vec![]));
         assert_eq!(update.topics_hash, hash(&[&a, &b]));
-        fixture.broker.delete_topic(&pulsar_proto::TopicName::parse(&b).unwrap(), true).await.unwrap();
+        fixture
+            .broker
+            .delete_topic(
+                &fixture.broker.find().topic(&pulsar_proto::TopicName::parse(&b).unwrap()).await.unwrap(),
+                true,
+            )
+            .await
+            .unwrap();
         let Command::WatchTopicUpdate(update) = client.next_command().await else { panic!("no update") };
         assert_eq!((update.new_topics, update.deleted_topics), (vec![], vec![b]));
         assert_eq!(update.topics_hash, hash(&[&a]));

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Broker, BrokerError};
+use broker::api::{Broker, BrokerError, Found, TopicName};
 use runtime::{BackgroundJob, TaskKind};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -57,11 +57,11 @@ async fn update(shared: &Arc<Shared>, served: &mut BTreeMap<String, Served>) -> 
     for (tenant, schedule) in &schedules {
         let Some(one) = served.get_mut(tenant).filter(|one| one.next_tenant_check <= Instant::now()) else { continue };
         one.next_tenant_check = Instant::now() + TENANT_CHECK_INTERVAL;
-        if is_obsolete(broker, tenant, schedule).await? {
+        if let Some(topic) = find_obsolete(broker, tenant, schedule).await? {
             one.task.shutdown().await;
             served.remove(tenant);
             // If the tenant has been created again and has sent a message, the producer of that prevents the deletion.
-            broker.delete_topic(&schedule.name, false).await?;
+            broker.delete_topic(&topic, false).await?;
             info!(tenant, topic = %schedule.name, "deleted the empty RocketMQ schedule of a deleted tenant");
             held.on_tenant_schedule.notify_one();
         }
@@ -69,12 +69,19 @@ async fn update(shared: &Arc<Shared>, served: &mut BTreeMap<String, Served>) -> 
     Ok(())
 }
 
-async fn is_obsolete(broker: &Broker, tenant: &str, schedule: &HoldingTopic) -> Result<bool, BrokerError> {
+/// Returns the topic of a schedule if it is empty and its tenant is gone.
+async fn find_obsolete(
+    broker: &Broker,
+    tenant: &str,
+    schedule: &HoldingTopic,
+) -> Result<Option<Found<TopicName>>, BrokerError> {
     if broker.tenant(tenant).await?.is_some() {
-        return Ok(false);
+        return Ok(None);
     }
+    let topic = broker.find().topic(&schedule.name).await?;
     let stats = broker.topic_stats(&schedule.name).await?;
-    Ok(stats.publishers.is_empty() && stats.subscriptions.values().all(|subscription| subscription.msg_backlog == 0))
+    let is_empty = stats.subscriptions.values().all(|subscription| subscription.msg_backlog == 0);
+    Ok((stats.publishers.is_empty() && is_empty).then_some(topic))
 }
 
 impl Served {

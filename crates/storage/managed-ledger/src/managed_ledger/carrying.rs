@@ -63,7 +63,7 @@ struct CarryContext<'a> {
     gaps: &'a Gaps,
     trimmer: &'a Trimmer,
     /// The version of the node, which the next write expects.
-    version: i64,
+    expected: Expected,
 }
 
 impl ManagedLedger {
@@ -74,7 +74,7 @@ impl ManagedLedger {
         }
         let access = self.node_access();
         let keepers = self.gaps.keepers(&self.log, &self.cursors);
-        let cx = CarryContext { keepers, gaps: &self.gaps, trimmer: &self.trimmer, version: self.node.version() };
+        let cx = CarryContext { keepers, gaps: &self.gaps, trimmer: &self.trimmer, expected: self.node.expected() };
         if let Some(write) = self.carrier.get_or_insert_default().drive(now, &self.life, access, &cx, out) {
             self.write_node(write, out);
         }
@@ -214,7 +214,7 @@ impl CarryContext<'_> {
         };
         let (entries, bytes) = (header.end(), copied.bytes);
         let summary = LedgerSummary { entries, bytes, closed_ms, offload_context: None, remainder: Some(remainder) };
-        copied.cleanup.naming(Expected::Version(self.version));
+        copied.cleanup.naming(self.expected);
         let ledgers = vec![(ledger, Some(summary.clone()))];
         let change = InfoChange::Thinned(Box::new(Thinning { ledger, summary, permit, copied }));
         Some(NodeWrite { ledgers, close: None, change })

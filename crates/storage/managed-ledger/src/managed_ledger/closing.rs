@@ -90,8 +90,8 @@ impl ManagedLedger {
     }
 
     fn drain(&mut self, now: Now, token: u64, out: &mut Effects) {
-        // No node write may be in flight when the close completes. If the topic or a cursor is deleted and created
-        // again, its node reuses the same versions, and a late compare-and-set would overwrite the new node.
+        // No node write may be in flight when the close completes, because the next opening or the deletion would
+        // conflict with it.
         if self.node.is_running() || self.cursors.is_changing_nodes() {
             return;
         }

@@ -40,7 +40,14 @@ mod tests {
     use crate::formats::LedgerInfo;
 
     fn stat(created_ms: u64) -> Stat {
-        Stat { version: 0, created_ms, modified_ms: created_ms, ephemeral: false, mine: false }
+        Stat {
+            incarnation: metadata::Incarnation(1),
+            version: 0,
+            created_ms,
+            modified_ms: created_ms,
+            ephemeral: false,
+            mine: false,
+        }
     }
 
     #[test]

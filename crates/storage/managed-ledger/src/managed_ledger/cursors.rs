@@ -5,9 +5,8 @@
 //! durable, and a *token* is the caller's identifier of a request.
 
 use bookkeeper_proto::label::{Label, LedgerKind};
-use metadata::{Expected, MetadataError, Stat};
+use metadata::{Expected, Incarnation, MetadataError, Revision, Stat};
 use prost::Message;
-use pulsar_proto::topic_name::encode_form;
 
 use super::writer::write_cache::SyncBarrier;
 use super::*;
@@ -91,6 +90,12 @@ impl ManagedLedger {
     #[must_use]
     pub fn cursor_named(&self, name: &str) -> Option<CursorId> {
         self.cursors.named(name)
+    }
+
+    /// Returns the incarnation of a cursor's node, also while that is being deleted.
+    #[must_use]
+    pub fn cursor_incarnation(&self, id: CursorId) -> Incarnation {
+        self.cursors.slots.get(&id).map_or(Revision::NOT_STORED, |slot| slot.cursor.revision()).incarnation
     }
 
     /// Returns the subscription's properties ([`NewCursor::cursor_properties`]). They are empty for a non-durable
@@ -367,7 +372,7 @@ impl Cursors {
         let (parent, path) = (cx.log.path(), cursor_path(cx.log, &new.name));
         let work = Work::CreateCursorNode { parent, path, value: info.encode_to_vec().into() };
         // Register the cursor now, so that trimming respects it while its node is being written.
-        let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), 0)));
+        let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), Revision::NOT_STORED)));
         run(out, Purpose::CreateCursor(self.insert(cursor, Phase::Creating { token })), work);
         cx.barrier.delay_until_synced(out.len() - 1, out);
     }
@@ -386,7 +391,7 @@ impl Cursors {
             Ok(stat) => {
                 slot.phase = Phase::Live;
                 if let Some(store) = &mut slot.cursor.persistence {
-                    store.info_version = stat.version;
+                    store.revision = stat.revision();
                 }
                 Ok(id)
             }
@@ -417,13 +422,12 @@ impl Cursors {
         self.delete_node(cx.log, id, out);
     }
 
-    /// Starts deleting the cursor's node, unless a write to it is in flight. A cursor of the same name created after
-    /// the deletion starts at the same version, so a late write would overwrite its node.
+    /// Starts deleting the cursor's node, unless a write to it is in flight, which changes its revision.
     fn delete_node(&self, log: &Log, id: CursorId, out: &mut Effects) {
         let Some(slot) = self.slots.get(&id).filter(|slot| !slot.cursor.is_writing_node()) else { return };
         let path = cursor_path(log, &slot.cursor.name);
-        // The version keeps a previous owner from deleting a cursor that the next owner has loaded.
-        let expected = Expected::Version(slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version));
+        // The revision keeps a previous owner from deleting a cursor that the next owner has loaded or created.
+        let expected = Expected::Revision(slot.cursor.revision());
         run(out, Purpose::DeleteCursor(id), Work::DeleteNode { path, expected });
     }
 
@@ -602,10 +606,10 @@ impl Cursors {
         if is_too_large && !is_deleting && slot.cursor.shrink_node(now, out) {
             return Ok(());
         }
-        let version = match result {
+        let revision = match result {
             Ok(stat) => {
                 slot.failed_puts.succeeded();
-                Some(stat.version)
+                Some(stat.revision())
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 return Err(changed_by_another(&slot.cursor));
@@ -617,7 +621,7 @@ impl Cursors {
                 None
             }
         };
-        self.with_cursor(id, cx, out, |cursor, _, out, work| cursor.info_put(now, version, out, work));
+        self.with_cursor(id, cx, out, |cursor, _, out, work| cursor.info_put(now, revision, out, work));
         if is_deleting {
             self.delete_node(cx.log, id, out);
         }
@@ -640,7 +644,7 @@ impl Cursors {
             return Some(decision);
         }
         let name = slot.cursor.name.clone();
-        let version = slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version);
+        let revision = slot.cursor.revision();
         for work in requested {
             match work {
                 CursorWork::CreateLedger | CursorWork::CreateLedgerFromReserve => {
@@ -655,7 +659,7 @@ impl Cursors {
                     let work = Work::Put {
                         path: cursor_path(cx.log, &name),
                         value: cx.log.config.cursor_compression.apply(info),
-                        expected: Expected::Version(version),
+                        expected: Expected::Revision(revision),
                     };
                     run(out, Purpose::CursorInfo(id), work);
                 }
@@ -733,7 +737,7 @@ impl Cursors {
 }
 
 fn cursor_path(log: &Log, name: &str) -> String {
-    format!("{}/{}", log.path(), encode_form(name))
+    crate::stored_list::cursor_path_of(&log.name, name)
 }
 
 fn changed_by_another(cursor: &Cursor) -> Fence {

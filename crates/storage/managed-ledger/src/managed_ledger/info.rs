@@ -9,6 +9,8 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use prost::Message;
 
 use super::carrying::Thinning;
+use metadata::Revision;
+
 use super::creation::CREATED_MS;
 use super::log::{change, set};
 use super::offloading::run_offload;
@@ -58,7 +60,7 @@ const HEAD_ROOM_BYTES: usize = 2048;
 /// Invariant: there is at most one write at a time, and no other begins until its outcome is known.
 pub(super) struct NodeWriter {
     /// Version of the node, which the next compare-and-set expects.
-    version: i64,
+    revision: Revision,
     /// The head in that version of the node, if the list is paged; see [`stored_list`](crate::stored_list).
     head: Option<Arc<Head>>,
     /// See [`LAST_LEDGER`].
@@ -185,10 +187,10 @@ impl InfoChange {
 }
 
 impl ManagedLedger {
-    /// Returns the version of the metadata node after this owner's last write; see [`ManagedLedger::delete_closed`].
+    /// Returns the revision of the metadata node after this owner's last write; see [`ManagedLedger::delete_closed`].
     #[must_use]
-    pub fn version(&self) -> i64 {
-        self.node.version
+    pub fn revision(&self) -> Revision {
+        self.node.revision
     }
 
     /// Sets properties of the topic, and removes those without a value. [`Effect::AckDone`] follows when the change is
@@ -202,21 +204,21 @@ impl ManagedLedger {
         true
     }
 
-    /// Fences this owner if another one has opened the managed ledger. `version` is a result of
-    /// [`ManagedLedger::stored_version`].
+    /// Fences this owner if another one has opened or deleted the managed ledger. `stored` is a result of
+    /// [`ManagedLedger::stored_revision`].
     ///
     /// A new owner writes the node before it looks for cursors and for whatever else belongs to the topic. Call this
-    /// with a version that was read after creating such a thing: unless it fences, every later owner finds the thing.
-    pub fn fence_if_superseded(&mut self, version: Option<i64>, out: &mut Effects) {
-        let newest_own_version = self.node.version + i64::from(self.node.is_busy());
-        if version.is_none_or(|version| version > newest_own_version) {
+    /// with a revision that was read after creating such a thing: unless it fences, every later owner finds the thing.
+    pub fn fence_if_superseded(&mut self, stored: Option<Revision>, out: &mut Effects) {
+        let newest_own = if self.node.is_busy() { self.node.revision.next() } else { self.node.revision };
+        if stored.is_none_or(|stored| stored.incarnation != newest_own.incarnation || stored > newest_own) {
             self.fence(changed_by_another(&self.log), out);
         }
     }
 
-    /// Reads the version of a managed ledger's node; `None` if the node does not exist.
-    pub async fn stored_version(store: &dyn MetadataStore, name: &str) -> Result<Option<i64>, MetadataError> {
-        Ok(store.get(&path_of(name)).await?.map(|node| node.stat.version))
+    /// Reads the revision of a managed ledger's node; `None` if the node does not exist.
+    pub async fn stored_revision(store: &dyn MetadataStore, name: &str) -> Result<Option<Revision>, MetadataError> {
+        Ok(store.get(&path_of(name)).await?.map(|node| node.stat.revision()))
     }
 
     /// Fails with [`MetadataError::TooLarge`] if the properties in a [new node](crate::new_node) leave no room for the
@@ -319,7 +321,14 @@ impl ManagedLedger {
 impl NodeWriter {
     /// Creates the writer of a node that has this head and these unknown fields. [`Self::claim`] must follow.
     pub(super) fn new(head: Option<Arc<Head>>, unknown: Vec<u8>, token: u64) -> NodeWriter {
-        NodeWriter { version: 0, head, token, unknown: unknown.into(), put: None, failed_puts: LogThrottle::default() }
+        NodeWriter {
+            revision: Revision::NOT_STORED,
+            head,
+            token,
+            unknown: unknown.into(),
+            put: None,
+            failed_puts: LogThrottle::default(),
+        }
     }
 
     /// Makes the first write of an owner, whose new version fences the earlier ones. `before` is as in [`Content::Whole`].
@@ -342,12 +351,14 @@ impl NodeWriter {
         value.extend(self.info_of(log, next_index, None).encode_to_vec());
         let value = MANAGED_LEDGER_INFO.with_unknown(value, &self.unknown).into();
         let Written { stat, head } = self.list_put(log, Content::Whole { value, before }, expected).run(store).await?;
-        (self.version, self.head) = (stat.version, head);
+        self.revision = stat.revision();
+        self.head = head;
         Ok(())
     }
 
-    pub(super) fn version(&self) -> i64 {
-        self.version
+    /// Returns the precondition of the next write.
+    pub(super) fn expected(&self) -> Expected {
+        Expected::Revision(self.revision)
     }
 
     /// Returns the change of the write that is in flight or waiting for a retry.
@@ -428,7 +439,7 @@ impl NodeWriter {
         }
         let content =
             if is_whole { Content::Whole { value, before: None } } else { Content::Changes { value, removed } };
-        let put = ListPut { has_thinned: thinned > 0, ..self.list_put(log, content, Expected::Version(self.version)) };
+        let put = ListPut { has_thinned: thinned > 0, ..self.list_put(log, content, self.expected()) };
         let work = Arc::new(InfoWork { close, needed_bytes, deletions: then.deletions().to_vec(), put });
         run(out, Purpose::Info, Work::PutInfo(work.clone()));
         end.barrier.delay_until_synced(out.len() - 1, out);
@@ -464,7 +475,8 @@ impl NodeWriter {
         }
         match result {
             Ok(Written { stat, head }) => {
-                (self.version, self.head) = (stat.version, head);
+                self.revision = stat.revision();
+                self.head = head;
                 self.failed_puts.succeeded();
                 return Ok(Some(put.change));
             }

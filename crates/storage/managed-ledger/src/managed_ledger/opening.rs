@@ -8,7 +8,7 @@ use bookkeeper_proto::{BookieError, LedgersRoot};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use ledger::LedgerError;
-use metadata::{Expected, MetadataError, MetadataStore, Stat};
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Revision, Stat};
 use prost::Message;
 use pulsar_proto::topic_name::decode_form;
 
@@ -213,17 +213,17 @@ impl ManagedLedger {
         delete_from(context, name, None, &context.config.offload.store).await
     }
 
-    /// Works like [`ManagedLedger::delete`] for a managed ledger that was closed at this [`ManagedLedger::version`]. If
+    /// Works like [`ManagedLedger::delete`] for a managed ledger that was closed at this [`ManagedLedger::revision`]. If
     /// another broker has opened it since, this fails with [`OpenError::Contended`] and deletes nothing, so that a
     /// stale owner cannot delete a topic that the next owner serves. `store` has the credentials for its offloaded
     /// ledgers, whose objects are removed in the background.
     pub async fn delete_closed(
         context: &Context,
         name: &str,
-        version: i64,
+        revision: Revision,
         store: &StoreSettings,
     ) -> Result<(), OpenError> {
-        delete_from(context, name, Some(version), store).await
+        delete_from(context, name, Some(revision), store).await
     }
 }
 
@@ -271,7 +271,7 @@ async fn open_once(
             };
             let Ok(()) = in_parts(&node.value, collect).await;
             let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
-            (info, unknown, Expected::Version(node.stat.version), created_ms)
+            (info, unknown, node.stat.unchanged(), created_ms)
         }
         None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
         None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
@@ -559,15 +559,15 @@ async fn load_cursor(context: &Context, log: &Log, child: &str) -> Result<Option
     let info = decode_node::<ManagedCursorInfo>(&node.value)
         .map_err(|source| OpenError::Format { path: path.clone(), source })?;
     let unknown = MANAGED_CURSOR_INFO.unknown(&node.value);
-    let put = context.metadata.put(&path, node.value, Expected::Version(node.stat.version)).await;
-    let version = match put {
-        Ok(stat) => stat.version,
+    let put = context.metadata.put(&path, node.value, node.stat.unchanged()).await;
+    let revision = match put {
+        Ok(stat) => stat.revision(),
         Err(error) if error.is_bad_version() || error.is_not_found() => {
             return Err(OpenError::Contended { name: log.name.to_string() });
         }
         Err(source) => return Err(metadata_error(&path, source)),
     };
-    let mut store = Persistence::new(&info, unknown, version);
+    let mut store = Persistence::new(&info, unknown, revision);
     let mut is_current = store.ledger_in_node.is_none();
     let acks = match store.ledger_in_node {
         None => acks_of_info(&info, &log.ledger_list),
@@ -613,15 +613,14 @@ async fn load_cursor(context: &Context, log: &Log, child: &str) -> Result<Option
 async fn delete_from(
     context: &Context,
     name: &str,
-    closed_at: Option<i64>,
+    closed_at: Option<Revision>,
     store: &StoreSettings,
 ) -> Result<(), OpenError> {
     let path = path_of(name);
     let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
     let contended = || OpenError::Contended { name: name.to_owned() };
     let Some(mut node) = stored_list::read(&*context.metadata, name).await? else { return Ok(()) };
-    let found = node.stat.version;
-    if closed_at.is_some_and(|version| version != found) {
+    if closed_at.is_some_and(|revision| revision != node.stat.revision()) {
         return Err(contended());
     }
     let mut info = node.info;
@@ -630,7 +629,7 @@ async fn delete_from(
     check_offloaded(context, name, &info)?;
     // Increase the version first. With a concurrent open, one of the two operations then fails before any cursor is
     // deleted.
-    node.stat = match context.metadata.put(&path, node.node, Expected::Version(found)).await {
+    node.stat = match context.metadata.put(&path, node.node, node.stat.unchanged()).await {
         Err(error) if error.is_bad_version() => return Err(contended()),
         claimed => claimed.map_err(metadata_error)?,
     };
@@ -641,16 +640,20 @@ async fn delete_from(
     };
     let offloaded: Vec<Deletion> = info.ledger_info.iter().filter_map(deletion).collect();
     deletions::record(context, &offloaded).await.map_err(metadata_error)?;
+    let claim = Guard::unconditional(context.metadata.clone()).while_unchanged(path.clone(), node.stat.revision());
     for child in context.metadata.children(&path).await.map_err(metadata_error)? {
         let child = format!("{path}/{child}");
         let node = context.metadata.get(&child).await.map_err(metadata_error)?;
-        context.metadata.delete_recursive(&child).await.map_err(metadata_error)?;
+        match claim.delete_recursive(&child).await {
+            Err(error) if error.is_superseded() => return Err(contended()),
+            deleted => deleted.map_err(metadata_error)?,
+        }
         let cursor = node.and_then(|node| decode_node::<ManagedCursorInfo>(&node.value).ok());
         if let Some(cursor) = cursor.filter(|cursor| cursor.cursors_ledger_id >= 0) {
             remove(context, LedgerId(cursor.cursors_ledger_id)).await;
         }
     }
-    match context.metadata.delete(&path, Expected::Version(node.stat.version)).await {
+    match context.metadata.delete(&path, node.stat.unchanged()).await {
         Err(error) if error.is_bad_version() => return Err(contended()),
         Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
         _ => {}

@@ -127,7 +127,7 @@ impl ListPut {
         if let Content::Whole { before: Some((_, in_use)), .. } = &self.content {
             unused.retain(|id| !in_use.contains(id));
         }
-        let version = if let Expected::Version(version) = self.expected { version } else { -1 };
+        let version = self.expected.version().unwrap_or(-1);
         let salt = digest(&base.to_node()) as u64 ^ version as u64;
         loop {
             let mut head = base.clone();
@@ -195,7 +195,7 @@ impl ListPut {
     /// Returns whether the node still has the version that this write expects.
     async fn is_current(&self, store: &dyn MetadataStore) -> Result<bool, MetadataError> {
         let node = store.get(&path_of(&self.name)).await?;
-        Ok(self.expected == node.map_or(Expected::Absent, |node| Expected::Version(node.stat.version)))
+        Ok(self.expected != Expected::Any && self.expected.holds_for(node.map(|node| node.stat.revision())))
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use metadata::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
+use metadata::{CreateMode, Created, Expected, Incarnation, MetadataError, Node, Stat, parent_of};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
@@ -148,7 +148,7 @@ impl<'a> Request<'a> {
             // A single transaction for both cases would carry the value twice.
             Expected::Any => loop {
                 if let Ok(stat) =
-                    self.overwrite(path, value, wire::exists(path), Resend::Never).await.map_err(failed)?
+                    self.overwrite(path, value, vec![wire::exists(path)], Resend::Never).await.map_err(failed)?
                 {
                     return Ok(stat);
                 }
@@ -159,9 +159,8 @@ impl<'a> Request<'a> {
                 }
             },
             Expected::Absent => self.add(path, value, 0).await.map_err(failed)?,
-            Expected::Version(version) => {
-                // No node has a negative version (below 1 in etcd's numbering), so -1 never matches.
-                let is_expected = wire::version_is(path, if version < 0 { -1 } else { version.saturating_add(1) });
+            Expected::Version(_) | Expected::Revision(_) => {
+                let is_expected = exists_as(path, expected);
                 let written = self.overwrite(path, value, is_expected, Resend::Conditional).await.map_err(failed)?;
                 written.map_err(|found| MetadataError::BadVersion { path: path.into(), expected, found })
             }
@@ -173,12 +172,11 @@ impl<'a> Request<'a> {
         &self,
         path: &str,
         value: &Bytes,
-        is_expected: Compare,
+        is_expected: Vec<Compare>,
         resend: Resend,
     ) -> Result<Result<Stat, Option<i64>>, RequestError> {
         let lease = self.session.lease().map_err(RequestError::Failed)?;
-        let txn =
-            when(vec![is_expected], vec![wire::get_key(path), wire::overwrite(path, value)], vec![wire::get_key(path)]);
+        let txn = when(is_expected, vec![wire::get_key(path), wire::overwrite(path, value)], vec![wire::get_key(path)]);
         let answer = self.write(resend, &txn).await?;
         let before = answer.responses.first().and_then(found_key);
         match (answer.succeeded, before) {
@@ -238,7 +236,7 @@ impl<'a> Request<'a> {
         let answer = self.repeat(&txn).await.map_err(|fault| write_error(parent, &nothing, fault))?;
         let answered = inner(answer.responses.first());
         if !answer.succeeded {
-            return added(parent, answered, 0, 0).map(|stat| stat.version);
+            return added(parent, answered, answer.header, 0).map(|stat| stat.version);
         }
         match answered {
             Some(counted) if counted.succeeded => counted
@@ -268,12 +266,12 @@ impl<'a> Request<'a> {
             let fits = vec![wire::version_is(path, 0), wire::exists(parent), wire::is_not_ephemeral(parent)];
             let answer = self.write(resend, &when(fits, vec![wire::add(path, value, lease)], vec![])).await?;
             if answer.succeeded {
-                return Ok(added(path, Some(&answer), lease, lease));
+                return Ok(added(path, Some(&answer), answer.header, lease));
             }
         }
         let txn = when(vec![], vec![nested(self.add_txn(path, value, lease))], vec![]);
         let answer = self.write(resend, &txn).await?;
-        Ok(added(path, inner(answer.responses.first()), lease, lease))
+        Ok(added(path, inner(answer.responses.first()), answer.header, lease))
     }
 
     /// Adds an ephemeral node. If the response is lost, the node's lease may still show that the request succeeded.
@@ -307,21 +305,14 @@ impl<'a> Request<'a> {
 
     pub(super) async fn delete(self, path: &str, expected: Expected) -> Result<(), MetadataError> {
         self.session.lease()?;
-        let is_expected = match expected {
-            Expected::Any => wire::exists(path),
-            Expected::Version(version) if version >= 0 => wire::version_is(path, version.saturating_add(1)),
-            // No node has such a version.
-            Expected::Absent | Expected::Version(_) => wire::version_is(path, -1),
-        };
         loop {
             // If the deletion takes effect late, it must not remove a node that another client has since created at
             // this path, such as the next holder's lock.
             let known = self.session.revision();
-            let txn = when(
-                vec![is_expected.clone(), wire::is_not_newer(path, known), wire::has_nothing_below(path)],
-                vec![wire::remove(path)],
-                vec![wire::get_key(path), wire::get_first_key_below(path)],
-            );
+            let mut compare = exists_as(path, expected);
+            compare.extend([wire::is_not_newer(path, known), wire::has_nothing_below(path)]);
+            let txn =
+                when(compare, vec![wire::remove(path)], vec![wire::get_key(path), wire::get_first_key_below(path)]);
             let answer = self.write(Resend::Conditional, &txn).await;
             let answer = answer.map_err(|fault| write_error(path, &Bytes::new(), fault))?;
             if answer.succeeded {
@@ -336,16 +327,8 @@ impl<'a> Request<'a> {
                 // revision, so retry.
                 continue;
             }
-            let found = found.version - 1;
-            let as_expected = match expected {
-                Expected::Any => true,
-                Expected::Version(version) => version == found,
-                Expected::Absent => false,
-            };
-            if as_expected {
-                return Err(MetadataError::NotEmpty { path: path.into() });
-            }
-            return Err(MetadataError::BadVersion { path: path.into(), expected, found: Some(found) });
+            expected.check(path, Some(stat(found, 0).revision()))?;
+            return Err(MetadataError::NotEmpty { path: path.into() });
         }
     }
 
@@ -445,7 +428,8 @@ impl<'a> Request<'a> {
                 // The response has brought a revision past the barrier.
                 Ok(answer) if !answer.succeeded => {}
                 Ok(answer) => {
-                    let answer = inner(answer.responses.first()).cloned();
+                    let with_header = |inner: &TxnResponse| TxnResponse { header: answer.header, ..inner.clone() };
+                    let answer = inner(answer.responses.first()).map(with_header);
                     return answer.ok_or_else(|| RequestError::Failed(unexpected_response(BARRIER)));
                 }
                 Err(lost @ RequestError::Unanswered(_)) => {
@@ -523,12 +507,31 @@ fn took_effect(answer: &TxnResponse) -> bool {
     answer.succeeded && inner(answer.responses.first()).is_none_or(|inner| inner.succeeded)
 }
 
-/// Interprets the response to [`Request::add_txn`].
-fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session_lease: i64) -> Result<Stat, MetadataError> {
+/// Returns the conditions that a node exists and is as expected.
+fn exists_as(path: &str, expected: Expected) -> Vec<Compare> {
+    // No node has a negative version (below 1 in etcd's numbering), so -1 never matches.
+    let has_version = |version: i64| wire::version_is(path, if version < 0 { -1 } else { version.saturating_add(1) });
+    match expected {
+        Expected::Any => vec![wire::exists(path)],
+        Expected::Absent => vec![has_version(-1)],
+        Expected::Version(version) => vec![has_version(version)],
+        Expected::Revision(revision) => {
+            vec![has_version(revision.version), wire::was_created_at(path, revision.incarnation.0.cast_signed())]
+        }
+    }
+}
+
+/// Interprets the response to [`Request::add_txn`]. `header` is that of the outermost transaction.
+fn added(
+    path: &str,
+    answer: Option<&TxnResponse>,
+    header: Option<ResponseHeader>,
+    lease: i64,
+) -> Result<Stat, MetadataError> {
     let answer = answer.ok_or_else(|| unexpected_response(path))?;
     if answer.succeeded {
-        let fresh = KeyValue { version: 1, lease, ..KeyValue::default() };
-        return Ok(stat(&fresh, session_lease));
+        let create_revision = header.ok_or_else(|| unexpected_response(path))?.revision;
+        return Ok(stat(&KeyValue { version: 1, create_revision, lease, ..KeyValue::default() }, lease));
     }
     if let Some(found) = answer.responses.first().and_then(found_key) {
         let found = Some(found.version - 1);
@@ -564,6 +567,7 @@ fn after(last: &Bytes, skip: usize) -> Bytes {
 
 fn stat(kv: &KeyValue, session_lease: i64) -> Stat {
     Stat {
+        incarnation: Incarnation(kv.create_revision.cast_unsigned()),
         version: kv.version - 1,
         created_ms: 0,
         modified_ms: 0,
@@ -574,8 +578,7 @@ fn stat(kv: &KeyValue, session_lease: i64) -> Stat {
 
 /// Returns the root node, which always exists although it is not stored.
 fn root() -> Node {
-    let stat = Stat { version: 0, created_ms: 0, modified_ms: 0, ephemeral: false, mine: false };
-    Node { value: Bytes::new(), stat }
+    Node { value: Bytes::new(), stat: stat(&KeyValue { version: 1, ..KeyValue::default() }, 0) }
 }
 
 /// Returns the error for a response that does not fit the request. The write may have taken effect.

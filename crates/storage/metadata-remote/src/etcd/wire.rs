@@ -313,6 +313,10 @@ pub(super) fn exists(path: &str) -> Compare {
     compare(path, Is::Greater, Target::Version, TargetUnion::Version(0))
 }
 
+pub(super) fn was_created_at(path: &str, revision: i64) -> Compare {
+    compare(path, Is::Equal, Target::Create, TargetUnion::CreateRevision(revision))
+}
+
 /// Holds if the key was created at or before `revision`, or does not exist.
 pub(super) fn is_not_newer(path: &str, revision: i64) -> Compare {
     compare(path, Is::Less, Target::Create, TargetUnion::CreateRevision(revision.saturating_add(1)))

@@ -22,6 +22,7 @@ pub(crate) mod config;
 mod connector;
 mod migration;
 mod requests;
+mod revisions;
 mod session;
 mod sizes;
 mod tunnel;

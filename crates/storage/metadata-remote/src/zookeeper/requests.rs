@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use metadata::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
+use metadata::{CreateMode, Created, Expected, Incarnation, MetadataError, Node, Revision, Stat, parent_of};
 use tokio::time::{Instant, timeout_at};
 use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
 
 use super::batching::after_sync;
+use super::revisions::{self, Change};
 use super::session::ZooKeeperSession;
 use super::sizes::SizeLimits;
 use crate::batching::Counted;
@@ -126,7 +127,48 @@ impl<'a> Request<'a> {
                     Err(fault) => Err(write_error(path, fault)),
                 }
             }
+            Expected::Revision(revision) => {
+                let written = Box::pin(self.change_revision(path, revision, Change::Set(value))).await?;
+                written.ok_or_else(|| MetadataError::OutcomeUnknown { reason: "ZooKeeper has sent no stat".into() })
+            }
         }
+    }
+
+    /// Writes or deletes exactly this revision of a node, as [`revisions`] explains. Returns the stat after a write.
+    async fn change_revision(
+        &self,
+        path: &str,
+        revision: Revision,
+        change: Change<'_>,
+    ) -> Result<Option<Stat>, MetadataError> {
+        let counter = &*revisions::counter_of(path);
+        while !self.is_past_deadline() {
+            let read = self.read(path, |client: Client| async move {
+                // The server answers in this order.
+                let count = client.check_stat(counter);
+                let node = client.check_stat(path);
+                tokio::try_join!(count, node)
+            });
+            let (count, node) = read.await.map_err(|fault| read_error(path, fault))?;
+            if node.is_none() && matches!(change, Change::Delete) {
+                return Err(MetadataError::NotFound { path: path.into() });
+            }
+            Expected::Revision(revision).check(path, node.map(|node| convert(&node, 0).revision()))?;
+            let Some((count, node)) = count.zip(node) else {
+                self.add_with_parents(counter).await.map_err(|fault| read_error(counter, fault))?;
+                continue;
+            };
+            let commit = |client: Client| async move {
+                let stat = change.commit(&client, (counter, count.version), (path, node.version)).await?;
+                Ok(stat.map(|stat| convert(&stat, client.session_id().0)))
+            };
+            match self.write(true, commit).await {
+                // The next read tells whether the node has changed, or only the counter.
+                Err(RequestError::Refused(ZkError::BadVersion | ZkError::NoNode)) => {}
+                written => return written.map_err(|fault| write_error(path, fault)),
+            }
+        }
+        Err(MetadataError::Unreachable { reason: "too many concurrent deletions have delayed the write".into() })
     }
 
     pub(super) async fn create(self, path: &str, value: &Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
@@ -148,6 +190,11 @@ impl<'a> Request<'a> {
             Expected::Any => None,
             Expected::Version(version) if (0..=i64::from(i32::MAX)).contains(&version) => Some(version as i32),
             Expected::Absent | Expected::Version(_) => return Err(self.mismatch_of_existing(path, expected).await),
+            Expected::Revision(revision) => {
+                Box::pin(self.change_revision(path, revision, Change::Delete)).await?;
+                self.session.attempts.forget(path);
+                return Ok(());
+            }
         };
         let (may_resend, batcher) = (version.is_some(), &self.session.batcher);
         match self.write(may_resend, |client: Client| async move { batcher.delete(&client, path, version).await }).await
@@ -224,14 +271,17 @@ impl<'a> Request<'a> {
                         Some(parent) => parent,
                         None => parent_of(path).unwrap_or("/"),
                     };
-                    self.repeat(|client: Client| async move {
-                        client.mkdir(parent, &self.session.connector.new_node(ZkMode::Persistent)).await
-                    })
-                    .await?;
+                    self.add_with_parents(parent).await?;
                 }
                 result => return result,
             }
         }
+    }
+
+    /// Adds an empty, persistent node and its parents, unless they exist.
+    async fn add_with_parents(&self, path: &str) -> Result<(), RequestError> {
+        let options = &self.session.connector.new_node(ZkMode::Persistent);
+        self.repeat(|client: Client| async move { client.mkdir(path, options).await }).await
     }
 
     async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), RequestError> {
@@ -240,16 +290,17 @@ impl<'a> Request<'a> {
             let (batcher, options) = (&self.session.batcher, self.session.connector.new_node(mode));
             if let Some((path, stat)) = batcher.create(&client, path, value, options.clone()).await? {
                 let stat = match stat.is_invalid() {
-                    true => batcher.get(&client, &path).await.map(|(_, stat)| stat),
-                    false => Ok(stat),
+                    true => batcher.get(&client, &path).await.ok().map(|(_, stat)| stat),
+                    false => Some(stat),
                 };
-                // The creation has succeeded even if its time can no longer be read.
-                let created_ms = stat.map_or(0, |stat| convert(&stat, 0).created_ms);
+                // The creation has succeeded even if its time and incarnation can no longer be read.
+                let found = stat.map(|stat| convert(&stat, 0));
+                let incarnation = found.map_or(Incarnation::NOT_STORED, |found| found.incarnation);
+                let created_ms = found.map_or(0, |found| found.created_ms);
                 let ephemeral = matches!(mode, ZkMode::Ephemeral | ZkMode::EphemeralSequential);
-                return Ok((
-                    path,
-                    Stat { version: 0, created_ms, modified_ms: created_ms, ephemeral, mine: ephemeral },
-                ));
+                let stat =
+                    Stat { incarnation, version: 0, created_ms, modified_ms: created_ms, ephemeral, mine: ephemeral };
+                return Ok((path, stat));
             }
             let (stat, sequence) = client.create(path, value, &options).await?;
             let path = if sequential { format!("{path}{sequence}") } else { path.to_owned() };
@@ -448,6 +499,7 @@ fn refused(path: &str, error: ZkError) -> MetadataError {
 
 fn convert(stat: &ZkStat, session: i64) -> Stat {
     Stat {
+        incarnation: Incarnation(stat.czxid.try_into().unwrap_or_default()),
         version: stat.version.into(),
         created_ms: stat.ctime.try_into().unwrap_or_default(),
         modified_ms: stat.mtime.try_into().unwrap_or_default(),

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::tables::{self, WriteTables};
 use super::{StoreStats, Witness, file};
 use crate::session::SessionCell;
-use crate::tree::{self, ApplyContext, ApplyError, Op, Reply};
+use crate::tree::{self, ApplyContext, ApplyError, Op, RecentDeletions, Reply};
 use crate::watch::Watchers;
 use crate::{Clock, Event, MetadataError, Session, SessionState};
 
@@ -46,6 +46,7 @@ pub(super) struct Committer {
     pub(super) stopped: OnceLock<Arc<str>>,
     /// Held for the duration of a commit.
     pub(super) committing: Mutex<()>,
+    deletions: Mutex<RecentDeletions>,
     commits: AtomicU64,
     writes: AtomicU64,
 }
@@ -61,6 +62,7 @@ impl Committer {
             witness: OnceLock::new(),
             stopped: OnceLock::new(),
             committing: Mutex::new(()),
+            deletions: Mutex::default(),
             commits: AtomicU64::new(0),
             writes: AtomicU64::new(0),
         }
@@ -101,8 +103,9 @@ impl Committer {
         let mut tables = WriteTables::open(&transaction)?;
         let owners = tables::owners(&tables)?;
         for session in &owners {
-            let now = ApplyContext { unix_ms: (self.clock)(), session: *session };
-            match tree::apply(&mut tables, &Op::EndSession { session: *session }, now, &mut Vec::new()) {
+            let deletions = &mut *self.deletions.lock();
+            let mut context = ApplyContext { unix_ms: (self.clock)(), session: *session, deletions };
+            match tree::apply(&mut tables, &Op::EndSession { session: *session }, &mut context, &mut Vec::new()) {
                 Ok(_) | Err(ApplyError::Refused(_)) => {}
                 Err(ApplyError::Storage(error)) => return Err(error),
             }
@@ -140,8 +143,9 @@ impl Committer {
         let applied = database.begin_write().map_err(tables::from_transaction_error).and_then(|mut transaction| {
             transaction.set_durability(Durability::Immediate);
             let mut tables = WriteTables::open(&transaction)?;
+            let deletions = &mut *self.deletions.lock();
             for op in ops {
-                batch.apply(&mut tables, op, available, (self.clock)())?;
+                batch.apply(&mut tables, op, available, (self.clock)(), deletions)?;
             }
             if witness.is_some() && !batch.events.is_empty() {
                 commits = tables.count_commit()?;
@@ -206,6 +210,7 @@ impl Batch {
         op: &Op,
         available: u64,
         now_ms: u64,
+        deletions: &mut RecentDeletions,
     ) -> Result<(), StorageError> {
         let needed = self.bytes + PAGES_PER_WRITE_BYTES + 2 * op.bytes() as u64;
         let reserve = if op.grows() { FULL_BELOW_BYTES } else { DELETIONS_BELOW_BYTES };
@@ -213,12 +218,12 @@ impl Batch {
             self.answers.push(Err(MetadataError::Full { available_bytes: available }));
             return Ok(());
         }
-        let answer =
-            match tree::apply(tables, op, ApplyContext { unix_ms: now_ms, session: self.session }, &mut self.events) {
-                Ok(reply) => Ok(reply),
-                Err(ApplyError::Refused(error)) => Err(error),
-                Err(ApplyError::Storage(error)) => return Err(error),
-            };
+        let mut context = ApplyContext { unix_ms: now_ms, session: self.session, deletions };
+        let answer = match tree::apply(tables, op, &mut context, &mut self.events) {
+            Ok(reply) => Ok(reply),
+            Err(ApplyError::Refused(error)) => Err(error),
+            Err(ApplyError::Storage(error)) => return Err(error),
+        };
         if answer.is_ok() {
             self.bytes = needed;
             // A repeated `EndSession` for the same session ends it only once.

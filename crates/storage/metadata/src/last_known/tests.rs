@@ -142,7 +142,14 @@ async fn many_unread_nodes_are_read_in_batches() {
 
 #[test]
 fn a_read_that_a_change_overtakes_is_dropped_and_a_missed_change_is_reported() {
-    let stat = Stat { version: 0, created_ms: 0, modified_ms: 0, ephemeral: false, mine: false };
+    let stat = Stat {
+        incarnation: crate::Incarnation(1),
+        version: 0,
+        created_ms: 0,
+        modified_ms: 0,
+        ephemeral: false,
+        mine: false,
+    };
     let [old, new] = ["1", "2"].map(|value| Node { value: value.into(), stat });
     let (mut subtree, modified) = (Subtree::new("/a", ALL), Event::Modified { path: "/a/b".into() });
     let stamp = subtree.begin_read("/a/b").unwrap();

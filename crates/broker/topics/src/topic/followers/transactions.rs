@@ -209,10 +209,9 @@ impl Follower for TransactionBuffer {
     /// Starts recovering the open transactions.
     fn open(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         self.recovered_ms = (ctx.now.unix_ms, ctx.now.unix_ms);
-        let Some((ledger, entry)) = topic.log.property(OPEN_FROM).and_then(|text| text.split_once(':')) else { return };
-        let (Ok(ledger), Ok(entry)) = (ledger.parse(), entry.parse()) else { return };
+        let Some(stored) = topic.log.property(OPEN_FROM).and_then(Position::parse) else { return };
         self.recovered_ms.1 = 0;
-        let from = Position::new(ledger, entry).min(topic.log.last_confirmed().next_entry());
+        let from = stored.min(topic.log.last_confirmed().next_entry());
         self.state.insert(Transactions::load(Some(from), topic.log)).open_from = Some((from, ctx.now.monotonic_ms));
         *topic.dirty = true;
     }

@@ -12,8 +12,6 @@
 //! A Java broker recovers only the last ledger, and would delete the other as empty. So ledgers overlap only while no
 //! such broker is registered, and the node has a [`MARKER`] for one that joins after a crash.
 
-use metadata::Expected;
-
 use super::*;
 
 /// Hulse's property of a node that lists two open ledgers.
@@ -32,7 +30,7 @@ impl Writer {
         let overlaps = next.may_overlap && !appender.is_stuck && appender.next_entry() > EntryId(0);
         match (overlaps, self.listed_ahead, is_drained) {
             (true, None, _) => {
-                next.cleanup.naming(Expected::Version(cx.node.version()));
+                next.cleanup.naming(cx.node.expected());
                 self.listed_ahead = Some(next.ledger());
                 cx.node.start(cx.log, self.open_end(), NodeWrite::of(InfoChange::ListedAhead), out);
             }

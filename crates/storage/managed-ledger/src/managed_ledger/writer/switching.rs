@@ -1,7 +1,6 @@
 //! Beginning and ending ledgers. Each switch takes effect with a write of the node.
 
 use ledger::LedgerError;
-use metadata::Expected;
 
 use super::*;
 use crate::limits::rollover_is_due;
@@ -138,7 +137,7 @@ impl Writer {
             changes.push((empty, None));
         }
         if let Some(next) = &mut next {
-            next.cleanup.naming(Expected::Version(cx.node.version()));
+            next.cleanup.naming(cx.node.expected());
             changes.push((next.ledger(), Some(LedgerSummary::default())));
             self.listed_ahead.take_if(|listed| *listed == next.ledger());
         }

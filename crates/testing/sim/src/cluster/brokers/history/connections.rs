@@ -135,7 +135,16 @@ impl History<'_> {
                 };
                 let pin = placement.pin(&topic);
                 let shard = &shards[pin.shard()];
-                let grant = OwnershipGrant { term, tenure, namespace, policies, create: true, partitions: 0, pin };
+                let grant = OwnershipGrant {
+                    term,
+                    tenure,
+                    incarnation: None,
+                    namespace,
+                    policies,
+                    create: true,
+                    partitions: 0,
+                    pin,
+                };
                 let ask = |request| shard.post(Command::Open { topic, grant, request });
                 match open_request {
                     OpenRequest::Producer(request) => {
