@@ -18,8 +18,10 @@ import search_index
 
 HERE = Path(__file__).resolve().parent
 INDEX = "docs/README.md"
+# The changelogs of earlier releases. `CHANGELOG.md` links to them, so the index does not.
+RELEASES = "docs/releases/"
 # They mention nearly every subject, and would come before the pages that explain them.
-UNSEARCHED = ("CHANGELOG.md", INDEX)
+UNSEARCHED = ("CHANGELOG.md", RELEASES, INDEX)
 # By how the heading of a part begins. The general guides have the weight 1, and come before those on special subjects.
 SEARCH_WEIGHTS = {
     ("Evaluate", "Move", "Use other", "Process", "Connect other", "Span"): 0.87,
@@ -57,6 +59,8 @@ def stage(root: Path, sources: Path) -> dict[str, float]:
     Returns the weight of each page that is searched, by its path on the site.
     """
     parts = navigation((root / INDEX).read_text("utf-8"))
+    if releases := sorted((root / RELEASES).glob("*.md"), key=release_number, reverse=True):
+        parts["Earlier releases"] = [RELEASES + path.name for path in releases]
     listed = [page for pages in parts.values() for page in pages]
     manual = sorted(path.relative_to(root).as_posix() for path in (root / "docs").rglob("*.md"))
     defects = [f"{page} is missing from the navigation: link to it in {INDEX}" for page in manual if page not in listed]
@@ -86,8 +90,12 @@ def stage(root: Path, sources: Path) -> dict[str, float]:
         page.removesuffix(".md") + ".html": search_weight(heading)
         for heading, pages in parts.items()
         for page in pages
-        if page.endswith(".md") and page not in UNSEARCHED
+        if page.endswith(".md") and not page.startswith(UNSEARCHED)
     }
+
+
+def release_number(page: Path) -> list[int]:
+    return [int(number) for number in page.stem.split(".")]
 
 
 def search_weight(part: str) -> float:

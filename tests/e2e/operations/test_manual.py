@@ -52,6 +52,14 @@ def test_the_search_leaves_out_the_index_the_changelog_and_source_files(tmp_path
     assert list(searched) == ["README.html", "docs/first.html", "docs/run/a.html"]
 
 
+def test_earlier_releases_are_a_part_of_the_navigation_and_are_not_searched(tmp_path):
+    files = {f"docs/releases/{name}.md": f"# Hulse {name}\n" for name in ("0.9.0", "0.10.0")}
+    searched = site.stage(write(tmp_path / "repository", MANUAL | files), tmp_path / "src")
+    assert list(searched) == ["README.html", "docs/first.html", "docs/run/a.html"]
+    part = "# Earlier releases\n\n- [Hulse 0.10.0](docs/releases/0.10.0.md)\n- [Hulse 0.9.0](docs/releases/0.9.0.md)\n"
+    assert part in (tmp_path / "src/SUMMARY.md").read_text()
+
+
 def test_each_weight_of_the_search_names_a_part_of_the_manual():
     parts = site.navigation((ROOT / site.INDEX).read_text())
     starts = [start for group in site.SEARCH_WEIGHTS for start in group]

@@ -10,16 +10,18 @@ const FOLDERS: [&str; 5] = ["crates/", "tests/", "xtask/", "docs/", "../"];
 
 const CHANGELOG: &str = "CHANGELOG.md";
 
-/// The only documents that may name an old release.
-const HISTORIES: [&str; 3] = [CHANGELOG, "docs/formats.md", "docs/operating/upgrading.md"];
+/// Each release that has left [`CHANGELOG`] has a file `VERSION.md` here.
+const RELEASES: &str = "docs/releases/";
+
+/// The only documents and directories that may name an old release.
+const HISTORIES: [&str; 4] = [CHANGELOG, RELEASES, "docs/formats.md", "docs/operating/upgrading.md"];
 
 /// After one of these words, two numbers such as `0.4` name a release too. Elsewhere they are usually a measurement.
 const BEFORE_A_RELEASE: [&str; 4] = ["hulse", "release", "releases", "version"];
 
 pub(super) fn check() -> Result<(), Failed> {
     let listed = output("git", &["ls-files", "*.md"])?;
-    let changelog =
-        std::fs::read_to_string(CHANGELOG).map_err(|error| Failed(format!("cannot read {CHANGELOG}: {error}")))?;
+    let changelog = whole_changelog()?;
     let releases = old_releases(&changelog, env!("CARGO_PKG_VERSION"));
     let mut problems = Vec::new();
     for document in String::from_utf8_lossy(&listed).lines() {
@@ -32,6 +34,18 @@ pub(super) fn check() -> Result<(), Failed> {
         problems.extend(mentions_of_releases(document, &text, &releases));
     }
     if problems.is_empty() { Ok(()) } else { Err(Failed(problems.join("\n"))) }
+}
+
+/// Returns the changelog, with a heading for each release that has a file of its own.
+pub(super) fn whole_changelog() -> Result<String, Failed> {
+    let mut changelog =
+        std::fs::read_to_string(CHANGELOG).map_err(|error| Failed(format!("cannot read {CHANGELOG}: {error}")))?;
+    let files = std::fs::read_dir(RELEASES).map_err(|error| Failed(format!("cannot list {RELEASES}: {error}")))?;
+    for file in files.flatten() {
+        changelog.push_str("\n## ");
+        changelog.push_str(file.file_name().to_string_lossy().trim_end_matches(".md"));
+    }
+    Ok(changelog)
 }
 
 /// Returns the paths in backticks that begin with a directory of the project, and the targets of links to files.
@@ -51,7 +65,7 @@ fn old_releases<'a>(changelog: &'a str, current: &str) -> Vec<&'a str> {
 
 /// Describes each place where a document names one of the `releases` although it may not.
 fn mentions_of_releases(document: &str, text: &str, releases: &[&str]) -> Vec<String> {
-    if HISTORIES.contains(&document) {
+    if HISTORIES.iter().any(|history| document.starts_with(history)) {
         return Vec::new();
     }
     let mut mentions = Vec::new();
@@ -95,6 +109,7 @@ mod tests {
             for history in HISTORIES {
                 check_reported(history, text, false);
             }
+            check_reported("docs/releases/0.4.0.md", text, false);
         }
     }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use xtask::run::Failed;
 
+use super::documents::whole_changelog;
 use crate::git;
 
 const PAGE: &str = "docs/formats.md";
@@ -60,7 +61,7 @@ struct Row<'a> {
 
 pub(super) fn check() -> Result<(), Failed> {
     let page = read(PAGE)?;
-    let releases = Releases::parse(&read(VERSIONS)?, &read("CHANGELOG.md")?, env!("CARGO_PKG_VERSION"))?;
+    let releases = Releases::parse(&read(VERSIONS)?, &whole_changelog()?, env!("CARGO_PKG_VERSION"))?;
     let rows = rows(&page);
     let mut problems = Vec::new();
     for row in &rows {
