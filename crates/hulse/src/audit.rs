@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use audit_trail::{AuditTrail, Writer};
-use cluster_version::ClusterVersion;
+use cluster_version::Feature;
 use hulse_config::{ListenerAuthentication, ServingKeys};
 use ledger::Ledgers;
 
@@ -21,7 +21,7 @@ pub(crate) fn start_writer(trail: Arc<AuditTrail>, ledgers: Arc<Ledgers>, is_sta
     let may_store = move || {
         // The room that a full disk keeps for the embedded metadata store is for the deletions that free the disk.
         let is_disk_full = is_standalone && ledgers.check_writable(ledgers.quorums()).is_err();
-        ledgers.compatibility().in_force() >= ClusterVersion::V0_7 && !is_disk_full
+        ledgers.compatibility().in_force().allows(Feature::StoredAuditTrail) && !is_disk_full
     };
     Writer::start(trail, Arc::new(may_store))
 }

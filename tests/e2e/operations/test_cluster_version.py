@@ -23,8 +23,13 @@ from reference import APP, OWNER, output, running_reference
 NODE = "/hulse/cluster-version-1"
 PATH = "/admin/v2/hulse/cluster-version"
 FINALIZE = ("cluster-version", "finalize")
-REMINDER = "the upgrade from cluster version 0.6 to 0.7 is not finalized"
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+NEWEST = VERSION.rsplit(".", 1)[0]
+EARLIER = [("release-0.6.0", "0.6"), ("cluster-version-1", "0.7")]
+
+
+def reminder(version):
+    return f"the upgrade from cluster version {version} to {NEWEST} is not finalized"
 
 
 def unpack(name, directory):
@@ -57,7 +62,7 @@ def test_the_program_its_metrics_and_the_status_name_the_version_and_the_commit(
         status = nodes.run("status")
         row = dict(zip(*(line.split() for line in status.splitlines()[:2]), strict=True))
         assert (row["RELEASE"], row["ADDRESS"], row["COMMIT"]) == (VERSION, node.id, commit)
-        assert node.get(PATH)["version"] == "0.7" and "finalize" not in status and not reminds(node)
+        assert node.get(PATH)["version"] == NEWEST and "finalize" not in status and not reminds(node)
 
 
 def test_the_chart_the_second_workspace_and_the_manual_have_the_version():
@@ -66,7 +71,7 @@ def test_the_chart_the_second_workspace_and_the_manual_have_the_version():
     assert set(re.findall(r"hulse[-_](\d+\.\d+\.\d+)", (ROOT / "docs/start/install.md").read_text())) == {VERSION}
 
 
-@pytest.mark.parametrize(("golden", "version"), [("release-0.6.0", "0.6"), ("cluster-version-1", "0.7")])
+@pytest.mark.parametrize(("golden", "version"), EARLIER)
 def test_a_directory_keeps_its_version_and_its_data(configured, tmp_path, golden, version):
     """In both, the tenant `public` has limits, and the subscription `s` of the topic `t` has one message left."""
     unpack(golden, tmp_path / "data0")
@@ -78,7 +83,7 @@ def test_a_directory_keeps_its_version_and_its_data(configured, tmp_path, golden
         assert client.subscribe("t", "s").receive(120_000).data() == b"waiting"
 
 
-@pytest.mark.parametrize(("golden", "version"), [("release-0.6.0", "0.6"), ("cluster-version-1", "0.7")])
+@pytest.mark.parametrize(("golden", "version"), EARLIER)
 @pytest.mark.long
 def test_a_growth_and_a_restore_keep_the_version(tmp_path, golden, version):
     unpack(golden, tmp_path / "node0")
@@ -96,18 +101,21 @@ def test_a_growth_and_a_restore_keep_the_version(tmp_path, golden, version):
         assert node.start().get(PATH)["version"] == version
 
 
-def test_a_standalone_reminds_until_it_is_finalized(configured, tmp_path):
-    unpack("release-0.6.0", tmp_path / "data0")
+@pytest.mark.parametrize(("golden", "version"), EARLIER)
+def test_a_standalone_reminds_until_it_is_finalized(configured, tmp_path, golden, version):
+    unpack(golden, tmp_path / "data0")
     server = configured()
     plan = admin(server, *FINALIZE)
-    assert "from 0.6 to 0.7" in plan and "Nothing was changed. Add --yes" in plan
+    assert f"from {version} to {NEWEST}" in plan and "Nothing was changed. Add --yes" in plan
+    assert ("  - A role can have a home namespace.\n" in plan) == (version == "0.6")
+    assert f"  - No server can go back to a release before {NEWEST}.0.\n" in plan
     assert reminds(server)
-    assert "Finalized: the cluster version is now 0.7" in admin(server, *FINALIZE, "--yes")
+    assert f"Finalized: the cluster version is now {NEWEST}" in admin(server, *FINALIZE, "--yes")
     assert not reminds(server)
     server.kill9()
-    assert REMINDER in server.process.stdout.read()
+    assert reminder(version) in server.process.stdout.read()
     server.announce(AFTER_A_FAULT)
-    assert "is 0.7, which is the newest" in admin(server.start(), *FINALIZE, "--yes")
+    assert f"is {NEWEST}, which is the newest" in admin(server.start(), *FINALIZE, "--yes")
     server.stop()
     assert "finalize" not in server.process.stdout.read()
 
@@ -128,7 +136,7 @@ def test_finalizing_needs_only_the_reserve_of_a_full_disk(small_disk, tmp_path):
         assert "Finalized" in admin(server, *FINALIZE, "--yes")
         server.kill9()
         os.unlink(small_disk / "ballast")
-        assert server.start().get(PATH)["version"] == "0.7"
+        assert server.start().get(PATH)["version"] == NEWEST
 
 
 def test_no_kind_of_process_starts_or_stays_under_a_later_version(tmp_path):
@@ -170,7 +178,7 @@ def test_only_a_superuser_finalizes_the_reference_deployment(tmp_path):
         reference.server.etcdctl("del", NODE)
         for node in reference.all:
             reference.restart(node)
-        assert REMINDER in reference.run("status") and all(map(reminds, reference.all))
+        assert reminder("0.6") in reference.run("status") and all(map(reminds, reference.all))
         for role in (APP, OWNER):
             assert "super-user" in refusal(reference.tool("admin", *FINALIZE, "--yes", role=role))
         assert "Nothing was changed" in reference.admin(*FINALIZE)

@@ -24,6 +24,7 @@ from protocol_load import wait_for_traffic
 from proxies import Proxy
 from reference import ADMIN, APP, OWNER, output, running_reference, secured_standalone
 from test_authentication import CLASSES, SECRET, token
+from test_golden_directories import unpack
 from websocket import WebSocket
 
 USERS = "/admin/v2/users"
@@ -299,7 +300,9 @@ def test_connections_end_with_their_key_their_line_or_their_roles_tokens(tmp_pat
 @pytest.mark.long
 def test_scram_users_survive_an_upgrade_and_a_rollback(tmp_path):
     previous = releases.program()
-    with secured_standalone(tmp_path, binary=previous) as reference:
+    # Its cluster version allows only the SCRAM credentials of superusers.
+    unpack("release-0.6.0", tmp_path / "data")
+    with secured_standalone(tmp_path, binary=previous, data_dir=tmp_path / "data") as reference:
         (server,) = reference.all
         set_by_kafka(reference, ADMIN, APP, "before")
         reference.restart(server, BINARY)

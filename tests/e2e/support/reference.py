@@ -5,7 +5,7 @@
             reference.restart(node)
             protocol_load.wait_for_traffic(streams)
 
-The settings spell out `securityDirectory`, which the previous release lacks, with the CA and the credentials that
+The settings spell out `securityDirectory`, with the CA and the credentials that
 `docs/security/cluster.md` asks for in production. Each server has a loopback address to itself.
 """
 

@@ -11,7 +11,7 @@ import languages
 from harness import ROOT
 
 # The commit of the previous release, and the cluster version of its data.
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "45b34b630331d685420ce2d5a9f96f17e2af70c7", "0.6"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "8faf1020e4724cf03ea2d0815d2b90785ecd6314", "0.7"
 
 CACHE = languages.BUILD / "releases"
 

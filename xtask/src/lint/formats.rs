@@ -1,7 +1,7 @@
 //! Checks that each stored format names its cluster version in `docs/formats.md`, and that new ones have golden data.
 //!
 //! The code is searched for the names that formats usually have. A format without such a name, such as a new field or
-//! a new version byte, is not found.
+//! a new version byte, is not found. It is also searched for gates that name a cluster version instead of a feature.
 
 use std::path::Path;
 
@@ -11,7 +11,11 @@ use super::documents::whole_changelog;
 use crate::git;
 
 const PAGE: &str = "docs/formats.md";
-const VERSIONS: &str = "crates/storage/cluster-version/src/version.rs";
+const VERSIONS: &str = "crates/storage/cluster-features/src/version.rs";
+const FEATURES: &str = "crates/storage/cluster-features/src/feature.rs";
+
+/// Only these crates may name a cluster version.
+const VERSION_CRATES: [&str; 2] = ["crates/storage/cluster-features/", "crates/storage/cluster-version/"];
 
 /// A text that begins with one of these names something of Hulse's own.
 const OWN_PREFIXES: [&str; 4] = ["hulse.", "hulse/", "/hulse/", "/hulse-"];
@@ -70,7 +74,11 @@ pub(super) fn check() -> Result<(), Failed> {
         }
     }
     for file in git::files(Path::new("."), &["crates/*.rs", "compute/*.rs"])?.iter().filter(|file| may_store(file)) {
-        problems.extend(unlisted(&read(file)?, &rows).into_iter().map(|name| {
+        let source = read(file)?;
+        if names_a_version(file, &source) {
+            problems.push(format!("{file} names a cluster version: add a feature to {FEATURES}, and ask for that"));
+        }
+        problems.extend(unlisted(&source, &rows).into_iter().map(|name| {
             let remedy = format!("add one, or if it is never stored, add it to NOT_STORED in {}", file!());
             format!("{file}: `{name}` has no row with a cluster version in {PAGE}: {remedy}")
         }));
@@ -161,14 +169,25 @@ fn may_store(file: &str) -> bool {
     !FILES_NOT_STORED.contains(&file) && !file.split('/').any(is_test)
 }
 
+fn without_tests(source: &str) -> &str {
+    source.split("\nmod tests {").next().unwrap_or(source)
+}
+
+/// Returns whether a file has a gate that the preview of `finalize` would omit.
+fn names_a_version(file: &str, source: &str) -> bool {
+    !VERSION_CRATES.iter().any(|directory| file.starts_with(directory))
+        && ["ClusterVersion::V", "ClusterVersion::{", "ClusterVersion::*"]
+            .iter()
+            .any(|path| without_tests(source).contains(path))
+}
+
 /// Returns the names of formats in Rust source that none of the `rows` has.
 fn unlisted<'a>(source: &'a str, rows: &[Row<'_>]) -> Vec<&'a str> {
     let is_listed = |name: &str| {
         NOT_STORED.iter().any(|(other, _)| *other == name)
             || rows.iter().flat_map(|row| code_spans(row.text)).any(|span| has_name(span, name))
     };
-    let code = source.split("\nmod tests {").next().unwrap_or(source);
-    code.lines().flat_map(names).filter(|name| !is_listed(name)).collect()
+    without_tests(source).lines().flat_map(names).filter(|name| !is_listed(name)).collect()
 }
 
 /// Returns the texts in a line of Rust that have one of [`OWN_PREFIXES`], and the constants with a version such as `-1`.
@@ -264,6 +283,19 @@ mod tests {
         check(r#"const NODE: &str = "/kafka/epochs-2/all";"#, &["/kafka/epochs-2/all"]);
         check(r#"f("utf-8", "hulse.replay", "hulse. is a prefix")"#, &[]);
         check("// \"hulse.comment\"\n#[cfg(test)]\nmod tests {\n    f(\"hulse.test\");", &[]);
+    }
+
+    #[test]
+    fn a_gate_names_a_feature_and_no_version() {
+        for (file, source, expected) in [
+            ("crates/a/src/lib.rs", "version >= ClusterVersion::V0_7", true),
+            ("compute/crates/a/src/lib.rs", "use cluster_features::ClusterVersion::{V0_6, V0_7};", true),
+            ("crates/a/src/lib.rs", "version.allows(Feature::Homes) && stored < ClusterVersion::NEWEST", false),
+            ("crates/a/src/lib.rs", "#[cfg(test)]\nmod tests {\n    encode(ClusterVersion::V0_7);", false),
+            ("crates/storage/cluster-version/src/brokers.rs", "ClusterVersion::V0_4", false),
+        ] {
+            assert_eq!(names_a_version(file, source), expected, "{file}: {source}");
+        }
     }
 
     #[test]

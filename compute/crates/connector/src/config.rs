@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster_features::{ClusterVersion, Feature};
 use serde_json::{Map, Value};
 
 use crate::key::{Key, Kind};
@@ -15,7 +16,7 @@ use crate::{Connector, InvalidConfig};
 /// is not in the connector's table.
 pub struct Config {
     pub instance: Identity,
-    /// See [`Self::may_use_release`].
+    /// See [`Self::may_use`].
     pub(crate) cluster_version: Option<String>,
     entries: BTreeMap<&'static str, Entry>,
     /// What the instance logs when it starts.
@@ -96,12 +97,10 @@ impl Config {
         Self::new(connector, configs, &BTreeMap::new(), instance).map_err(InvalidConfig)
     }
 
-    /// Whether the instance may create what a release before this one would misread. It may not while its cluster can
-    /// still go back to such a release.
-    pub fn may_use_release(&self, major: u32, minor: u32) -> bool {
+    /// Whether the instance may use a feature. It may not while its cluster can still go back to a release without it.
+    pub fn may_use(&self, feature: Feature) -> bool {
         let Some(version) = &self.cluster_version else { return true };
-        let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-        numbers[..] >= [major, minor][..]
+        ClusterVersion::supported_by(version).is_some_and(|version| version.allows(feature))
     }
 
     pub fn text(&self, name: &str) -> &str {

@@ -36,6 +36,7 @@ pub use async_trait::async_trait;
 pub use bytes::Bytes;
 pub use client::OutgoingMessage;
 pub use client::schema::{Schema, SchemaType};
+pub use cluster_features::Feature;
 pub use instance::chain;
 pub use rustls;
 pub use serde_json::{Value, json};

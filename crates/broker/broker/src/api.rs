@@ -43,7 +43,7 @@ pub use broker_types::{
     iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
-pub use cluster_version::{ClusterVersion, FinalizeError, NotInForce};
+pub use cluster_version::{ClusterVersion, Feature, FinalizeError, NotInForce};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};

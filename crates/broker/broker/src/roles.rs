@@ -9,7 +9,7 @@ use std::sync::Arc;
 use authorization::stored_acls::{self, Change, ChangeError, MAX_NAME_BYTES};
 use authorization::{Authorization, Caller, first_role};
 use broker_types::{BrokerError, BrokerErrorKind};
-use cluster_version::ClusterVersion;
+use cluster_version::Feature;
 use futures_util::future::try_join_all;
 use ledger::Ledgers;
 use metadata::Watch;
@@ -89,7 +89,7 @@ impl Roles {
         let Some(authorization) = self.settings.current().authorization.clone() else {
             return invalid("a home needs authorization: set authorizationEnabled=true".to_owned());
         };
-        self.require_0_7("home namespaces")?;
+        self.require(Feature::Homes, "home namespaces")?;
         if !(1..=MAX_NAME_BYTES).contains(&role.len()) || role == WILDCARD || self.is_reserved(role) {
             return invalid(format!("a home is for one role of 1 to {MAX_NAME_BYTES} bytes that is not a superuser"));
         }
@@ -167,7 +167,7 @@ impl Roles {
         change: Change,
     ) -> Result<bool, BrokerError> {
         if change != Change::Remove && acls.iter().any(|acl| acl.pattern.kind == Kind::Exchange) {
-            self.require_0_7("rights on exchanges")?;
+            self.require(Feature::ExchangeRights, "rights on exchanges")?;
         }
         let mut was_there = false;
         let apply = |policies: &mut Policies| {
@@ -205,8 +205,8 @@ impl Roles {
         Err(BrokerError::new(BrokerErrorKind::Unauthorized, why))
     }
 
-    fn require_0_7(&self, feature: &str) -> Result<(), BrokerError> {
-        let required = self.ledgers.compatibility().in_force().require(ClusterVersion::V0_7, feature);
+    fn require(&self, feature: Feature, attempt: &str) -> Result<(), BrokerError> {
+        let required = self.ledgers.compatibility().in_force().require(feature, attempt);
         required.map_err(|error| BrokerError::new(BrokerErrorKind::PreconditionFailed, error.to_string()))
     }
 

@@ -12,7 +12,7 @@ use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Listener, SharedLimits, is_coordinator, topic_not_found,
 };
 use bytes::Bytes;
-use cluster_version::ClusterVersion;
+use cluster_version::{ClusterVersion, Feature};
 use futures_util::future::BoxFuture;
 use ledger::{ErrorChain, LedgerError, Ledgers};
 use managed_ledger::discarding::DiscardCounts;
@@ -588,9 +588,9 @@ impl Broker {
         self.inner.ledgers.compatibility().in_force()
     }
 
-    /// Whether messages may be stored in a format of this version that Java brokers do not know.
-    pub fn allows_own_format(&self, needed: ClusterVersion) -> bool {
-        self.inner.ledgers.compatibility().allows_own_format(needed)
+    /// Whether messages may be stored in the format of this feature, which Java brokers do not know.
+    pub fn allows_own_format(&self, feature: Feature) -> bool {
+        self.inner.ledgers.compatibility().allows_own_format(feature)
     }
 
     /// Returns the version that the operator has finalized, as last read from the metadata store.

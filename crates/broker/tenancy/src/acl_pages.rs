@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_types::BrokerError;
+use cluster_version::Feature;
 use metadata::{Expected, MetadataError};
 use policies::Policies;
 use policies::acls::{Acl, Acls, FIELD};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::namespaces::policies_path;
-use crate::pages::{self, Chain, MAX_HEAD_BYTES, NewPages, Pages};
+use crate::pages::{Chain, MAX_HEAD_BYTES, NewPages, Pages};
 use crate::{Tenancy, encode, metadata_error};
 
 /// The root of the pages. It is in the configuration store, like the policies.
@@ -140,7 +141,10 @@ impl Tenancy {
     /// Another cluster may share the configuration store, and the release of its brokers is unknown.
     async fn may_page_acls(&self) -> Result<bool, BrokerError> {
         Ok(self.clusters().await?.iter().all(|cluster| *cluster == self.cluster || cluster == "global")
-            && cluster_version::in_force(&*self.store).await.map_err(crate::version_error)? >= pages::SINCE)
+            && cluster_version::in_force(&*self.store)
+                .await
+                .map_err(crate::version_error)?
+                .allows(Feature::PagedCollections))
     }
 
     async fn read_acl_pages(&self, name: &NamespaceName, chain: Chain) -> Result<Option<PagedAcls>, MetadataError> {
@@ -166,6 +170,7 @@ fn failed(error: MetadataError) -> BrokerError {
 
 #[cfg(test)]
 mod tests {
+    use cluster_version::Feature;
     use metadata::{MemoryStore, MetadataStore as _};
 
     use super::*;

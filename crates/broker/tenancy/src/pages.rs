@@ -11,17 +11,15 @@
 //!
 //! **Invariant:** a change is one compare-and-set of the head. A page exists before a head names it, and is deleted only
 //! when no head can name it any more.
+//!
+//! Until the cluster version allows `Feature::PagedCollections`, a collection must stay in one node.
 
 use bytes::Bytes;
-use cluster_version::ClusterVersion;
 use futures_util::{StreamExt as _, stream};
 use metadata::{Expected, MetadataError, MetadataStore};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
-
-/// Until this version is in force, a collection must stay in one node.
-pub const SINCE: ClusterVersion = ClusterVersion::V0_5;
 
 /// The changes that a head keeps, beyond which they go into a page.
 pub const MAX_HEAD_BYTES: usize = 2 << 10;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
 use authorization::{Caller, Permission, TopicOperation};
-use broker::api::{Access, ClusterVersion, Grant, Resource, Session, TopicName};
+use broker::api::{Access, Feature, Grant, Resource, Session, TopicName};
 use runtime::random;
 
 use crate::admission::{host_of, roles_of};
@@ -256,7 +256,7 @@ pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Que
         return Err(Code::NotImplemented.because("a stream cannot be purged"));
     }
     let has_dead_letters = queue.current().arguments.dead_letter_exchange.is_some();
-    if has_dead_letters && vhost.broker().cluster_version() >= ClusterVersion::V0_7 {
+    if has_dead_letters && vhost.broker().cluster_version().allows(Feature::AmqpPurgeKeepsDeadLetters) {
         inspection::sweep_at_owner(vhost, caller, queue).await.map_err(|error| match Exception::from(error) {
             missing if missing.code == Code::NotFound => missing,
             Exception { text, .. } => Code::PreconditionFailed.because(format!(

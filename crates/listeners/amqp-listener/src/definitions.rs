@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::codec::{self, short, text_value};
 use crate::exception::{Code, Exception};
-use crate::policies::{HostSettings, Level, MAX_POLICIES, Policy, QueueType};
+use crate::policies::{HostSettings, Level, MAX_POLICIES, Needed, Policy, QueueType};
 use crate::records::{Binding, ExchangeSpec, QueueArguments, QueueSpec};
 use crate::routing::Name;
 
@@ -41,8 +41,8 @@ pub(crate) struct Definitions {
     pub(crate) vhosts: BTreeMap<String, Declarations>,
     /// What the file has, and the import leaves out.
     pub(crate) warnings: Vec<String>,
-    /// A feature of cluster version 0.7 without which the file cannot be imported.
-    pub(crate) needed: Option<&'static str>,
+    /// A feature without which the file cannot be imported.
+    pub(crate) needed: Option<Needed>,
 }
 
 /// The contents of one virtual host. The queues have no id and no role yet.
@@ -262,11 +262,7 @@ impl HostChange {
 }
 
 /// Reads a policy, and returns it with the result of its [check](Policy::check). That can take milliseconds.
-pub(crate) fn policy_of(
-    level: Level,
-    name: &str,
-    mut item: Value,
-) -> Result<(Policy, Option<&'static str>), Exception> {
+pub(crate) fn policy_of(level: Level, name: &str, mut item: Value) -> Result<(Policy, Option<Needed>), Exception> {
     // The broker sets the author and the date.
     let is_read = |name: &str, value: &Value| !["host", "sinceMs"].contains(&name) && !value.is_null();
     item.as_object_mut().into_iter().for_each(|fields| fields.retain(|name, value| is_read(name, value)));

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use broker::api::ClusterVersion;
+use broker::api::{ClusterVersion, Feature};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -220,7 +220,7 @@ impl HostSettings {
     /// of every message so far, and after every earlier change.
     pub(crate) fn date_of_change(&self, version: ClusterVersion, now_ms: u64) -> Option<u64> {
         let dates = self.all().flat_map(|(_, _, until_ms, policy)| [policy.since_ms, until_ms]).flatten();
-        (version >= ClusterVersion::V0_7 || self.is_dated()).then(|| dates.fold(now_ms + 1, u64::max))
+        (version.allows(Feature::AmqpDatedPolicies) || self.is_dated()).then(|| dates.fold(now_ms + 1, u64::max))
     }
 
     /// Returns whether it has replaced a policy.
@@ -325,19 +325,28 @@ impl QueueType {
     }
 }
 
+/// A feature that the cluster version must allow before a policy is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Needed {
+    pub(crate) feature: Feature,
+    /// What a refusal calls it.
+    pub(crate) attempt: &'static str,
+}
+
 impl Policy {
-    /// Returns the feature of cluster version 0.7 that it needs, if any. This can take milliseconds.
-    pub(crate) fn check(&self, level: Level, name: &str) -> Result<Option<&'static str>, Exception> {
+    /// Returns the feature that it needs, if any. This can take milliseconds.
+    pub(crate) fn check(&self, level: Level, name: &str) -> Result<Option<Needed>, Exception> {
         if !(1..=255).contains(&name.len()) {
             return Err(invalid("a name has 1 to 255 bytes"));
         }
         let has_look_around = matches!(*Rule::of((level, name, None, self), None)?.pattern, Pattern::Backtracking(_));
         if level == Level::Tenant {
-            return Ok(has_look_around.then_some("this pattern's look-around"));
+            let needed = Needed { feature: Feature::AmqpLookAround, attempt: "this pattern's look-around" };
+            return Ok(has_look_around.then_some(needed));
         }
         match self.definition.keys().find(|key| !OPERATOR_KEYS.contains(&key.as_str())) {
             Some(key) => Err(invalid(format!("an operator policy cannot have the key '{key:.255}'"))),
-            None => Ok(Some("operator policies")),
+            None => Ok(Some(Needed { feature: Feature::AmqpOperatorPolicies, attempt: "operator policies" })),
         }
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Broker, ClusterVersion, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
+use broker::api::{Broker, Deleted, DeletingNodes, Domain, Feature, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
 use network::Network;
@@ -126,8 +126,8 @@ impl VirtualHost {
     }
 
     /// Refuses a feature until its cluster version is in force.
-    pub(crate) fn require(&self, needed: ClusterVersion, feature: &str) -> Result<(), Exception> {
-        let checked = self.broker().cluster_version().require(needed, feature);
+    pub(crate) fn require(&self, feature: Feature, attempt: &str) -> Result<(), Exception> {
+        let checked = self.broker().cluster_version().require(feature, attempt);
         checked.map_err(|error| Code::PreconditionFailed.because(error.to_string()))
     }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, AutoTopicCreationOverride, BacklogQuota, BacklogQuotas, Broker, BrokerError, BrokerErrorKind,
-    BundlesData, ClusterVersion, Deletions, Domain, InactiveTopicPolicies, InitialPosition, NamespaceName, NewConsumer,
+    BundlesData, Deletions, Domain, Feature, InactiveTopicPolicies, InitialPosition, NamespaceName, NewConsumer,
     Policies, Pool, Position, RetentionPolicies, SubscriptionFlag, SubscriptionType, TopicName, TopicsMode,
 };
 use bytes::Bytes;
@@ -193,7 +193,7 @@ impl Held {
         tenant: &str,
     ) -> Result<Option<Arc<HoldingTopic>>, BrokerError> {
         // Earlier releases read only the common schedule.
-        if tenant == self.default_tenant || broker.cluster_version() < ClusterVersion::V0_7 {
+        if tenant == self.default_tenant || !broker.cluster_version().allows(Feature::RocketMqTenantSchedules) {
             return Ok(None);
         }
         let Some(schedule) = self.schedule_of(tenant) else { return Ok(None) };

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
-use cluster_version::ClusterVersion;
+use cluster_version::Feature;
 use futures_util::{StreamExt as _, stream};
 use ledger::directory::RETURNS;
 use ledger::placement::RackMap;
@@ -310,7 +310,7 @@ pub async fn writers_roll_over(catalog: &Catalog) -> Result<bool, CatalogError> 
     let node =
         catalog.store.get(cluster_version::NODE).await.map_err(catalog::failed("read", cluster_version::NODE))?;
     let stored = cluster_version::decode(node.as_ref().map(|node| &node.value[..]));
-    Ok(stored.is_ok_and(|version| version >= ClusterVersion::V0_7))
+    Ok(stored.is_ok_and(|version| version.allows(Feature::NarrowLedgerRollover)))
 }
 
 #[cfg(test)]

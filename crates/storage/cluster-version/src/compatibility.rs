@@ -9,7 +9,7 @@ use runtime::BackgroundJob;
 
 use crate::brokers::{Brokers, HULSE_BROKERS, PULSAR_BROKERS};
 use crate::stored::{NODE, stored};
-use crate::{ClusterVersion, VersionError};
+use crate::{ClusterVersion, Feature, VersionError};
 
 /// What the other readers of this broker's data understand. Asking takes no lock.
 #[derive(Debug)]
@@ -62,9 +62,9 @@ impl Compatibility {
         self.stored().min(ClusterVersion::ALL[self.oldest_broker.load(Relaxed)])
     }
 
-    /// Whether a topic may be stored in a format of this version that Java brokers cannot take over.
-    pub fn allows_own_format(&self, needed: ClusterVersion) -> bool {
-        self.in_force() >= needed && !self.has_unknown_brokers.load(Relaxed)
+    /// Whether a topic may be stored in the format of this feature, which Java brokers cannot take over.
+    pub fn allows_own_format(&self, feature: Feature) -> bool {
+        self.in_force().allows(feature) && !self.has_unknown_brokers.load(Relaxed)
     }
 
     /// Takes note of a version that was read or stored. A late report of an earlier one has no effect.

@@ -1,8 +1,8 @@
 //! The cluster version: the one switch for stored formats and defaults that would close the way back from an upgrade.
 //!
 //! A cluster or data directory stores one [`ClusterVersion`]. A new one gets the newest, and after that only
-//! [`Upgrade::finalize`] raises it. Code that writes asks [`Compatibility`] for the version in force. Code that reads
-//! accepts every format, whatever the version is.
+//! [`Upgrade::finalize`] raises it. Code that writes asks [`Compatibility`] whether the version in force allows its
+//! [`Feature`]. Code that reads accepts every format, whatever the version is.
 //!
 //! The crate knows no format but its own. Its tests are in `tests.rs`, and `cargo xtask soak rolling-upgrade` runs the
 //! previous release.
@@ -15,7 +15,7 @@
 //!
 //! # Where to start
 //!
-//! - To add a format or a destructive default, list it in [`ClusterVersion::changes`] of the unreleased version.
+//! - To add a format or a destructive default, add a [`Feature`] to the table in the crate `cluster-features`.
 //! - To change which servers keep an upgrade from being finalized, start in `upgrade`.
 
 mod brokers;
@@ -24,10 +24,10 @@ mod stored;
 #[cfg(test)]
 mod tests;
 mod upgrade;
-mod version;
+
+pub use cluster_features::{ClusterVersion, Feature, NotInForce};
 
 pub use self::brokers::{Announcement, HULSE_BROKERS, PULSAR_BROKERS};
 pub use self::compatibility::{Compatibility, Follower, in_force};
 pub use self::stored::{NODE, VersionError, decode, initialize, stored, until_unsupported};
 pub use self::upgrade::{FinalizeError, Role, Server, Upgrade};
-pub use self::version::{ClusterVersion, NotInForce};

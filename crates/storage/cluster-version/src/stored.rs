@@ -1,9 +1,8 @@
 //! The node that holds the cluster version. Its value is `MAJOR.MINOR` as text.
 
+use cluster_features::{ClusterVersion, parse_release};
 use metadata::{Expected, MetadataError, MetadataStore};
 use runtime::BackgroundJob;
-
-use crate::version::{ClusterVersion, parse_release};
 
 /// Neither its name nor the form of its value may ever change, because every earlier release must find it.
 pub const NODE: &str = "/hulse/cluster-version-1";

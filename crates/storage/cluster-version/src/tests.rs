@@ -6,7 +6,7 @@ use bookkeeper_proto::{LedgersRoot, ServiceInfo};
 use metadata::{Expected, MemoryStore, MetadataStore};
 use tokio::time::{sleep, timeout};
 
-use crate::ClusterVersion::{V0_4, V0_5, V0_6, V0_7};
+use crate::ClusterVersion::{V0_4, V0_5, V0_6, V0_7, V0_8};
 use crate::*;
 
 /// What the brokers of these releases have in their registrations.
@@ -14,24 +14,23 @@ const OF_0_5: &str = r#"{"version":1,"formats":["pages-1"]}"#;
 const OF_0_6: &str = r#"{"version":1,"formats":["pages-1","remainders-1"]}"#;
 const OF_0_7: &str =
     r#"{"formats":["pages-1","amqp-records-2","remainders-1","amqp-policies-1"],"clusterVersion":"0.7"}"#;
+const OF_0_8: &str =
+    r#"{"formats":["pages-1","amqp-records-2","remainders-1","amqp-policies-1"],"clusterVersion":"0.8"}"#;
 
 async fn put(store: &MemoryStore, path: &str, value: impl AsRef<[u8]>) {
     store.put(path, value.as_ref().to_vec().into(), Expected::Any).await.unwrap();
 }
 
 #[test]
-fn versions_are_listed_in_order_and_none_is_ahead_of_the_release() {
-    assert!(ClusterVersion::ALL.iter().enumerate().all(|(index, version)| *version as usize == index));
-    assert!(ClusterVersion::ALL.is_sorted_by_key(|version| version.release()));
-    let own = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
-    assert_eq!(ClusterVersion::supported_by(own), Some(ClusterVersion::NEWEST));
-    assert_eq!(serde_json::to_string(&Announcement::of_this_release()).unwrap(), OF_0_7);
+fn a_broker_announces_the_newest_version_and_the_released_flags() {
+    assert_eq!(serde_json::to_string(&Announcement::of_this_release()).unwrap(), OF_0_8);
 }
 
 #[test]
 fn a_stored_version_is_known_or_refused() {
     assert_eq!(decode(None).unwrap(), V0_6);
     assert_eq!([decode(Some(b"0.7")).unwrap(), decode(Some(b"0.7\r\n")).unwrap()], [V0_7; 2]);
+    assert_eq!(decode(Some(b"0.8")).unwrap(), V0_8);
     for (value, expected) in [
         (&b"0.100"[..], "run Hulse 0.100.0 or later"),
         (b"12.0", "run Hulse 12.0.0 or later"),
@@ -47,11 +46,11 @@ fn a_stored_version_is_known_or_refused() {
 
 #[tokio::test]
 async fn only_a_new_cluster_starts_at_the_newest_version() {
-    for (present, expected) in [("/ledgers/LAYOUT", V0_7), ("/admin/clusters/a", V0_6), ("/managed-ledgers", V0_6)] {
+    for (present, expected) in [("/ledgers/LAYOUT", V0_8), ("/admin/clusters/a", V0_6), ("/managed-ledgers", V0_6)] {
         let store = MemoryStore::new();
         put(&store, present, "").await;
         assert_eq!([initialize(&store).await.unwrap(), stored(&store).await.unwrap()], [expected; 2], "{present}");
-        assert_eq!(store.get(NODE).await.unwrap().map(|node| node.value), (expected == V0_7).then(|| "0.7".into()));
+        assert_eq!(store.get(NODE).await.unwrap().map(|node| node.value), (expected == V0_8).then(|| "0.8".into()));
     }
 }
 
@@ -88,6 +87,9 @@ async fn the_version_in_force_follows_the_store_and_the_oldest_broker() {
             ("/hulse/brokers/a", Some(OF_0_7), V0_6, true),
             (NODE, Some("0.7"), V0_7, true),
             ("/hulse/brokers/b", Some(r#"{"clusterVersion":"99.0"}"#), V0_7, true),
+            (NODE, Some("0.8"), V0_7, true),
+            ("/hulse/brokers/a", None, V0_8, false),
+            ("/hulse/brokers/a", Some(OF_0_8), V0_8, true),
             ("/hulse/brokers/c", Some(OF_0_6), V0_6, true),
             ("/hulse/brokers/d", Some("{}"), V0_4, false),
         ] {
@@ -96,7 +98,7 @@ async fn the_version_in_force_follows_the_store_and_the_oldest_broker() {
                 None => store.delete(path, Expected::Any).await.unwrap(),
             }
             sleep(Duration::from_secs(1)).await;
-            let found = (compatibility.in_force(), compatibility.allows_own_format(V0_6));
+            let found = (compatibility.in_force(), compatibility.allows_own_format(Feature::Remainders));
             assert_eq!(found, (version, may_thin), "after {path} has become {value:?}");
             assert_eq!(in_force(&*store).await.unwrap(), version);
         }
@@ -132,6 +134,27 @@ async fn finalizing_waits_for_every_server_of_hulse_and_for_no_java_server() {
     put(&store, "/hulse/brokers/starting", OF_0_7).await;
     put(&store, "/hulse/brokers/old", OF_0_7).await;
     put(&bookkeeper, &Claim::path(&root, &"hulse:1".into()), b"\x10\x02\x2a\x030.7").await;
-    assert_eq!([finalize().await.unwrap().version, finalize().await.unwrap().version], [V0_7; 2]);
-    assert_eq!([stored(&store).await.unwrap(), stored(&bookkeeper).await.unwrap()], [V0_7; 2]);
+    let Err(FinalizeError::TooOld(servers)) = finalize().await else { panic!("the previous release is too old") };
+    assert_eq!(servers, ["broker old", "broker starting", "bookie hulse:1 (stopped)"]);
+
+    put(&store, "/hulse/brokers/starting", OF_0_8).await;
+    put(&store, "/hulse/brokers/old", OF_0_8).await;
+    put(&bookkeeper, &Claim::path(&root, &"hulse:1".into()), b"\x10\x02\x2a\x030.8").await;
+    assert_eq!([finalize().await.unwrap().version, finalize().await.unwrap().version], [V0_8; 2]);
+    assert_eq!([stored(&store).await.unwrap(), stored(&bookkeeper).await.unwrap()], [V0_8; 2]);
+}
+
+#[tokio::test]
+async fn the_preview_has_the_features_of_all_later_versions() {
+    for version in [V0_6, V0_7, V0_8] {
+        let store = MemoryStore::new();
+        put(&store, NODE, version.to_string()).await;
+        let upgrade = Upgrade::of_standalone(&store).await.unwrap();
+        let later = Feature::ALL.iter().filter(|feature| feature.since() > version);
+        assert_eq!(upgrade.changes, Vec::from_iter(later.map(|feature| feature.sentence())));
+        assert_eq!(upgrade.changes.contains(&"A role can have a home namespace."), version == V0_6);
+
+        assert!(upgrade.finalize(&store, &store).await.unwrap().changes.is_empty());
+        assert_eq!(stored(&store).await.unwrap(), V0_8);
+    }
 }

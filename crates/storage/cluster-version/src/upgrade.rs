@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::brokers::{Brokers, PULSAR_BROKERS};
 use crate::stored::{raise, stored};
-use crate::{ClusterVersion, VersionError};
+use crate::{ClusterVersion, Feature, VersionError};
 
 /// Where a cluster stands between two versions. It is also the answer of the REST API.
 #[derive(Debug, Serialize)]
@@ -19,7 +19,7 @@ pub struct Upgrade {
     pub version: ClusterVersion,
     /// The version to which this program would raise it.
     pub newest: ClusterVersion,
-    /// What that would switch on.
+    /// The sentences of the features that this would switch on.
     pub changes: Vec<&'static str>,
     /// The running brokers and all bookies of Hulse. Java servers are left out, because they are never too old.
     pub servers: Vec<Server>,
@@ -60,8 +60,8 @@ impl Upgrade {
     /// Reads the state of a standalone server, which has no other servers to wait for.
     pub async fn of_standalone(store: &dyn MetadataStore) -> Result<Self, VersionError> {
         let version = stored(store).await?;
-        let later = ClusterVersion::ALL.into_iter().filter(|later| *later > version);
-        let changes = later.flat_map(ClusterVersion::changes).copied().collect();
+        let waiting = Feature::ALL.iter().filter(|feature| !version.allows(**feature));
+        let changes = waiting.map(|feature| feature.sentence()).collect();
         Ok(Self { version, newest: ClusterVersion::NEWEST, changes, servers: Vec::new() })
     }
 

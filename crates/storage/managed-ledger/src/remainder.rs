@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind};
 use bookkeeper_proto::{EntryId, LedgerId, LedgerMetadata, LedgerState};
 use bytes::Bytes;
-use cluster_version::ClusterVersion;
+use cluster_version::Feature;
 use futures_util::future::join_all;
 use ledger::{AbandonOnDrop, ErrorChain, LedgerError, OpenLedger, WriteError, reserve};
 use prost::Message;
@@ -245,7 +245,7 @@ pub(crate) async fn examine(context: &Context, ledger: LedgerId) -> Result<Optio
 
 impl CopyWork {
     pub(crate) async fn run(self, context: &Context) -> Result<Copied, CopyError> {
-        if !context.ledgers.compatibility().allows_own_format(ClusterVersion::V0_6) {
+        if !context.ledgers.compatibility().allows_own_format(Feature::Remainders) {
             return Err(CopyError::OlderBroker);
         }
         if let Some(last) = self.markers_through

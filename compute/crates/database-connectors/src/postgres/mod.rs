@@ -22,7 +22,7 @@ pub(crate) mod types;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use connector::{Config, Connector, Error, InvalidConfig, Key, Output, Role, Source, async_trait};
+use connector::{Config, Connector, Error, Feature, InvalidConfig, Key, Output, Role, Source, async_trait};
 use postgres_protocol::escape::escape_identifier;
 use serde::{Deserialize, Serialize};
 
@@ -185,7 +185,7 @@ impl PostgresSource {
                 "filtered" => Autocreate::Filtered,
                 _ => Autocreate::Disabled,
             },
-            may_pair: config.may_use_release(0, 7),
+            may_pair: config.may_use(Feature::PostgresFilteredPublications),
             reads_generated: config.bool("include.generated.columns"),
             via_root: config.bool("publish.via.partition.root"),
         }))

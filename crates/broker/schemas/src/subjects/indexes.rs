@@ -9,6 +9,7 @@ use std::task::{Context, Wake, Waker};
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
+use cluster_version::Feature;
 use metadata::{Expected, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -16,7 +17,7 @@ use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use runtime::HashMap;
 use tenancy::metadata_error;
-use tenancy::pages::{self, Chain, MAX_HEAD_BYTES, NewPages, Pages};
+use tenancy::pages::{Chain, MAX_HEAD_BYTES, NewPages, Pages};
 
 use super::changes::{Changes, PAGED, WHOLE};
 use super::{Index, SubjectError};
@@ -139,7 +140,10 @@ impl Indexes {
     pub(super) async fn format_for(&self, before: &Snapshot, index: &Index) -> Result<u32, SubjectError> {
         let is_paged = before.page != 0
             || index.bytes > MAX_UNPAGED_BYTES
-                && cluster_version::in_force(&*self.store).await.map_err(tenancy::version_error)? >= pages::SINCE;
+                && cluster_version::in_force(&*self.store)
+                    .await
+                    .map_err(tenancy::version_error)?
+                    .allows(Feature::PagedCollections);
         let format = if is_paged { PAGED } else { WHOLE };
         check_size(&before.index, index, format).map(|()| format)
     }

@@ -46,7 +46,7 @@ impl Call {
             Ok((charge, Definitions::parse(&file, target.as_deref())?))
         })
         .await?;
-        needed.map_or(Ok(()), |feature| self.require_0_7(feature))?;
+        needed.map_or(Ok(()), |needed| self.require(needed.feature, needed.attempt))?;
         if vhosts.values().any(|file| !file.operator_policies.is_empty())
             && let Err(why) = self.may_change(Level::Operator).await
         {

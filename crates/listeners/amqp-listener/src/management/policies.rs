@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::api::ClusterVersion;
+use broker::api::Feature;
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -55,7 +55,7 @@ impl Call {
         let (body, _charge) = self.parse::<Value>(vhost.namespace.tenant(), body).await?;
         let checked_name = name.to_owned();
         let (policy, needed) = off_shard(move || policy_of(level, &checked_name, body)).await?;
-        needed.map_or(Ok(()), |feature| self.require_0_7(feature))?;
+        needed.map_or(Ok(()), |needed| self.require(needed.feature, needed.attempt))?;
         if let Some(key) = policy.unsupported().first() {
             return Err(bad_request(format!(
                 "the key '{key:.255}' would have no effect here: remove it from the definition"
@@ -78,13 +78,15 @@ impl Call {
     pub(super) async fn may_change(&self, level: Level) -> Result<(), Exception> {
         match level {
             Level::Tenant => Ok(()),
-            Level::Operator if self.session.is_superuser().await => self.require_0_7("operator policies"),
+            Level::Operator if self.session.is_superuser().await => {
+                self.require(Feature::AmqpOperatorPolicies, "operator policies")
+            }
             Level::Operator => Err(Code::AccessRefused.because("only superusers may change operator policies")),
         }
     }
 
-    pub(super) fn require_0_7(&self, feature: &str) -> Result<(), Exception> {
-        let checked = self.session.broker().cluster_version().require(ClusterVersion::V0_7, feature);
+    pub(super) fn require(&self, feature: Feature, attempt: &str) -> Result<(), Exception> {
+        let checked = self.session.broker().cluster_version().require(feature, attempt);
         checked.map_err(|error| bad_request(error.to_string()))
     }
 

@@ -1,7 +1,7 @@
 //! Creates, changes and deletes virtual hosts. That is for the admins of their tenants.
 
 use authorization::{Permission, TenantOperation};
-use broker::api::{BrokerErrorKind, Domain, NamespaceName, Resource, TopicName, TopicsMode, is_system};
+use broker::api::{BrokerErrorKind, Domain, Feature, NamespaceName, Resource, TopicName, TopicsMode, is_system};
 use bytes::Bytes;
 use runtime::HashSet;
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ impl Call {
         if name != shown && name != namespace.as_str() {
             return Err(Code::NotFound.because(format!("there is only the vhost '{shown}'")));
         }
-        self.require_0_7("deleting a vhost")?;
+        self.require(Feature::AmqpVhostDeletion, "deleting a vhost")?;
         if broker.namespace(namespace).await?.is_some_and(|policies| policies.replication_clusters.len() > 1) {
             return Err(bad_request(format!("nothing was deleted: {namespace} is replicated to other clusters")));
         }
@@ -74,7 +74,11 @@ impl Call {
 
     /// Refuses a name that the cluster version does not allow.
     pub(super) fn check_name(&self, name: &str, namespace: &NamespaceName) -> Result<(), Exception> {
-        if is_escaped(name, namespace) { self.require_0_7(&format!("the name of vhost '{name}'")) } else { Ok(()) }
+        if is_escaped(name, namespace) {
+            self.require(Feature::AmqpEscapedVhostNames, &format!("the name of vhost '{name}'"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Stores the name by which the caller knows a virtual host, unless that has one, or changes are not dated yet.

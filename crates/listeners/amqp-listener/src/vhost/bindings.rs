@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::ClusterVersion;
+use broker::api::Feature;
 use futures_util::future::try_join_all;
 use metadata::{Expected, MetadataError, MetadataStore};
 use runtime::random;
@@ -135,7 +135,9 @@ impl VirtualHost {
                 Ok(InRecord::TooLarge(Box::new(large)))
             };
             match self.update(destination, attempt).await? {
-                InRecord::TooLarge(_) if self.broker().cluster_version() < ClusterVersion::V0_5 => may_move = false,
+                InRecord::TooLarge(_) if !self.broker().cluster_version().allows(Feature::AmqpBindingSets) => {
+                    may_move = false
+                }
                 InRecord::TooLarge(record) => Box::pin(self.move_to_set(destination, &record)).await?,
                 outcome => return Ok(outcome),
             }

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::{
-    BrokerError, BrokerErrorKind, ClusterVersion, Position, SubscriptionFlag, SubscriptionStart, TopicName,
-};
+use broker::api::{BrokerError, BrokerErrorKind, Feature, Position, SubscriptionFlag, SubscriptionStart, TopicName};
 use gateway::now_ms;
 use metadata::Expected;
 use tokio::time::sleep;
@@ -91,7 +89,7 @@ impl VirtualHost {
     }
 
     fn check_brokers_serve(&self, declared: &Declared) -> Result<(), Exception> {
-        if declared.is_extended() { self.require(ClusterVersion::V0_5, "this type") } else { Ok(()) }
+        if declared.is_extended() { self.require(Feature::AmqpExtendedTypes, "this type") } else { Ok(()) }
     }
 
     /// Creates a queue's subscription and topic, unless they exist. Returns whether the topic is new.

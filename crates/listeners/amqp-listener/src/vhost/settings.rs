@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::ClusterVersion;
+use broker::api::Feature;
 use gateway::now_ms;
 use metadata::{Expected, Node};
 use tokio::time::sleep;
@@ -80,7 +80,7 @@ impl VirtualHost {
             {
                 let QueueSpec { id, created_topic, joined_subscription, .. } = *spec;
                 let mut earlier_ttls = spec.earlier_ttls.clone();
-                if self.broker().cluster_version() >= ClusterVersion::V0_7 {
+                if self.broker().cluster_version().allows(Feature::AmqpTtlHistory) {
                     earlier_ttls.push(now_ms() + 1, spec.arguments.message_ttl_ms);
                     earlier_ttls.drop_last_if(wanted.arguments.message_ttl_ms);
                 }
@@ -140,6 +140,6 @@ impl VirtualHost {
     }
 
     fn check_brokers_follow(&self) -> Result<(), Exception> {
-        self.require(ClusterVersion::V0_6, "changes of policies, arguments or the default queue type")
+        self.require(Feature::AmqpHostSettings, "changes of policies, arguments or the default queue type")
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use broker::api::time_index::TimeRange;
 use broker::api::{
-    Broker, BrokerError, BrokerErrorKind, ClusterVersion, NewProducer, Outbox, Peer, Producer, ProducerSequence,
+    Broker, BrokerError, BrokerErrorKind, Feature, NewProducer, Outbox, Peer, Producer, ProducerSequence,
     PublishHeader, PublishRefusal, Sequencing, TxnId, ValidPublish, shared_producer,
 };
 use bytes::Bytes;
@@ -223,7 +223,7 @@ impl Target {
     fn format(&self) -> EntryFormat {
         match self.format {
             Some(format) if !self.topic.config.is_compacted => format,
-            None if self.broker.allows_own_format(ClusterVersion::V0_7) => {
+            None if self.broker.allows_own_format(Feature::KafkaBatchesAsProduced) => {
                 EntryFormat::AsProduced { max_message_bytes: self.broker.config().max_message_bytes }
             }
             Some(_) | None => EntryFormat::Pulsar,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{BrokerError, ClusterVersion, Peer};
+use broker::api::{BrokerError, Feature, Peer};
 use futures_util::future::BoxFuture;
 use gateway::{LinkEvent, Links, ProducerOptions, now_ms};
 use mqtt_proto::Publish;
@@ -107,7 +107,7 @@ impl Session {
 
     /// An earlier release would drop overdue wills.
     pub(super) fn may_defer_will(&self) -> bool {
-        self.shared.broker.cluster_version() >= ClusterVersion::V0_7
+        self.shared.broker.cluster_version().allows(Feature::MqttOverdueWills)
     }
 
     /// Makes the will of the last connection overdue, if there is one. Of the wills with one name, the first and the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_version::ClusterVersion;
+use cluster_version::{ClusterVersion, Feature};
 use serde::{Deserialize, Serialize};
 
 use crate::mirror::Record;
@@ -68,7 +68,7 @@ impl Record for Revocations {
     }
 
     fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
-        in_force.require(ClusterVersion::V0_7, "revoking tokens")?;
+        in_force.require(Feature::Revocations, "revoking tokens")?;
         Ok(serde_json::to_vec(self).expect("a struct of strings and numbers encodes"))
     }
 

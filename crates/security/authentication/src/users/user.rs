@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_version::ClusterVersion;
+use cluster_version::{ClusterVersion, Feature};
 use serde::{Deserialize, Serialize};
 
 use crate::UserError;
@@ -144,7 +144,7 @@ impl Record for User {
             let credentials = BTreeMap::from_iter(self.credentials.iter().flat_map(|one| &one.verifiers));
             serde_json::to_vec(&Stored { version: 1, tenant: None, credentials })
         } else {
-            in_force.require(ClusterVersion::V0_7, "users other than a superuser's SCRAM credentials")?;
+            in_force.require(Feature::Users, "users other than a superuser's SCRAM credentials")?;
             serde_json::to_vec(&Stored { version: 2, tenant: self.tenant.clone(), credentials: &self.credentials })
         };
         Ok(encoded.expect("a struct of strings and numbers encodes"))

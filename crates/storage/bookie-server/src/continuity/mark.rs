@@ -10,7 +10,7 @@ use bookkeeper_proto::identity::Claim;
 use bookkeeper_proto::label::LABEL_KEY_PATH;
 use bookkeeper_proto::{BookieId, LedgerId};
 use bytes::Bytes;
-use cluster_version::ClusterVersion;
+use cluster_version::Feature;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore, Node};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -102,7 +102,7 @@ impl Mark {
         let is_reconcilable = store.exists(LABEL_KEY_PATH).await?
             && store.exists("/managed-ledgers").await?
             && cluster_version::decode(store.get(cluster_version::NODE).await?.as_ref().map(|node| &node.value[..]))
-                .is_ok_and(|version| version >= ClusterVersion::V0_7);
+                .is_ok_and(|version| version.allows(Feature::Reconciliation));
         if is_reconcilable {
             match store.put(&unreconciled_path(&self.cluster), Bytes::new(), Expected::Absent).await {
                 Err(error) if !error.is_bad_version() => return Err(error.into()),

@@ -1,0 +1,71 @@
+//! The table of all features that wait for a cluster version.
+
+use crate::ClusterVersion;
+
+/// Declares [`Feature`] from rows of the form `Name: VERSION, "sentence";`.
+macro_rules! features {
+    ($($name:ident: $since:ident, $sentence:literal;)*) => {
+        /// A stored format or a behaviour that would close the way back from an upgrade.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Feature {
+            $(#[doc = $sentence] $name,)*
+        }
+
+        impl Feature {
+            /// In the order of the table, which is the order in which operators read them.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the cluster version that switches it on.
+            #[inline]
+            pub fn since(self) -> ClusterVersion {
+                match self {
+                    $(Self::$name => ClusterVersion::$since,)*
+                }
+            }
+
+            /// Returns what changes, in the words of the changelog and of the preview of `finalize`.
+            pub fn sentence(self) -> &'static str {
+                match self {
+                    $(Self::$name => $sentence,)*
+                }
+            }
+        }
+    };
+}
+
+// The version of a released feature never changes.
+features! {
+    PagedCollections: V0_5, "Many Kafka ACLs, and a large index of the schema registry, are stored in pages.";
+    AmqpExtendedTypes: V0_5, "AMQP gets streams and consistent hash exchanges.";
+    AmqpBindingSets: V0_5, "The bindings of an AMQP queue or exchange move into nodes of their own when they are many.";
+
+    Remainders: V0_6, "The few unacknowledged messages of an old ledger are moved into a remainder.";
+    AmqpHostSettings: V0_6, "AMQP's policies, the arguments of a queue and the default queue type can be changed.";
+
+    AmqpTtlHistory: V0_7,
+        "An AMQP message keeps the TTL that its queue had when it was published, also if that is later raised or removed.";
+    AmqpDatedPolicies: V0_7,
+        "An AMQP policy that is set from now on does not apply to a queue whose type lacks one of its keys.";
+    AmqpPurgeKeepsDeadLetters: V0_7,
+        "A purge of an AMQP queue is refused while the dead letters of its overdue messages cannot be stored.";
+    AmqpOperatorPolicies: V0_7, "AMQP gets operator policies.";
+    AmqpLookAround: V0_7, "The pattern of an AMQP policy can have look-around.";
+    AmqpEscapedVhostNames: V0_7, "An AMQP virtual host can have any name.";
+    AmqpVhostDeletion: V0_7, "An AMQP virtual host can be deleted.";
+    Reconciliation: V0_7,
+        "After --accept-older-store, brokers wait for all bookies, and recover what was written since the snapshot.";
+    NarrowLedgerRollover: V0_7,
+        "Open ledgers that lack a replica are closed when a node is back, and its readiness probe waits for their copies.";
+    MqttOverdueWills: V0_7, "An MQTT client can reconnect while its will cannot be stored, as on a full disk.";
+    KafkaBatchesAsProduced: V0_7,
+        "Unless entryFormat is set, compressed Kafka batches are stored as produced, which Java brokers do not convert.";
+    RocketMqTenantSchedules: V0_7, "Each tenant gets a schedule of its own for the delayed messages of RocketMQ.";
+    Users: V0_7, "Superusers and the administrators of tenants can create users with passwords.";
+    Revocations: V0_7, "Tokens can be revoked.";
+    Homes: V0_7, "A role can have a home namespace.";
+    ExchangeRights: V0_7, "Rights can be granted on AMQP exchanges.";
+    StoredAuditTrail: V0_7,
+        "With authentication, the audit trail is kept in the metadata store, where it takes up to 22 MiB.";
+    PostgresFilteredPublications: V0_7,
+        "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.";
+}
