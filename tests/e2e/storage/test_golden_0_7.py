@@ -180,3 +180,13 @@ def test_only_a_schema_that_was_uploaded_keeps_its_inactive_topic(released):
     until(lambda: "persistent://public/default/automatic" not in server.get(TOPICS), 120)
     assert "persistent://public/default/uploaded" in server.get(TOPICS)
     assert server.get("/admin/v2/schemas/public/default/uploaded/schema")["type"] == "STRING"
+
+
+def test_a_closed_topic_continues_after_its_last_ledger(released):
+    server = released()
+    stored = server.get(f"{TOPICS}/uploaded/internal-info")
+    assert stored["properties"]["hulse.last-ledger"].startswith("21:")
+    assert [(ledger["ledgerId"], ledger["entries"]) for ledger in stored["ledgers"]] == [(21, 0)]
+    with connected(server) as client:
+        sent = client.create_producer("uploaded", schema=pulsar.schema.StringSchema()).send("first")
+    assert sent.ledger_id() > 21
