@@ -159,7 +159,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Stream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     #[inline]
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        either!(self.get_mut(), socket => Pin::new(socket).poll_write(cx, buf), end => end.pipe().as_mut().poll_write(cx, buf))
+        either!(self.get_mut(), socket => Pin::new(socket).poll_write(cx, buf), end => end.poll_write(cx, &[IoSlice::new(buf)]))
     }
 
     #[inline]
@@ -168,11 +168,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Stream<S> {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        either!(
-            self.get_mut(),
-            socket => Pin::new(socket).poll_write_vectored(cx, bufs),
-            end => end.pipe().as_mut().poll_write_vectored(cx, bufs)
-        )
+        either!(self.get_mut(), socket => Pin::new(socket).poll_write_vectored(cx, bufs), end => end.poll_write(cx, bufs))
     }
 
     #[inline]

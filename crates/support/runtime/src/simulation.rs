@@ -11,8 +11,10 @@ mod tests;
 
 use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::net::IpAddr;
+use std::io::IoSlice;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -47,6 +49,9 @@ pub struct Outcome<T> {
 /// A simulated process: a task, and all tasks that descend from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process(usize);
+
+/// Is given the receiver and the bytes of a write to a socket. It runs as part of the process that writes.
+pub type WriteObserver = fn(SocketAddr, &[IoSlice<'_>]);
 
 /// The state of one simulation.
 pub(crate) struct World {
@@ -109,6 +114,22 @@ pub fn speed_up_network() {
 /// Makes new connections from other hosts to this one fail as a lookup of its name would, until [`heal`].
 pub fn remove_name(host: IpAddr) {
     World::entered().network.lock().nameless.insert(host);
+}
+
+/// Calls `observer` before each write to a socket. If it freezes the writing process, the write waits until that resumes.
+pub fn observe_writes(observer: WriteObserver) {
+    World::entered().network.lock().write_observer = Some(observer);
+}
+
+/// Is pending while the running process is frozen. A task that freezes its own process runs on until it yields, so it
+/// polls this before anything that others could see.
+pub fn poll_unfrozen(cx: &mut Context<'_>) -> Poll<()> {
+    if World::current().is_some_and(|world| world.with_running(|process| process.status == Status::Frozen)) {
+        // A combinator such as `FuturesUnordered` polls only the futures that were woken.
+        cx.waker().wake_by_ref();
+        return Poll::Pending;
+    }
+    Poll::Ready(())
 }
 
 /// Ends all partitions, and brings all names back.

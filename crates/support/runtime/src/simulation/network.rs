@@ -3,24 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 use tokio::io::{
-    AsyncBufRead as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, ReadBuf, ReadHalf, WriteHalf,
+    AsyncBufRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, BufReader, DuplexStream, ReadBuf,
+    ReadHalf, WriteHalf,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::{Process, World};
+use super::{Process, World, WriteObserver, poll_unfrozen};
 use crate::TaskKind;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -35,6 +36,7 @@ pub(super) struct Network {
     pub(super) nameless: BTreeSet<IpAddr>,
     /// See [`speed_up_network`](super::speed_up_network).
     pub(super) is_fast: bool,
+    pub(super) write_observer: Option<WriteObserver>,
     backlogs: BTreeMap<SocketAddr, mpsc::UnboundedSender<Arc<End>>>,
     last_port: u16,
     random: SmallRng,
@@ -115,6 +117,7 @@ impl Network {
             cuts: BTreeSet::new(),
             nameless: BTreeSet::new(),
             is_fast: false,
+            write_observer: None,
             backlogs: BTreeMap::new(),
             last_port: FIRST_FREE_PORT,
             random,
@@ -158,6 +161,14 @@ impl End {
 
     pub(crate) fn pipe(&self) -> Pin<MutexGuard<'_, BufReader<DuplexStream>>> {
         Pin::new(self.pipe.lock())
+    }
+
+    pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        if let Some(observer) = World::current().and_then(|world| world.network.lock().write_observer) {
+            observer(self.peer, bufs);
+            ready!(poll_unfrozen(cx));
+        }
+        self.pipe().as_mut().poll_write_vectored(cx, bufs)
     }
 
     pub(crate) fn poll_peek(&self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
