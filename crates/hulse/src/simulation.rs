@@ -38,6 +38,7 @@ mod scaling;
 mod schedules;
 mod script;
 mod scripted;
+mod steps;
 mod store;
 mod subscriptions;
 mod suspicion;

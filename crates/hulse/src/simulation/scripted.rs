@@ -12,6 +12,7 @@ mod homes;
 mod inactivity;
 mod jobs;
 mod kafka;
+mod late_steps;
 mod lifecycle;
 mod machines;
 mod mqtt;

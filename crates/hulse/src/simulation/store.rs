@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use runtime::random;
 use tokio::time::sleep;
 
+use super::steps::{self, Step};
+
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A session, the number of its reads of each path, the number of its writes, and the prefixes whose writes are stalled.
@@ -61,15 +63,26 @@ impl StoreConnection {
         was_cut
     }
 
-    async fn read<T>(&self, path: &str, request: impl Future<Output = Answer<T>>) -> Answer<T> {
+    async fn read<T>(
+        &self,
+        operation: &'static str,
+        path: &str,
+        request: impl Future<Output = Answer<T>>,
+    ) -> Answer<T> {
         *self.1.lock().entry(path.to_owned()).or_default() += 1;
         self.travel().await;
+        steps::before_operation(|| Step::Read { operation, path: path.to_owned() }).await;
         let answer = request.await;
         self.travel().await;
         answer
     }
 
-    async fn write<T>(&self, path: &str, request: impl Future<Output = Answer<T>>) -> Answer<T> {
+    async fn write<T>(
+        &self,
+        operation: &'static str,
+        path: &str,
+        request: impl Future<Output = Answer<T>>,
+    ) -> Answer<T> {
         self.count_write();
         let generation = self.0.session().current().generation;
         let has_expired = || self.0.session().current().generation != generation;
@@ -77,6 +90,7 @@ impl StoreConnection {
         while self.3.lock().iter().any(|prefix| path.starts_with(prefix)) {
             sleep(Duration::from_millis(100)).await;
         }
+        steps::before_operation(|| Step::Write { operation, path: path.to_owned() }).await;
         if has_expired() {
             return Err(MetadataError::SessionLost);
         }
@@ -91,31 +105,31 @@ impl StoreConnection {
 #[async_trait]
 impl MetadataStore for StoreConnection {
     async fn get(&self, path: &str) -> Answer<Option<Node>> {
-        self.read(path, self.0.get(path)).await
+        self.read("get", path, self.0.get(path)).await
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Answer<Stat> {
-        self.write(path, self.0.put(path, value, expected)).await
+        self.write("put", path, self.0.put(path, value, expected)).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Answer<Created> {
-        self.write(path, self.0.create(path, value, mode)).await
+        self.write("create", path, self.0.create(path, value, mode)).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Answer<()> {
-        self.write(path, self.0.delete(path, expected)).await
+        self.write("delete", path, self.0.delete(path, expected)).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Answer<()> {
-        self.write(path, self.0.delete_recursive(path)).await
+        self.write("delete_recursive", path, self.0.delete_recursive(path)).await
     }
 
     async fn children(&self, path: &str) -> Answer<Vec<String>> {
-        self.read(path, self.0.children(path)).await
+        self.read("children", path, self.0.children(path)).await
     }
 
     async fn exists(&self, path: &str) -> Answer<bool> {
-        self.read(path, self.0.exists(path)).await
+        self.read("exists", path, self.0.exists(path)).await
     }
 
     fn watch(&self, prefix: &str) -> Watch {

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use disk::simulated::{SimDisk, Speed};
-use metadata::MemoryStore;
+use metadata::{MemoryStore, MetadataStore as _};
 use runtime::simulation::{self, Device};
 use runtime::{TaskKind, clock, random};
 use serde::Serialize;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-use super::{Instant, MILLISECOND, SECOND, TOKENS, announce, join_all, token, topic, until, wait};
+use super::{Duration, Instant, MILLISECOND, SECOND, TOKENS, announce, join_all, token, topic, until, wait};
 use crate::simulation::cluster::request;
 use crate::simulation::faults;
 use crate::simulation::node::{Node, SimulatedMachine};
@@ -221,6 +221,16 @@ impl Server {
             store.0.regain_session();
         }
         self.0.node.process().resume();
+    }
+
+    /// Tells a node that its session lasts this long. One that is cut from the store still expires after six seconds.
+    pub(crate) fn set_session_timeout(&self, timeout: Duration) {
+        self.0.node.machine().store.0.set_session_timeout(timeout);
+    }
+
+    /// Returns whether the metadata store of a node has this path. It takes no time, and the node does not notice.
+    pub(crate) async fn has_record(&self, path: &str) -> bool {
+        self.0.node.machine().store.0.exists(path).await.unwrap()
     }
 
     /// Holds back all that the two servers send to each other, until [`heal`](super::heal).

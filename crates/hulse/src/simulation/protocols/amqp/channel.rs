@@ -108,6 +108,20 @@ impl Channel {
         self.ask([50, 20], &[&[0, 0], &short(queue), &short(exchange), &short(key), &[0], &long(b"")]).await.unwrap();
     }
 
+    pub(crate) async fn bind_exchange(&mut self, destination: &str, source: &str, key: &str) {
+        self.ask([40, 30], &[&[0, 0], &short(destination), &short(source), &short(key), &[0], &long(b"")])
+            .await
+            .unwrap();
+    }
+
+    pub(crate) async fn delete(&mut self, queue: &str) -> Answer<()> {
+        self.ask([50, 40], &[&[0, 0], &short(queue), &[0]]).await.map(drop)
+    }
+
+    pub(crate) async fn delete_exchange(&mut self, name: &str) -> Answer<()> {
+        self.ask([40, 20], &[&[0, 0], &short(name), &[0]]).await.map(drop)
+    }
+
     pub(crate) async fn purge(&mut self, queue: &str) {
         self.try_purge(queue).await.unwrap();
     }

@@ -12,8 +12,8 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{
-    CreateTopicsRequest, DeleteRecordsRequest, DescribeConfigsRequest, FetchRequest, IncrementalAlterConfigsRequest,
-    ListOffsetsRequest, TopicName,
+    CreateTopicsRequest, DeleteGroupsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
+    FetchRequest, GroupId, IncrementalAlterConfigsRequest, ListOffsetsRequest, TopicName,
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
@@ -29,7 +29,7 @@ const TOPIC: i8 = 2;
 
 pub(crate) type Answer<T> = Result<T, ResponseError>;
 
-pub(crate) struct Connection(Socket);
+pub(crate) struct Connection(pub(super) Socket);
 
 impl Connection {
     pub(crate) async fn open(broker: IpAddr) -> Connection {
@@ -177,6 +177,17 @@ impl Connection {
         let response =
             self.call(1, DeleteRecordsRequest::default().with_timeout_ms(30_000).with_topics(vec![topic])).await;
         answer(response.topics[0].partitions[0].error_code, ())
+    }
+
+    pub(crate) async fn delete_topic(&mut self, topic: &str) -> Answer<()> {
+        let request = DeleteTopicsRequest::default().with_timeout_ms(30_000).with_topic_names(vec![name(topic)]);
+        answer(self.call(3, request).await.responses[0].error_code, ())
+    }
+
+    /// The broker must be the group's coordinator.
+    pub(crate) async fn delete_group(&mut self, group: &str) -> Answer<()> {
+        let request = DeleteGroupsRequest::default().with_groups_names(vec![GroupId(group.to_owned().into())]);
+        answer(self.call(1, request).await.results[0].error_code, ())
     }
 
     /// Sends any request.

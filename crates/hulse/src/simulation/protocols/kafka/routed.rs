@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{EndTxnRequest, MetadataRequest, TopicName, TransactionalId};
 use kafka_protocol::protocol::StrBytes;
@@ -86,6 +87,16 @@ impl Routed {
             this.producer.client.committed(&mut coordinator).await
         };
         self.retry(ask).await.map(|(offset, _)| offset)
+    }
+
+    /// Deletes the group, if it exists.
+    pub(crate) async fn delete_group(&mut self) {
+        let delete = async |this: &mut Self| {
+            let group = &this.producer.client.group;
+            let deleted = Connection(find_coordinator(this.broker, group.clone(), 0).await?).delete_group(group).await;
+            expect(matches!(deleted, Ok(()) | Err(ResponseError::GroupIdNotFound)), deleted)
+        };
+        self.retry(delete).await;
     }
 
     /// Becomes the member of another group, for which it commits from now on.

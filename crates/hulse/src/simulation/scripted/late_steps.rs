@@ -1,0 +1,83 @@
+//! A step of a deletion that is delayed does not touch the next thing of that name.
+//!
+//! For each kind of deletion and each of its steps, a node is frozen before that step. Another node
+//! finishes the deletion and creates a successor in the same way, so that the versions of their records coincide. Then
+//! the first node goes on, and the successor must stay as it is.
+//!
+//! [`sweep`] is the driver, [`freezing`] says which steps there are, [`things`] has what can be deleted, and [`deletions`]
+//! has the ways to delete it.
+
+mod deletions;
+mod freezing;
+mod sweep;
+mod things;
+
+use self::deletions::Deletion;
+use self::sweep::{Kind, Role};
+use self::things::*;
+
+const OWNER: &[Role] = &[Role::Owner];
+const ANY_NODE: &[Role] = &[Role::Owner, Role::Caller, Role::Callee];
+
+const INACTIVITY: &str = "brokerDeleteInactiveTopicsEnabled=true brokerDeleteInactiveTopicsFrequencySeconds=5
+    brokerDeleteInactiveTopicsMaxInactiveDurationSeconds=10 brokerDeleteInactivePartitionedTopicMetadataEnabled=true";
+const EXPIRY: &str = "subscriptionExpirationTimeMinutes=60 subscriptionExpiryCheckIntervalInMinutes=1";
+const KAFKA: &str = "--kafka offsetsTopicNumPartitions=1";
+const KAFKA_AND_MQTT: &str = "--kafka offsetsTopicNumPartitions=1 --mqtt mqttSessionLogPartitions=1";
+const MQTT: &str = "--mqtt mqttSessionLogPartitions=1 mqttTopicMappings=d/#=fleet";
+
+/// Defines each kind as a function, and as a long test of all its steps.
+macro_rules! kinds {
+    ($($name:ident: $thing:expr, $deletion:ident, $roles:expr, $settings:expr;)*) => {
+        $(fn $name() -> Kind {
+            Kind { thing: &$thing, deletion: Deletion::$deletion, roles: $roles, settings: $settings }
+        })*
+
+        mod every_step_of {
+            $(#[test]
+            #[ignore = "long"]
+            fn $name() {
+                super::$name().check_every_step();
+            })*
+        }
+    };
+}
+
+// A REST request about one topic is redirected to its owner, so no other node takes a step. Timers run at the owner.
+kinds! {
+    topic: Topic, Rest, OWNER, "";
+    topic_of_all_protocols: SharedTopic, Rest, OWNER, KAFKA_AND_MQTT;
+    topic_of_a_queue: Queue::Plain, Rest, OWNER, "--amqp";
+    partitioned_topic: PartitionedTopic, Rest, ANY_NODE, "";
+    scalable_topic: ScalableTopic, Rest, ANY_NODE, "";
+    subscription: Subscription, Rest, OWNER, "";
+    partitioned_subscription: PartitionedSubscription, Rest, ANY_NODE, "";
+    schema: Schema, Rest, OWNER, "";
+    namespace: Namespace, Rest, ANY_NODE, "";
+    tenant: Tenant, Rest, ANY_NODE, "";
+    unsubscribe: Subscription, Unsubscribe, OWNER, "";
+    kafka_topic: KafkaTopic, DeleteTopics, ANY_NODE, KAFKA;
+    kafka_group: KafkaGroup, DeleteGroups, OWNER, KAFKA;
+    queue: Queue::Plain, QueueDelete, ANY_NODE, "--amqp";
+    queue_with_other_readers: Queue::WithOtherReader, QueueDelete, ANY_NODE, "--amqp";
+    queue_purge: Queue::Plain, QueuePurge, ANY_NODE, "--amqp";
+    queue_auto_delete: Queue::AutoDelete, LastConsumer, ANY_NODE, "--amqp";
+    queue_expiry: Queue::Expiring, Expiry, OWNER, "--amqp";
+    exchange: Exchange, ExchangeDelete, OWNER, "--amqp";
+    virtual_host: VirtualHost, Rest, ANY_NODE, "--amqp";
+    session_clean_start: Session, CleanStart, ANY_NODE, MQTT;
+    session_expiry: Session, SessionExpiry, OWNER, MQTT;
+    inactive_topic: Topic, Inactivity, OWNER, INACTIVITY;
+    inactive_partitioned_topic: PartitionedTopic, Inactivity, OWNER, INACTIVITY;
+    subscription_expiry: Subscription, Expiry, OWNER, EXPIRY;
+}
+
+#[test]
+fn a_late_step_spares_the_next_queue() {
+    queue().check_steps(Role::Caller, &["call to port 8080 with NAME"]);
+}
+
+#[test]
+fn a_late_step_spares_the_next_topic() {
+    topic().check_steps(Role::Owner, &["delete /managed-ledgers"]);
+}
