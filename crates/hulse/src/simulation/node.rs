@@ -1,10 +1,11 @@
 //! A simulated machine, and the process that runs on it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bookie::BookieConfig;
@@ -30,6 +31,13 @@ const BOOKIE_ID: &str = "--set=bookieId=";
 
 thread_local! {
     static LOG_CONFIG: RefCell<BookieConfig> = RefCell::default();
+    static REPORTED_SESSION_TIMEOUT: Cell<Duration> = const { Cell::new(SESSION_TIMEOUT) };
+}
+
+/// Tells the servers that start from now on that their session lasts this long, so that they keep their topics in a
+/// shorter pause. The session of one that is cut from the store still expires after [`SESSION_TIMEOUT`].
+pub(super) fn report_session_timeout(timeout: Duration) {
+    REPORTED_SESSION_TIMEOUT.set(timeout);
 }
 
 /// Gives the servers that start from now on smaller segments and a smaller reserve, so that their disks fill cheaply.
@@ -198,7 +206,7 @@ async fn run_standalone(
 impl SimulatedMachine {
     pub(super) fn new(store: &MemoryStore, objects: Objects, disk: SimDisk) -> Self {
         let session = store.connect();
-        session.set_session_timeout(SESSION_TIMEOUT);
+        session.set_session_timeout(REPORTED_SESSION_TIMEOUT.get());
         SimulatedMachine { store: Arc::new(StoreConnection::new(session)), disk, embedded: Arc::default(), objects }
     }
 }

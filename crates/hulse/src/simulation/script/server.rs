@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-use super::{Duration, Instant, MILLISECOND, SECOND, TOKENS, announce, join_all, token, topic, until, wait};
+use super::{Instant, MILLISECOND, SECOND, TOKENS, announce, join_all, token, topic, until, wait};
 use crate::simulation::cluster::request;
 use crate::simulation::faults;
 use crate::simulation::node::{Node, SimulatedMachine};
@@ -221,11 +221,6 @@ impl Server {
             store.0.regain_session();
         }
         self.0.node.process().resume();
-    }
-
-    /// Tells a node that its session lasts this long. One that is cut from the store still expires after six seconds.
-    pub(crate) fn set_session_timeout(&self, timeout: Duration) {
-        self.0.node.machine().store.0.set_session_timeout(timeout);
     }
 
     /// Returns whether the metadata store of a node has this path. It takes no time, and the node does not notice.

@@ -63,6 +63,7 @@ kinds! {
     queue_purge: Queue::Plain, QueuePurge, ANY_NODE, "--amqp";
     queue_auto_delete: Queue::AutoDelete, LastConsumer, ANY_NODE, "--amqp";
     queue_expiry: Queue::Expiring, Expiry, OWNER, "--amqp";
+    queue_clean_up: Queue::Plain, Abandoned, &[Role::Owner, Role::Caller], "--amqp";
     exchange: Exchange, ExchangeDelete, OWNER, "--amqp";
     virtual_host: VirtualHost, Rest, ANY_NODE, "--amqp";
     session_clean_start: Session, CleanStart, ANY_NODE, MQTT;

@@ -2,6 +2,7 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use metadata::Expected;
 
 use super::freezing::Knowledge;
 use super::things::{SUBSCRIPTION, Thing, delete};
@@ -29,6 +30,8 @@ pub(super) enum Deletion {
     ExchangeDelete,
     /// The last consumer of an auto-delete queue is cancelled.
     LastConsumer,
+    /// The record of a queue is marked, as by a node that has crashed then. The clean-up of any node finishes the deletion.
+    Abandoned,
     /// An MQTT client connects with a clean start.
     CleanStart,
     /// An MQTT client leaves a session that lasts for three seconds.
@@ -45,8 +48,8 @@ impl Deletion {
         match self {
             Rest | DeleteTopics | ExchangeDelete => Knowledge::FromRecord(thing.record(name).unwrap()),
             CleanStart => Knowledge::FromOwner,
-            Unsubscribe | DeleteGroups | QueueDelete | QueuePurge | LastConsumer | SessionExpiry | Inactivity
-            | Expiry => Knowledge::FromMemory,
+            Unsubscribe | DeleteGroups | QueueDelete | QueuePurge | LastConsumer | Abandoned | SessionExpiry
+            | Inactivity | Expiry => Knowledge::FromMemory,
         }
     }
 
@@ -94,6 +97,15 @@ impl Deletion {
                 };
                 cancelling.boxed_local()
             }
+            Deletion::Abandoned => {
+                let (store, path) = (node.store(), thing.record(name).unwrap());
+                let mut record: Value =
+                    serde_json::from_slice(&store.get(&path).await.unwrap().unwrap().value).unwrap();
+                record["deleting"] = json!(true);
+                store.put(&path, record.to_string().into(), Expected::Any).await.unwrap();
+                wait(SECOND).await;
+                until_gone(thing, node, name).boxed_local()
+            }
             Deletion::CleanStart => {
                 let connecting = async move { node.mqtt(Login::clean(name)).await.disconnect().await };
                 connecting.boxed_local()
@@ -108,8 +120,8 @@ impl Deletion {
                 until_gone(thing, node, name).boxed_local()
             }
             Deletion::Expiry => {
-                // A write that is in flight during a leap is taken to be stuck.
-                wait(SECOND).await;
+                // A subscription counts as unused from the first check that finds it so.
+                leap(2 * MINUTE).await;
                 runtime::simulation::leap(BEYOND_EXPIRY);
                 until_gone(thing, node, name).boxed_local()
             }

@@ -11,12 +11,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
 use crate::simulation::script::{Instant, Server};
 use crate::simulation::steps::{self, Decision, Step};
 
 /// The paths that a node reads and writes periodically.
-const PERIODIC_PATHS: [&str; 4] =
-    ["/loadbalance", "/hulse/nodes-1", "/ledgers/underreplication", "/ledgers/INSTANCEID"];
+const PERIODIC_PATHS: [&str; 5] =
+    ["/loadbalance", "/hulse/nodes-1", "/ledgers/underreplication", "/ledgers/available", "/ledgers/INSTANCEID"];
+
+const BOOKIE_PORT: u16 = 3181;
 
 /// From when a node knows what it deletes.
 pub(super) enum Knowledge {
@@ -98,11 +103,11 @@ impl Freezer {
 
 impl State {
     fn decide(&mut self, step: Step) -> Decision {
-        if PERIODIC_PATHS.iter().any(|path| step.text().starts_with(path)) {
+        if is_periodic(&step) {
             return Decision::Perform;
         }
         tracing::debug!(%step, "the watched node takes a step");
-        if step.text().contains(&self.name) {
+        if has_name(&step, &self.name) {
             self.last_named_at = Instant::now();
         }
         if self.delayed.is_some() || !self.belongs_to_deletion(&step) {
@@ -121,7 +126,7 @@ impl State {
 
     fn belongs_to_deletion(&mut self, step: &Step) -> bool {
         let Some(awaited) = &self.awaited else { return true };
-        if !step.text().contains(&self.name) {
+        if !has_name(step, &self.name) {
             return false;
         }
         let (is_included, has_begun) = match (awaited, step) {
@@ -138,6 +143,21 @@ impl State {
     }
 }
 
+fn is_periodic(step: &Step) -> bool {
+    match step {
+        // A ping has no text, and an entry has at least the name of its producer.
+        Step::Call { to, text } => to.port() == BOOKIE_PORT && text.is_empty(),
+        Step::Read { operation: "children" | "exists", path } if path.starts_with("/ledgers") => true,
+        Step::Read { path, .. } | Step::Write { path, .. } => PERIODIC_PATHS.iter().any(|it| path.starts_with(it)),
+    }
+}
+
+/// The keys of system logs are in Base64, which has three alignments. Each has six of the name's eight bytes intact.
+fn has_name(step: &Step, name: &str) -> bool {
+    let text = step.text();
+    text.contains(name) || name.as_bytes().windows(6).any(|part| text.contains(&STANDARD.encode(part)))
+}
+
 fn shape_of(step: &Step, name: &str) -> String {
     match step {
         Step::Read { operation, path } | Step::Write { operation, path } => {
@@ -148,7 +168,7 @@ fn shape_of(step: &Step, name: &str) -> String {
             let parts = path.split('/').enumerate().map(|(index, part)| if is_kept(index, part) { part } else { "ID" });
             format!("{operation} {}", Vec::from_iter(parts).join("/"))
         }
-        Step::Call { to, text } if text.contains(name) => format!("call to port {} with NAME", to.port()),
+        Step::Call { to, .. } if has_name(step, name) => format!("call to port {} with NAME", to.port()),
         Step::Call { to, .. } => format!("call to port {}", to.port()),
     }
 }

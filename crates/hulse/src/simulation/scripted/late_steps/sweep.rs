@@ -12,13 +12,21 @@ use tokio::time::timeout;
 use super::deletions::Deletion;
 use super::freezing::{Delayed, Freezer, Knowledge, StepId};
 use super::things::Thing;
+use crate::simulation::node::report_session_timeout;
 use crate::simulation::script::*;
 
 const SETTINGS: &str =
     "forceDeleteNamespaceAllowed=true forceDeleteTenantAllowed=true loadBalancerSheddingEnabled=false";
 
 /// What nodes log when one of them is frozen, and when a deletion is overtaken.
-const EXPECTED_WARNINGS: &[&str] = &[];
+const EXPECTED_WARNINGS: &[&str] = &[
+    "ownership node of the bundle was deleted or taken over",
+    "topic closed without storing its final state",
+    "topic fenced",
+    "managed ledger fenced",
+    "connection lost",
+    "changed policies are stored, but not yet in effect",
+];
 
 /// The contents of the two things of one name.
 const PREDECESSOR: &str = "predecessor";
@@ -132,9 +140,9 @@ impl Kind {
 impl Sweep {
     async fn start(kind: Kind) -> Sweep {
         EXPECTED_WARNINGS.iter().copied().for_each(announce);
+        report_session_timeout(SESSION_TIMEOUT);
         runtime::simulation::speed_up_network();
         let nodes = nodes(&format!("{SETTINGS} {}", kind.settings)).await;
-        nodes.iter().for_each(|node| node.set_session_timeout(SESSION_TIMEOUT));
         Sweep { kind, nodes, names: 0, proven: Vec::new(), failures: Vec::new() }
     }
 
