@@ -1,7 +1,7 @@
 //! Topics as SQL tables, on DataFusion. It reads as an ordinary Pulsar client, and knows neither a terminal nor a port.
 //!
 //! Read [`Session`] first: it plans a statement and starts it as a [`Query`]. The unit tests cover decoding and
-//! push-down; `tests/e2e/test_sql*.py` run the program against a real broker and compare it with PostgreSQL.
+//! push-down; `tests/e2e/sql/test_sql*.py` run the program against a real broker and compare it with PostgreSQL.
 //!
 //! - To change which tables exist, start in `catalog`; for their columns, in `decode` and `rows`.
 //! - To change what is read for a query, start in `pushdown` and `scan`.

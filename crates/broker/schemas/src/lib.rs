@@ -4,8 +4,8 @@
 //! This crate contains the registry, its durable form and the compatibility checks. It must not depend on command
 //! frames or HTTP.
 //!
-//! Read [`SchemaRegistry`] first. Table tests are in `avro` and `rules`, and `tests/end_to_end/schemas.rs` of the
-//! `broker` crate tests the registry through the broker's API.
+//! Read [`SchemaRegistry`] first. Table tests are in `avro` and `rules`, and
+//! `crates/broker/broker/tests/end_to_end/schemas.rs` tests the registry through the broker's API.
 //!
 //! - To change how versions are registered and deleted, start in `registry`.
 //! - To change the compatibility checks, start in `rules` and `avro`.

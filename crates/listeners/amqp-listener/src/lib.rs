@@ -4,8 +4,8 @@
 //! and appended to each queue that it reaches, unless an exchange delays it. Topics are reached only through
 //! [`gateway::Links`], so this crate never knows which broker owns one.
 //!
-//! Read first: [`AmqpListener`], then `connection`. Unit tests are beside the code, and `tests/e2e/test_amqp*.py` runs
-//! real clients.
+//! Read first: [`AmqpListener`], then `connection`. Unit tests are beside the code, and
+//! `tests/e2e/protocols/test_amqp*.py` runs real clients.
 //!
 //! # Invariants
 //!

@@ -5,7 +5,7 @@
 //! table of APIs.
 //!
 //! Read first: [`KafkaListener`] (start and stop), `area` (what a handler looks like) and `connection` (the event loop
-//! of one connection). Unit tests are next to the code; `tests/e2e/test_kafka*.py` use real clients.
+//! of one connection). Unit tests are next to the code; `tests/e2e/protocols/test_kafka*.py` use real clients.
 //!
 //! # Invariants
 //!

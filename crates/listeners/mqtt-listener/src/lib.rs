@@ -6,7 +6,8 @@
 //! owner of a session's partition runs the session, or lends it to the broker that its client has connected to.
 //!
 //! Read first: `flights` (the guarantees of QoS 1 and 2, without I/O), `session` (the task of one client id) and
-//! `connection`. `flights/tests.rs` plays seeded histories with crashes, and `tests/e2e/test_mqtt*.py` run real clients.
+//! `connection`. `flights/tests.rs` plays seeded histories with crashes, and `tests/e2e/protocols/test_mqtt*.py` run
+//! real clients.
 //!
 //! # Invariants
 //!

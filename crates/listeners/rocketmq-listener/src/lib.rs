@@ -4,7 +4,8 @@
 //! RocketMQ broker: whichever broker they reach passes a request on to the one that owns its topic (`relays`).
 //!
 //! Read first: [`RocketMqListener`] (start and stop), `connection` (the event loop of one connection) and `client` (the
-//! table of requests). Unit tests and seeded histories are next to the code; `tests/e2e/test_rocketmq*.py` use clients.
+//! table of requests). Unit tests and seeded histories are next to the code; `tests/e2e/protocols/test_rocketmq*.py`
+//! use clients.
 //!
 //! # Invariants
 //!
