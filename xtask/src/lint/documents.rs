@@ -1,4 +1,4 @@
-//! Checks that the files which Markdown documents name, in backticks or in links, exist, and that the documents
+//! Checks that the files which Markdown documents and the `//!` heads of Rust files name exist, and that the documents
 //! describe the current release.
 
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use xtask::run::{Failed, output};
 
 /// Text in backticks is checked as a path if it begins with one of these.
-const FOLDERS: [&str; 5] = ["crates/", "tests/", "xtask/", "docs/", "../"];
+const FOLDERS: [&str; 7] = ["crates/", "compute/", "packaging/", "tests/", "xtask/", "docs/", "../"];
 
 const CHANGELOG: &str = "CHANGELOG.md";
 
@@ -26,21 +26,58 @@ pub(super) fn check() -> Result<(), Failed> {
         // A file that was just deleted is still listed.
         let Ok(text) = std::fs::read_to_string(document) else { continue };
         let folder = Path::new(document).parent().unwrap_or(Path::new(""));
-        let is_there = |path: &&str| Path::new(path).exists() || folder.join(path).exists();
-        let missing = paths(&text).into_iter().filter(|path| !is_there(path));
-        problems.extend(missing.map(|path| format!("{document}: there is no file {path}")));
+        problems.extend(missing_files(document, paths(&text), &[Path::new("."), folder]));
         problems.extend(mentions_of_releases(document, &text, &releases));
+    }
+    let listed = output("git", &["ls-files", "*.rs"])?;
+    for source in String::from_utf8_lossy(&listed).lines() {
+        let Ok(text) = std::fs::read_to_string(source) else { continue };
+        problems.extend(missing_files_of_head(Path::new("."), source, &text));
     }
     if problems.is_empty() { Ok(()) } else { Err(Failed(problems.join("\n"))) }
 }
 
-/// Returns the paths in backticks that begin with a directory of the project, and the targets of links to files.
+/// Describes each missing file that the head of a Rust file names. A path begins at the `root` of the project, at the
+/// file's crate or at its directory.
+fn missing_files_of_head(root: &Path, source: &str, text: &str) -> Vec<String> {
+    let head = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("//!"))).join("\n");
+    let file = root.join(source);
+    let own_crate = file.ancestors().find(|folder| folder.join("Cargo.toml").exists());
+    let starts = Vec::from_iter([Some(root), own_crate, file.parent()].into_iter().flatten());
+    // The links of a head lead to Rust's items, which rustdoc checks.
+    missing_files(source, paths_in_backticks(&head), &starts)
+}
+
+/// Describes each of the `paths` in a document that leads to a file from none of the directories `starts`.
+fn missing_files(document: &str, paths: Vec<&str>, starts: &[&Path]) -> Vec<String> {
+    let missing = paths.into_iter().filter(|path| !starts.iter().any(|start| exists(&start.join(path))));
+    missing.map(|path| format!("{document}: there is no file {path}")).collect()
+}
+
+/// Returns whether a file has this path. One `*` in the file's name stands for any text.
+fn exists(path: &Path) -> bool {
+    let Some((prefix, suffix)) = path.file_name().and_then(|name| name.to_str()?.split_once('*')) else {
+        return path.exists();
+    };
+    let Some(Ok(files)) = path.parent().map(std::fs::read_dir) else { return false };
+    let matches = |name: &str| name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix));
+    files.flatten().any(|file| matches(&file.file_name().to_string_lossy()))
+}
+
+/// Returns the paths that a Markdown text has in backticks, and the targets of its links to files.
 fn paths(text: &str) -> Vec<&str> {
-    let named = text.split('`').skip(1).step_by(2).filter(|code| FOLDERS.iter().any(|folder| code.starts_with(folder)));
-    let named = named.filter(|code| !code.contains([' ', '*', '…', '<', '{', ':', '\n']));
     let linked = text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target);
     let linked = linked.filter(|target| !target.contains("://") && !target.starts_with('#'));
-    named.chain(linked.map(|target| target.split('#').next().unwrap_or(target))).collect()
+    let linked = linked.map(|target| target.split('#').next().unwrap_or(target));
+    paths_in_backticks(text).into_iter().chain(linked).collect()
+}
+
+/// Returns the paths in backticks that begin with a directory of the project, except those with placeholders that
+/// [`exists`] does not understand.
+fn paths_in_backticks(text: &str) -> Vec<&str> {
+    let named = text.split('`').skip(1).step_by(2).filter(|code| FOLDERS.iter().any(|folder| code.starts_with(folder)));
+    let named = named.filter(|code| !code.contains([' ', '…', '<', '{', ':', '\n']));
+    named.filter(|code| code.split_once('*').is_none_or(|(_, rest)| !rest.contains(['*', '/']))).collect()
 }
 
 /// Returns the releases that have a heading in the changelog, except the `current` one.
@@ -117,5 +154,29 @@ mod tests {
     fn files_are_found_in_code_and_links() {
         let text = "see `crates/a/src/lib.rs` and `a.rs`, [b](docs/b.md#part), [c](https://example.com/c), `crates/*/fuzz`, `tests/e2e`";
         assert_eq!(paths(text), ["crates/a/src/lib.rs", "tests/e2e", "docs/b.md"]);
+    }
+
+    #[test]
+    fn a_head_names_only_files_that_exist() {
+        let root = tempfile::tempdir().unwrap();
+        for file in ["crates/a/Cargo.toml", "crates/a/tests/model.rs", "tests/e2e/protocols/test_mqtt_router.py"] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "").unwrap();
+        }
+        for (text, is_reported) in [
+            ("//! `tests/model.rs`", false),
+            ("//! `tests/golden.rs`", true),
+            ("//! `tests/e2e/protocols/test_mqtt_router.py`", false),
+            ("//! `tests/e2e/protocols/test_mqtt*.py`", false),
+            ("//! `tests/e2e/protocols/test_mqtt*.rs`", true),
+            ("//! `tests/e2e/test_mqtt*.py`", true),
+            ("//! `tests/moved/test_mqtt*.py`", true),
+            ("//! [checks](conditions::Check)", false),
+            ("const PATH: &str = \"`tests/golden.rs`\";", false),
+        ] {
+            let problems = missing_files_of_head(root.path(), "crates/a/src/lib.rs", text);
+            assert_eq!(!problems.is_empty(), is_reported, "{text}");
+        }
     }
 }
