@@ -14,6 +14,8 @@
 //! **Invariant:** the values of a record are never part of a statement.
 //!
 //! **Invariant:** a source that cannot continue exactly at its offset reports an error. It skips nothing.
+//!
+//! **Invariant:** the copy of a database commits only whole transactions, together with its position.
 
 mod change;
 mod endpoint;

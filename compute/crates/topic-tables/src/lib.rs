@@ -5,7 +5,8 @@
 //!
 //! - To change which tables exist, start in `catalog`; for their columns, in `decode` and `rows`.
 //! - To change what is read for a query, start in `pushdown` and `scan`.
-//! - To change what an expression means on the PostgreSQL port, start in [`postgres`].
+//! - To change what an expression means on the PostgreSQL port, start in [`postgres`]; its cases are in
+//!   `tests/e2e/sql/corners.txt`.
 //! - To change which statements are allowed, start in `session`; for the limits, in `query`.
 //!
 //! **Invariant:** a scan ends with the message that was the last one when it began, and the broker decides what it gets.

@@ -1,5 +1,19 @@
 //! The broker's typed API: everything that listeners (Pulsar's binary protocol, admin REST, …) may call, and the types
 //! of the results. It contains no command frames and no HTTP.
+//!
+//! A protocol is otherwise known only to its listener. These are the exceptions:
+//!
+//! - Pulsar's entry is the stored form of all messages, and brokers speak Pulsar's protocol to each other.
+//! - A compressed Kafka batch is stored as it was produced; see `docs/internals/kafka.md`. Code that reads the messages
+//!   of an entry uses `kafka_records::PlainEntry` or `gateway`. `pulsar-listener` and replicators send it through
+//!   `to_pulsar`.
+//! - Retention and the translation of schemas read stored Kafka records.
+//! - The broker stores Kafka's topic ids, configs and ACLs. It carries the offsets of groups between clusters without
+//!   interpreting them.
+//! - A session can count the ACLs of an AMQP exchange for the queues that it produces to.
+//! - The topic of AMQP's delayed messages has its own rule for who may publish, and is not replicated.
+//! - `topics::formats` recognises the subscriptions of MQTT sessions that an older release has created, because they
+//!   have no flag.
 
 pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;

@@ -30,8 +30,10 @@
 //! | load reports, the leader's moves and splits | `load_manager`; the decisions are in the `load-balancer` crate |
 //! | how the owner of a bundle is found, and when a lookup waits | `owners`, `probing` |
 //! | how a bundle goes to another broker, also when this one stops | `moves::handover` |
+//! | failover from a broker that is frozen, or has no bookies | `liveness`; `moves::evacuation` |
 //! | where producers and consumers are sent when their topic moves | `moves` |
 //! | what happens when a permission is revoked | `session` |
+//! | the home namespaces of roles | `roles` |
 //! | the checks on every published message | `publishing` |
 //! | requests to other brokers | `peer_brokers`, `peer_client` |
 //! | the limits of tenants, and the rates of resource groups across the cluster | `usage` |
@@ -41,18 +43,28 @@
 //! | decommissioning a bookie | `decommissions`; the decisions are in the `auto-recovery` crate |
 //! | what is deleted with a topic, a namespace or a tenant | `deletion`, `namespace_deletion` |
 //! | offloading on request, and the checks of `hulse verify` | `tiered_storage` |
+//! | which ledgers and objects count as orphans | `orphans` |
 //! | reading by offset | `fetching` |
 //! | partitioned topics | `partitioned` |
+//! | how the segments of scalable topics split, merge and are removed | `scalable`; the decisions are in the crate of that name |
 //! | the watches and consumer groups of the V5 client | `streams` |
 //! | topic lists, patterns and watchers | `topic_list` |
 //! | statistics of all open topics | `stats_collection` |
-//! | the offsets and backlogs of closed topics | `closed_topics`, `upkeep` |
+//! | the offsets and backlogs of closed topics; their retention and TTL | `closed_topics`; `upkeep` |
 //! | admin operations on subscriptions and single messages | `subscriptions` |
 //! | state that one broker keeps in a compacted topic | `system_log` |
 //! | how the state machine of a system log is started, driven and restarted | `coordinator` |
 //! | how topic-level policies are read and written | `topic_policies` |
 //! | where the configs of Kafka's topics are stored | `log_rules` |
 //! | how transaction coordinators are found and started, and reach topics | `transactions` |
+//!
+//! | Subject | Further tests |
+//! |---|---|
+//! | ownership, handover and failover | `crates/testing/sim/tests/brokers.rs`, `tests/e2e/clusters/test_failover.py` |
+//! | frozen brokers | `crates/hulse/src/simulation/suspicion.rs`, `tests/e2e/clusters/test_silent_brokers.py` |
+//! | permissions and homes | `tests/e2e/test_authorization.py`, `tests/e2e/protocols/test_homes_and_rights.py` |
+//! | deletion; orphans | `tests/e2e/storage/test_deletion.py`; `tests/e2e/clusters/test_repairs.py` |
+//! | closed topics | `closed_topics.rs` and `reclaiming.rs` in `crates/hulse/src/simulation/scripted` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -4,7 +4,8 @@
 //! [`Balancer`] turns the reports into decisions, each with its [`Reason`]. The crate has no I/O, clock or randomness.
 //! The `broker` crate measures the load and carries the decisions out, and `sim` does so for simulated clusters.
 //!
-//! Read [`Balancer`] first. The tests are in `tests.rs`, and in `sim` for whole clusters.
+//! Read [`Balancer`] first. The tests are in `tests.rs`, and for whole clusters in
+//! `crates/testing/sim/tests/balancing.rs` and `tests/e2e/clusters/test_load_balancer.py`.
 //!
 //! # Invariants
 //!

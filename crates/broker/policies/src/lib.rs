@@ -11,6 +11,7 @@
 //! - To change the fields of a namespace policy, start in [`stored`].
 //! - To change topic-level policies or their events, start in [`topic`] and [`events`].
 //! - To change which value takes effect, start in [`effective`].
+//! - To change retention and compaction by Kafka's rules, start in `log`; for Kafka's ACLs, in `acls`.
 
 pub mod acls;
 pub mod effective;

@@ -6,7 +6,8 @@
 //! The crate must not depend on sockets, clocks, topics or the metadata store. Its driver is the replication follower
 //! in `topics`, and the connections to remote clusters are in `broker`.
 //!
-//! Unit tests are beside the code, and `sim` runs both state machines in clusters with faulty links.
+//! Unit tests are beside the code, and `sim` runs both state machines in clusters with faulty links
+//! (`crates/testing/sim/tests/geo.rs`). `tests/e2e/clusters/test_geo_replication.py` runs real clusters.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,16 @@
 //! The decisions about scalable topics, whose segments split and merge while each key stays in order.
 //!
-//! The crate does no I/O: `broker::scalable` drives it. Read [`Layout`] and [`Controller`] first. The tests are in `tests`.
+//! The crate does no I/O: `broker::scalable` drives it. Read [`Layout`] and [`Controller`] first. The tests are in
+//! `tests`. Whole servers run in `crates/hulse/src/simulation/scaling.rs`,
+//! `tests/e2e/clusters/test_scalable_topics.py`, `tests/e2e/clusters/test_streams.py` and `cargo xtask clients
+//! pulsar-5`.
 //!
 //! **Invariant:** the active segments of a layout cover every hash exactly once.
+//!
+//! **Invariant:** a change is recorded in the layout before its first step.
+//!
+//! - To change how segments split, merge and are removed, start in `controller`.
+//! - To change which V5 consumer reads which segment, start in `group`.
 
 mod auto_scale;
 mod controller;

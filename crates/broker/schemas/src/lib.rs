@@ -7,6 +7,8 @@
 //! Read [`SchemaRegistry`] first. Table tests are in `avro` and `rules`, and
 //! `crates/broker/broker/tests/end_to_end/schemas.rs` tests the registry through the broker's API.
 //!
+//! **Invariant:** a change of subjects is one compare-and-set of its namespace's index.
+//!
 //! - To change how versions are registered and deleted, start in `registry`.
 //! - To change the compatibility checks, start in `rules` and `avro`.
 //! - To change how large or complex a schema may be, start in `limits`.

@@ -43,6 +43,7 @@
 //! | what is kept for readers without a durable subscription | `topic::resuming_readers`, `traffic` |
 //! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
 //! | reading by offset, long polls, the log start | `fetching`, `topic::fetching` |
+//! | the index of times | `time_index` |
 //! | idempotent producers | `idempotence`, `topic::followers::idempotence` |
 //! | exclusive producers | `topic::publishing::access` |
 //! | deduplication, compaction, visibility of transactional messages | `topic::followers` |
@@ -62,6 +63,11 @@
 //! | persistent versus non-persistent storage | `topic::log` |
 //! | what the trace of a message records | `topic::traced` |
 //! | retry delays | `backoff` |
+//!
+//! `cargo xtask differential pulsar` compares dispatch with Pulsar's, and `cargo xtask differential kafka` the rules of
+//! retention and compaction with Kafka's. Work queues are tested in `tests/e2e/protocols/test_amqp_queues.py`, and the
+//! indexes of times and of aborted transactions in `crates/hulse/src/simulation/scripted/old_data/indexes.rs` and
+//! `crates/hulse/src/simulation/scripted/kafka/old_records.rs`.
 
 pub mod claims;
 pub mod closed;

@@ -1,8 +1,9 @@
 //! AMQP 0.9.1 on Pulsar topics, as RabbitMQ speaks it.
 //!
-//! A virtual host is a namespace, and a queue is a topic with one Shared subscription. A publish is routed here,
-//! and appended to each queue that it reaches, unless an exchange delays it. Topics are reached only through
-//! [`gateway::Links`], so this crate never knows which broker owns one.
+//! A virtual host is a namespace, and a queue is a topic with one Shared subscription. Exchanges and bindings are
+//! records in the metadata store, and delayed exchanges keep their messages in one topic for each virtual host. A
+//! publish is routed here, and appended to each queue that it reaches, unless an exchange delays it. Topics are reached
+//! only through [`gateway::Links`], so this crate never knows which broker owns one.
 //!
 //! Read first: [`AmqpListener`], then `connection`. Unit tests are beside the code, and
 //! `tests/e2e/protocols/test_amqp*.py` runs real clients.
@@ -22,7 +23,7 @@
 //! | which queues a message reaches | `routing`, `hashing` |
 //! | when a delayed exchange routes a message | `delaying` |
 //! | where the consumer of a stream starts, and what a stream keeps | `streams` |
-//! | who may declare, bind and delete | `declarer` |
+//! | who may declare, bind and delete; rights on exchanges | `declarer`; `exchange_rights` |
 //! | the arguments of queues and exchanges, and their stored form | `records` |
 //! | policies, and the default queue type | `policies`, `patterns`, `vhost::settings` |
 //! | which TTL a message has | `ttl_history` |

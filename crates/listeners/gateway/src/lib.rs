@@ -5,7 +5,8 @@
 //!
 //! The crate knows Pulsar's entries and the broker's API, and none of the three protocols.
 //!
-//! Read first: [`Message`], [`unpack`], [`Links`] and [`authenticate`]. The tests are beside the code.
+//! Read first: [`Message`], [`unpack`], [`Links`] and [`authenticate`]. The tests are beside the code, and those of
+//! `relay` are `tests/e2e/clusters/test_scalable_classic.py` and `cargo xtask differential pulsar`.
 //!
 //! Invariants:
 //!

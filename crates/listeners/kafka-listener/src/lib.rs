@@ -5,7 +5,8 @@
 //! table of APIs.
 //!
 //! Read first: [`KafkaListener`] (start and stop), `area` (what a handler looks like) and `connection` (the event loop
-//! of one connection). Unit tests are next to the code; `tests/e2e/protocols/test_kafka*.py` use real clients.
+//! of one connection). Unit tests are next to the code; `tests/e2e/protocols/test_kafka*.py` use real clients, and
+//! `tests/e2e/clusters/test_geo_kafka_groups.py` tests offsets across clusters.
 //!
 //! # Invariants
 //!

@@ -1,13 +1,15 @@
 //! MQTT 3.1, 3.1.1 and 5 on the broker's topics.
 //!
 //! An MQTT name is a Pulsar topic, or a key in the topic of a mapping rule. A session with a few topics of its own has
-//! a subscription on each. Any other is *routed*: the broker's `router` reads the topics once for all of them. All other
-//! state is in a partitioned system log: filters, positions, wills, unfinished QoS 2 exchanges and retained messages. The
-//! owner of a session's partition runs the session, or lends it to the broker that its client has connected to.
+//! a subscription on each. Any other is *routed*: the broker's `router` reads the topics once for all of them. All
+//! other state is in a partitioned system log: filters, positions, wills, unfinished QoS 2 exchanges and retained
+//! messages. The owner of a session's partition runs the session, or lends it to the broker that its client has
+//! connected to. The mapping rules are one node in the metadata store, with a copy in the log for restores.
 //!
 //! Read first: `flights` (the guarantees of QoS 1 and 2, without I/O), `session` (the task of one client id) and
 //! `connection`. `flights/tests.rs` plays seeded histories with crashes, and `tests/e2e/protocols/test_mqtt*.py` run
-//! real clients.
+//! real clients. `crates/hulse/src/simulation/mqtt_moves.rs` moves sessions between brokers, and `cargo xtask
+//! differential mosquitto` compares the behaviour.
 //!
 //! # Invariants
 //!

@@ -3,18 +3,21 @@
 //!
 //! It knows no protocol, only how long a frame is ([`Framing`]). Read first: [`Protocol`] (what a listener implements),
 //! [`Transport`] (one connection) and [`Network`] (what all listeners share). Unit tests are next to the code, and the
-//! listeners' tests drive this crate through real sockets.
+//! listeners' tests drive this crate through real sockets, above all
+//! `crates/listeners/pulsar-listener/src/tests/flow.rs`.
 //!
 //! # Invariants
 //!
 //! - The memory for a frame follows the bytes that the peer has sent, not the size that it has announced.
-//! - Every byte of the publish buffer is charged to a tenant.
+//! - Every byte of the publish buffer is charged to a tenant, because it is taken only through a [`PublishAccount`].
 //! - Only a connection that has not completed its handshake is evicted to make space for a new one.
 //! - A function that every message passes through is generic or `#[inline]`.
 //!
 //! | To change | start in |
 //! |---|---|
 //! | connection limits | `admission` |
+//! | who may manage a user | `users` |
+//! | what the console can ask of a listener | `inspection` |
 //! | how established connections are protected from connection storms | `accept_throttle` |
 //! | how other brokers are recognized and served | `brokers` |
 //! | which thread serves a connection | `shard_affinity` |

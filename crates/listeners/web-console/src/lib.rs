@@ -2,7 +2,8 @@
 //! topics and the SQL client.
 //!
 //! `admin` mounts it as an [`Extension`], and knows nothing else of it. The pages are plain ES modules in `assets`. For
-//! everything that Pulsar's REST API offers they call that API, with the user's rights.
+//! everything that Pulsar's REST API offers they call that API, with the user's rights. The listeners of all brokers
+//! are asked through the `Inspector` trait of `network`. The endpoint for alerts also serves `hulse health`.
 //!
 //! Read first: [`Console`], then `assets/app.js`. The `tests` module sends requests to an in-memory broker, and
 //! `tests/e2e/console` drives the pages in a browser.

@@ -17,6 +17,8 @@
 //! - To change the messages between a bookie and its clients, start in `wire/message.rs`, then `wire/v2.rs`,
 //!   `wire/v3.rs` and `proto/BookieProtocol.proto`.
 //! - To change the paths or content of auto-recovery's nodes, start in `under_replication.rs`.
+//! - To change how a bookie proves who answers at its port, start in `identity.rs`. Its tests with whole servers are
+//!   `crates/hulse/src/simulation/machine_faults.rs` and `tests/e2e/clusters/test_identity.py`.
 
 pub mod cookie;
 pub mod entry;

@@ -15,7 +15,8 @@
 //! - To change the encoding of a command, start in `proto/PulsarApi.proto`. The hot-path commands are hand-coded in
 //!   [`wire`].
 //! - To change which fields of an entry the dispatcher reads, start in [`entry_facts`].
-//! - To add a field to the metadata of messages, start in [`HulseField`].
+//! - To add a field to the metadata of messages, start in [`HulseField`]; `tests/e2e/clusters/test_geo_protocols.py`
+//!   tests such fields across clusters.
 //! - To change transaction markers, start in [`transaction`].
 
 pub mod batch;

@@ -7,6 +7,9 @@
 //!
 //! Read [`Authenticator`] first, then `token`, which most clients use, and `passwords`. The tests are tables next to
 //! each provider, with tokens and hashes that Pulsar's own libraries produced (`token/original.tsv`).
+//! `tests/e2e/test_authentication.py` tests the binary.
+//!
+//! **Invariant:** no login of a client reads the metadata store.
 //!
 //! # Where to change what
 //!

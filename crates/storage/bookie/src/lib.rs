@@ -9,6 +9,8 @@
 //! the on-disk format, `state.rs` for the in-memory state and `state_machine/segments.rs` for the life cycle of
 //! segments. `tests/` covers the rules, crashes at every byte, deletions and merges inside every read, corruption, full
 //! and failing disks, and a golden log directory. Table tests are beside the code that makes each decision.
+//! `crates/testing/sim/tests/node.rs` crashes a whole node at every write, and `cargo xtask soak small-disk` checks
+//! that reclaiming keeps up.
 //!
 //! The log is a directory of segment files. The *active* segment receives commits until it is full and is then *sealed*
 //! with an index. An entry is *live* until its ledger is deleted, and *dead* afterwards. A segment is freed as a whole

@@ -12,7 +12,8 @@
 //! poll the other futures.
 //!
 //! Tests: `writer/tests.rs` and `recovery/tests.rs` are table tests of the state machines; `tests/` uses scripted and
-//! real bookies with an in-memory metadata store.
+//! real bookies with an in-memory metadata store. `crates/testing/sim/tests/cluster.rs` plays seeded faults, and
+//! `write_cache.rs` and `full_disks.rs` in `crates/hulse/src/simulation/scripted` test the write cache and the reserve.
 //!
 //! # Invariants
 //!

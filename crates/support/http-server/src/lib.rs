@@ -16,7 +16,8 @@
 //!
 //! - Timeouts and the size of headers: `connection` and `socket`. Limits on bodies: `body`.
 //! - The audit log line: `audit`. The log lines about rejected clients: `refusals`.
-//! - Which web pages may use a loopback port: `origins`.
+//! - Which web pages may use a loopback port: `origins`, which MQTT over WebSocket also uses. Its end-to-end tests are
+//!   in `tests/e2e/operations/test_origins.py`.
 //! - The tenants' shares of connections and of the memory for bodies: `long_requests`.
 //! - Which connection is evicted: the `connection-limit` crate.
 

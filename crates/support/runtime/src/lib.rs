@@ -21,6 +21,9 @@
 //! | TCP keepalive, to notice a frozen peer | [`Heartbeat`], [`Cutoff`] |
 //!
 //! The timers, channels and locks of tokio are used directly, because a simulation controls tokio's clock.
+//!
+//! **Invariant:** every task declares by its [`TaskKind`] what its end or panic does. To change what follows from that,
+//! start in `supervision`; its tests are in `simulation/tests.rs`.
 
 #![allow(
     clippy::disallowed_methods,

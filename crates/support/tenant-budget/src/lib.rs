@@ -3,10 +3,11 @@
 //! A [`Pool`] shares what is held only for a while, and lets its users wait: the memory of messages on their way, or the
 //! permits of jobs. Its rules are at the top of `pool.rs`.
 //!
-//! A [`TenantBudget`] shares what clients make a broker keep, or a count such as that of MQTT's sessions, and refuses what
-//! does not fit. In both, a tenant may take nine tenths of what the other tenants leave. Within its share of a budget, each
-//! [`Purpose`] may take three quarters of what the others leave, so that a tenant whose stored state is at its limit can
-//! still connect and delete some of it. Read [`Account`] and [`Charge`] next. The tests are in `tests.rs` and `pool/tests.rs`.
+//! A [`TenantBudget`] shares what clients make a broker keep, or a count such as that of MQTT's sessions, and refuses
+//! what does not fit. In both, a tenant may take nine tenths of what the other tenants leave. Within its share of a
+//! budget, each [`Purpose`] may take three quarters of what the others leave, so that a tenant whose stored state is at
+//! its limit can still connect and delete some of it. Read [`Account`] and [`Charge`] next. The tests are in `tests.rs`
+//! and `pool/tests.rs`, and `tests/e2e/operations/test_client_memory.py` tests the binary.
 //!
 //! # Invariants of a budget
 //!

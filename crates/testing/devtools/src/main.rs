@@ -9,6 +9,10 @@
 //! | the number of instructions that a message may take | `instructions.json`; they are counted in [`instructions`] |
 //! | what a BookKeeper client is tested for on a running cluster | [`ledgers`] |
 //! | what users install | [`package`], and the files in `packaging/` |
+//! | the container images | `Dockerfile` and `package::image`; `tests/e2e/test_package.py` and `cargo xtask try-packages` test them |
+//! | the Python wheel | `packaging/python` and `package::wheel`; `tests/e2e/operations/test_wheel.py` tests it |
+//! | the Helm chart, the compose files | `packaging/helm`, `packaging/cluster`; `tests/e2e/operations/test_deployments.py` tests them |
+//! | the Grafana dashboard | `packaging/helm/monitoring`; `tests/e2e/operations/test_alerts.py` tests it with the alert rules |
 
 mod bench;
 mod instructions;

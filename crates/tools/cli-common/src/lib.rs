@@ -2,6 +2,8 @@
 //!
 //! It must not depend on more than `client`, because `hulse-sql` is built from it too. Read
 //! [`connection_args::ConnectionArgs`] first. The tests are beside each module.
+//!
+//! **Invariant:** a tool that is given a cluster never talks to `localhost` instead.
 
 pub mod connection_args;
 pub mod contexts;

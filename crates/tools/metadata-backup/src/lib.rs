@@ -14,6 +14,8 @@
 //! - The plan names every store that is known and was not searched.
 //! - A ledger that cannot be traced gets metadata too, so that garbage collection leaves it alone.
 //! - No bookie accepts the store before all of it is written, and no ledger id is issued again.
+//!
+//! To change what a restore recovers, or the counters that it advances, start in `plan` and `restoring`.
 
 mod backup;
 mod collected;
