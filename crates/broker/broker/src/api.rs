@@ -1,7 +1,7 @@
 //! The broker's typed API: everything that listeners (Pulsar's binary protocol, admin REST, …) may call, and the types
 //! of the results. It contains no command frames and no HTTP.
 //!
-//! A protocol is otherwise known only to its listener. These are the exceptions:
+//! A protocol is known only to its listener, with these exceptions:
 //!
 //! - Pulsar's entry is the stored form of all messages, and brokers speak Pulsar's protocol to each other.
 //! - A compressed Kafka batch is stored as it was produced; see `docs/internals/kafka.md`. Code that reads the messages

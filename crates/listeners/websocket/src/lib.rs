@@ -2,9 +2,9 @@
 //! per message.
 //!
 //! This crate implements Pulsar's query parameters and frames on top of the `client` crate, which finds the broker of
-//! each topic. Each session has a client of its own, which reaches `pulsar-listener` through memory. It must not depend
-//! on broker internals. The crate that serves the routes (`admin`) authenticates and authorizes each session before it
-//! starts.
+//! each topic. Each session has a client of its own, which reaches `pulsar-listener` through memory. The crate must not
+//! depend on broker internals. The crate that serves the routes (`admin`) authenticates and authorizes each session
+//! before it starts.
 //!
 //! Read first: [`AuthorizedSession`], then `producing` and `consuming`.
 //!

@@ -4,8 +4,8 @@
 //! A shard or a bookie notes what happens to a traced entry as a [`Record`], which is plain numbers and shared names.
 //! Records live in a bounded ring of the process's [`Tracer`], and become [`Span`]s only when somebody asks for them or
 //! when they are exported. Ids are computed from the entry's ledger and entry id, so nodes agree on them without
-//! exchanging anything. The shards feed it in `crates/broker/topics/src/topic/traced.rs`. The crate must not depend on
-//! the broker or the bookie.
+//! exchanging anything. The shards feed the tracer in `crates/broker/topics/src/topic/traced.rs`. The crate must not
+//! depend on the broker or the bookie.
 //!
 //! Read `sampling`, `record` and `tree` first. Unit tests are beside the code; `tests/e2e/console/test_tracing.py`
 //! tests the binary.
