@@ -171,7 +171,6 @@ fn failed(error: MetadataError) -> BrokerError {
 
 #[cfg(test)]
 mod tests {
-    use cluster_version::Feature;
     use metadata::{MemoryStore, MetadataStore as _};
 
     use super::*;
