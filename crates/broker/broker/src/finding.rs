@@ -44,6 +44,7 @@ pub struct Tenant(pub String);
 /// The subscription that had a name on a topic, or on each of its partitions or segments, when it was looked up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundSubscription {
+    topic: TopicName,
     name: String,
     parts: Vec<(TopicName, Incarnation)>,
 }
@@ -93,7 +94,11 @@ impl<Name> Found<Name> {
 impl FoundSubscription {
     /// Returns the subscription of one topic or partition that another broker has found.
     pub fn named(topic: &TopicName, name: &str, incarnation: Incarnation) -> FoundSubscription {
-        FoundSubscription { name: name.to_owned(), parts: vec![(topic.clone(), incarnation)] }
+        FoundSubscription { topic: topic.clone(), name: name.to_owned(), parts: vec![(topic.clone(), incarnation)] }
+    }
+
+    pub fn topic(&self) -> &TopicName {
+        &self.topic
     }
 
     pub fn name(&self) -> &str {
@@ -139,7 +144,7 @@ impl Finder {
         }
     }
 
-    /// Finds a topic, or each of its partitions.
+    /// Finds a topic, or each of its partitions that exists.
     pub async fn partitions_or_topic(&self, topic: &TopicName) -> Result<Vec<Found<TopicName>>, BrokerError> {
         let finder = match self.partitioned(topic).await {
             Ok(whole) => self.clone().within(whole.guard()),
@@ -150,6 +155,7 @@ impl Finder {
         for some in self.catalog.partitions_or_self(topic).await?.chunks(CONCURRENT_READS) {
             found.extend(try_join_all(Vec::from_iter(some.iter().map(|part| finder.topic(part)))).await?);
         }
+        found.retain(|part| part.incarnation != Incarnation::NOT_STORED || !topic.is_persistent());
         Ok(found)
     }
 
@@ -193,12 +199,13 @@ impl Finder {
     /// Finds the subscription on a topic or on each of its partitions. Where it is not stored, the result stands for a
     /// non-durable subscription, and never for a durable one that is created later.
     pub async fn subscription(&self, topic: &TopicName, name: &str) -> Result<FoundSubscription, BrokerError> {
-        self.subscription_on(&self.catalog.partitions_or_self(topic).await?, name).await
+        self.subscription_on(topic, &self.catalog.partitions_or_self(topic).await?, name).await
     }
 
-    /// Like [`Self::subscription`], for partitions or segments.
+    /// Like [`Self::subscription`], for some partitions or segments of `whole`.
     pub(crate) async fn subscription_on(
         &self,
+        whole: &TopicName,
         topics: &[TopicName],
         name: &str,
     ) -> Result<FoundSubscription, BrokerError> {
@@ -211,7 +218,7 @@ impl Finder {
             }
         }
         self.confirm().await?;
-        Ok(FoundSubscription { name: name.to_owned(), parts })
+        Ok(FoundSubscription { topic: whole.clone(), name: name.to_owned(), parts })
     }
 
     /// Returns whether a subscription of this name has been created on one of its topics since it was found.

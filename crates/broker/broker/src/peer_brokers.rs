@@ -20,15 +20,15 @@ use crate::owners::not_ready;
 use crate::peer_client::ScopedClient;
 use crate::serving::{Broker, Lookup};
 
-/// An operation that another broker is asked to perform on a topic that it owns. One that destroys a topic or a
-/// subscription, or its messages, names the incarnation. Pulsar's brokers and older releases ignore that.
+/// An operation that another broker is asked to perform on a topic that it owns. One that cannot be undone names
+/// the incarnation of its topic or subscription. Pulsar's brokers and older releases ignore that.
 #[derive(Clone, Debug)]
 pub enum ForwardedRequest {
     Stats(StatsDetail),
     InternalStats,
     Delete { incarnation: Incarnation, force: bool, reason: ReasonKind },
     Unload,
-    Terminate,
+    Terminate { incarnation: Incarnation },
     Trim,
     TrimBefore { ledger: i64 },
     Truncate { incarnation: Incarnation },
@@ -43,8 +43,8 @@ pub enum ForwardedRequest {
     SetSubscriptionProperties { name: String, properties: BTreeMap<String, String> },
     SkipAll { name: String, incarnation: Incarnation },
     SetReplicated { name: String, is_replicated: bool },
-    ResetToTime { name: String, time_ms: u64 },
-    Expire { name: String, older_than_seconds: u64 },
+    ResetToTime { name: String, incarnation: Incarnation, time_ms: u64 },
+    Expire { name: String, incarnation: Incarnation, older_than_seconds: u64 },
 }
 
 impl ForwardedRequest {

@@ -221,15 +221,15 @@ impl Broker {
     /// to reconnect. Fails with `ConsumerBusy` while another reset is in progress.
     pub async fn reset_cursor_to_time(
         &self,
-        topic: &TopicName,
-        subscription: &str,
+        subscription: &FoundSubscription,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Seek { to: SeekTo::PublishTime(time_ms), reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
-            self.at_owner(&part, here, || ForwardedRequest::ResetToTime { name: subscription.to_owned(), time_ms })
-                .await?;
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            let request = || ForwardedRequest::ResetToTime { name: name.to_owned(), incarnation, time_ms };
+            self.at_owner(part, here, request).await?;
         }
         Ok(())
     }
@@ -270,26 +270,25 @@ impl Broker {
     /// # Errors
     /// `AlreadyExists` if there is nothing to expire or an expiry is in progress; `SubscriptionNotFound`; `NotAllowed`
     /// for an expiry by position on a partitioned topic.
-    pub async fn expire_messages(
-        &self,
-        topic: &TopicName,
-        subscription: &str,
-        expiry: Expiry,
-    ) -> Result<(), BrokerError> {
+    pub async fn expire_messages(&self, subscription: &FoundSubscription, expiry: Expiry) -> Result<(), BrokerError> {
+        let name = subscription.name();
         if matches!(expiry, Expiry::Through(_)) {
-            self.check_not_partitioned(topic, "Expire message at position is not supported for partitioned-topic")
-                .await?;
+            self.check_not_partitioned(
+                subscription.topic(),
+                "Expire message at position is not supported for partitioned-topic",
+            )
+            .await?;
         }
         let mut error = None;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reason: Reason::Requested, reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
             // forwarded.
             let Expiry::OlderThan(age) = expiry else { return here().await };
             let request =
-                || ForwardedRequest::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
-            match self.at_owner(&part, here, request).await {
+                || ForwardedRequest::Expire { name: name.to_owned(), incarnation, older_than_seconds: age.as_secs() };
+            match self.at_owner(part, here, request).await {
                 // A partition with nothing to expire, as after an earlier attempt, must not keep the others from it.
                 Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => error = error.or(Some(refused)),
                 expired => expired?,
@@ -312,9 +311,10 @@ impl Broker {
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            for name in self.subscriptions(&part).await? {
-                error = error.or(self.expire_messages(&part, &name, expiry).await.err());
+        for part in self.find().partitions_or_topic(topic).await? {
+            for name in self.subscriptions(part.name()).await? {
+                let subscription = self.find().within(part.guard()).subscription(part.name(), &name).await?;
+                error = error.or(self.expire_messages(&subscription, expiry).await.err());
             }
         }
         error.map_or(Ok(()), Err)
@@ -491,24 +491,30 @@ impl Broker {
 
     /// Terminates the topic permanently, and returns its last position (entry -1 if it has none). Durable on return,
     /// and idempotent. Fails with `NotAllowed` for a partitioned topic.
-    pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
+    pub async fn terminate_topic(&self, found: &Found<TopicName>) -> Result<Position, BrokerError> {
+        let topic = found.name();
         check_not_system_topic(topic, "Termination")?;
         self.check_not_partitioned(topic, "Termination of a partitioned topic is not allowed").await?;
         self.scalable().mark_if_migrated(topic).await?;
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
+        self.inner().router.ask_found_topic(found, |reply| TopicRequest::Terminate { reply }).await
     }
 
     /// Terminates each partition in order. Fails with `TopicNotFound` if the topic is not partitioned.
     pub async fn terminate_partitions(&self, topic: &TopicName) -> Result<Vec<Position>, BrokerError> {
-        let Some(metadata) = self.partitioned_metadata(topic).await? else {
+        if self.partitioned_metadata(topic).await?.is_none() {
             return Err(topic_not_found(topic));
-        };
+        }
+        // A partition without a node would stay open for later messages.
+        self.create_missed_partitions(topic).await?;
         let mut ends = Vec::new();
-        for partition in self.partition_names(topic, metadata.partitions)? {
+        for partition in self.find().partitions_or_topic(topic).await? {
             let in_rest_form = |end: Position| RestPosition { ledger_id: end.ledger.0, entry_id: end.entry.0 };
             let here = || async { self.terminate_topic(&partition).await.map(in_rest_form) };
-            let RestPosition { ledger_id, entry_id } =
-                self.at_owner(&partition, here, || ForwardedRequest::Terminate).await?;
+            let RestPosition { ledger_id, entry_id } = self
+                .at_owner(partition.name(), here, || ForwardedRequest::Terminate {
+                    incarnation: partition.incarnation(),
+                })
+                .await?;
             ends.push(Position::new(ledger_id, entry_id));
         }
         Ok(ends)

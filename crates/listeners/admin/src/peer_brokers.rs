@@ -163,7 +163,9 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
         ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
         ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),
-        ForwardedRequest::Terminate => (Method::POST, "/terminate".to_owned()),
+        ForwardedRequest::Terminate { incarnation } => {
+            (Method::POST, format!("/terminate{}", Meant::encode(*incarnation)))
+        }
         ForwardedRequest::Trim => (Method::POST, "/trim".to_owned()),
         ForwardedRequest::TrimBefore { ledger } => (Method::POST, format!("/trim?beforeLedger={ledger}")),
         ForwardedRequest::Truncate { incarnation } => {
@@ -197,12 +199,13 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::SkipAll { name, incarnation } => {
             (Method::POST, format!("{}/skip_all{}", subscription(name), Meant::encode(*incarnation)))
         }
-        ForwardedRequest::ResetToTime { name, time_ms } => {
-            (Method::POST, format!("{}/resetcursor/{time_ms}", subscription(name)))
+        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => {
+            (Method::POST, format!("{}/resetcursor/{time_ms}{}", subscription(name), Meant::encode(*incarnation)))
         }
-        ForwardedRequest::Expire { name, older_than_seconds } => {
-            (Method::POST, format!("{}/expireMessages/{older_than_seconds}", subscription(name)))
-        }
+        ForwardedRequest::Expire { name, incarnation, older_than_seconds } => (
+            Method::POST,
+            format!("{}/expireMessages/{older_than_seconds}{}", subscription(name), Meant::encode(*incarnation)),
+        ),
     };
     (method, path, Value::Null)
 }
@@ -347,8 +350,8 @@ mod tests {
                 "POST /subscription/a%2520b%252Fc/skip_all?incarnation=7",
             ),
             (
-                ForwardedRequest::Expire { name: name(), older_than_seconds: 7 },
-                "POST /subscription/a%2520b%252Fc/expireMessages/7",
+                ForwardedRequest::Expire { name: name(), incarnation, older_than_seconds: 7 },
+                "POST /subscription/a%2520b%252Fc/expireMessages/7?incarnation=7",
             ),
         ] {
             let (method, path, body) = request(&forwarded);

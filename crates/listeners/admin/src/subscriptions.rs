@@ -278,13 +278,18 @@ async fn reset_to_time(
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Path(Number { number: time_ms }): Path<Number<i64>>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     let time_ms = u64::try_from(time_ms).unwrap_or(0);
     if is_scalable {
         admin.broker.scalable().seek_subscription(&topic, &name, time_ms).await.map_err(busy)?;
         return reply::no_content();
     }
-    admin.broker.reset_cursor_to_time(&topic, &name, time_ms).await.map_err(busy)?;
+    admin
+        .broker
+        .reset_cursor_to_time(&meant.subscription(&admin, &topic, &name).await?, time_ms)
+        .await
+        .map_err(busy)?;
     reply::no_content()
 }
 
@@ -308,12 +313,13 @@ async fn expire(
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Path(Number { number: seconds }): Path<Number<u32>>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     let expiry = Expiry::OlderThan(Duration::from_secs(u64::from(seconds)));
     if is_scalable {
         return classic::expire(&admin, &topic, &name, expiry).await;
     }
-    admin.broker.expire_messages(&topic, &name, expiry).await?;
+    admin.broker.expire_messages(&meant.subscription(&admin, &topic, &name).await?, expiry).await?;
     reply::no_content()
 }
 
@@ -326,7 +332,10 @@ async fn expire_through(State(admin): State<Admin>, Subscription { topic, name }
     }
     let position = Position::new(id.ledger_id, id.entry_id);
     let position = if id.excluded { position.next_entry() } else { position };
-    admin.broker.expire_messages(&topic, &name, Expiry::Through(position)).await?;
+    admin
+        .broker
+        .expire_messages(&admin.broker.find().subscription(&topic, &name).await?, Expiry::Through(position))
+        .await?;
     reply::no_content()
 }
 
@@ -663,14 +672,14 @@ async fn set_properties(State(admin): State<Admin>, Subscription { topic, name }
     reply::no_content()
 }
 
-async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, Query(meant): Query<Meant>) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
     if !topic.is_persistent() {
         let reason = "Termination of a non-persistent topic is not allowed";
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
     }
     classic::check_may_terminate(&admin, &topic).await?;
-    let end = admin.broker.terminate_topic(&topic).await?;
+    let end = admin.broker.terminate_topic(&meant.topic(&admin, &topic).await?).await?;
     reply::json(message_id(&topic, end, -1))
 }
 

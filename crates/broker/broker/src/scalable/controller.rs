@@ -234,7 +234,9 @@ impl ScalableTopics {
             Step::Seal(segments) => {
                 // The producers of one parent would otherwise wait while another is being loaded.
                 self.prepare_seal(topic, &segments).await?;
-                let sealing = Vec::from_iter(segments.iter().map(|segment| self.seal_segment(segment.topic(topic))));
+                let found = self.find().named_scalable(topic, revision.incarnation);
+                let sealing =
+                    Vec::from_iter(segments.iter().map(|segment| self.seal_segment(&found, segment.topic(topic))));
                 try_join_all(sealing).await?;
             }
             Step::Delete(segment) => {

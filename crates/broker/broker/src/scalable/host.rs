@@ -23,7 +23,7 @@ pub(crate) trait SegmentHost: Send + Sync {
     async fn properties(&self, topic: &TopicName) -> Result<BTreeMap<String, String>, BrokerError>;
     async fn partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError>;
     async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError>;
-    async fn terminate(&self, topic: &TopicName) -> Result<Position, BrokerError>;
+    async fn terminate(&self, topic: &Found<TopicName>) -> Result<Position, BrokerError>;
     async fn delete(&self, topic: &Found<TopicName>, force: bool, reason: Reason) -> Result<(), BrokerError>;
     async fn create_subscription(&self, topic: &TopicName, name: &str, at: Position) -> Result<(), BrokerError>;
     async fn delete_subscription(
@@ -32,7 +32,7 @@ pub(crate) trait SegmentHost: Send + Sync {
         force: bool,
         reason: Reason,
     ) -> Result<(), BrokerError>;
-    async fn seek(&self, topic: &TopicName, name: &str, time_ms: u64) -> Result<(), BrokerError>;
+    async fn seek(&self, subscription: &FoundSubscription, time_ms: u64) -> Result<(), BrokerError>;
     async fn skip_all(&self, subscription: &FoundSubscription) -> Result<(), BrokerError>;
 
     /// Deletes the schema, policies, grants and other state that are stored under a name.
@@ -60,7 +60,7 @@ impl SegmentHost for WeakBroker {
         self.upgrade()?.is_any_stored(topics).await
     }
 
-    async fn terminate(&self, topic: &TopicName) -> Result<Position, BrokerError> {
+    async fn terminate(&self, topic: &Found<TopicName>) -> Result<Position, BrokerError> {
         self.upgrade()?.terminate_topic(topic).await
     }
 
@@ -81,8 +81,8 @@ impl SegmentHost for WeakBroker {
         self.upgrade()?.discard_subscription(subscription, force, reason).await
     }
 
-    async fn seek(&self, topic: &TopicName, name: &str, time_ms: u64) -> Result<(), BrokerError> {
-        self.upgrade()?.reset_cursor_to_time(topic, name, time_ms).await
+    async fn seek(&self, subscription: &FoundSubscription, time_ms: u64) -> Result<(), BrokerError> {
+        self.upgrade()?.reset_cursor_to_time(subscription, time_ms).await
     }
 
     async fn skip_all(&self, subscription: &FoundSubscription) -> Result<(), BrokerError> {

@@ -16,7 +16,7 @@ use topics::{SubscriptionRequest, TopicRequest, is_reserved_cursor};
 
 use super::ScalableTopics;
 use crate::catalog::Creation;
-use crate::finding::Found;
+use crate::finding::{Found, Scalable};
 use crate::owners::not_ready;
 use crate::peer_brokers::ForwardedRequest;
 
@@ -144,9 +144,13 @@ impl ScalableTopics {
         Ok(stats.is_some_and(|stats| stats.awaits_resends))
     }
 
-    pub(super) async fn seal_segment(&self, segment: TopicName) -> Result<(), BrokerError> {
-        let here = || async { self.host.terminate(&segment).await.map(|_| Value::Null) };
-        let sealed = self.peers.at_owner(&segment, here, || ForwardedRequest::Terminate).await;
+    pub(super) async fn seal_segment(&self, topic: &Found<Scalable>, segment: TopicName) -> Result<(), BrokerError> {
+        let found = self.find().within(topic.guard()).topic(&segment).await?;
+        let here = || async { self.host.terminate(&found).await.map(|_| Value::Null) };
+        let sealed = self
+            .peers
+            .at_owner(&segment, here, || ForwardedRequest::Terminate { incarnation: found.incarnation() })
+            .await;
         self.unless_removed(&segment, sealed).await.map(drop)
     }
 

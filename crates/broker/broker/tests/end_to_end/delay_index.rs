@@ -234,7 +234,11 @@ async fn bucket_ledgers_are_deleted_when_they_become_useless() {
                     let _consumer = fixture.consume(SubscriptionType::Exclusive).await;
                     assert_eq!(fixture.client.messages(8).await, "0 1 2 3 4 5 6 7");
                 }
-                "seek" => fixture.broker.reset_cursor_to_time(topic, "s", 0).await.unwrap(),
+                "seek" => fixture
+                    .broker
+                    .reset_cursor_to_time(&fixture.broker.find().subscription(topic, "s").await.unwrap(), 0)
+                    .await
+                    .unwrap(),
                 "skip" => fixture
                     .broker
                     .skip_all(&fixture.broker.find().subscription(topic, "s").await.unwrap())

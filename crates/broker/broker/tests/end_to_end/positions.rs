@@ -329,7 +329,7 @@ async fn operators_skip_expire_and_reset() {
     assert_eq!(backlog(&broker).await, 4);
     broker.reset_cursor(&name, "s", to_time(sent[1], true)).await.unwrap();
     assert_eq!(backlog(&broker).await, 3);
-    broker.reset_cursor_to_time(&name, "s", now - 40_000).await.unwrap();
+    broker.reset_cursor_to_time(&broker.find().subscription(&name, "s").await.unwrap(), now - 40_000).await.unwrap();
     assert_eq!(backlog(&broker).await, 4);
 
     let older = |seconds| Expiry::OlderThan(Duration::from_secs(seconds));
@@ -341,17 +341,23 @@ async fn operators_skip_expire_and_reset() {
         (Expiry::Through(sent[0]), 2),
         (older(15), 1),
     ] {
-        broker.expire_messages(&name, "s", expiry).await.unwrap();
+        broker.expire_messages(&broker.find().subscription(&name, "s").await.unwrap(), expiry).await.unwrap();
         assert_eq!(backlog(&broker).await, left, "{expiry:?}");
     }
     let stats = broker.topic_stats(&name).await.unwrap();
     assert_eq!(stats.subscriptions["s"].total_msg_expired, 3);
     assert!(stats.subscriptions["s"].last_expire_timestamp >= now);
     let beyond = Expiry::Through(Position::new(sent[4].ledger.0, 99));
-    assert_eq!(kind(broker.expire_messages(&name, "s", beyond).await), BrokerErrorKind::AlreadyExists);
+    assert_eq!(
+        kind(broker.expire_messages(&broker.find().subscription(&name, "s").await.unwrap(), beyond).await),
+        BrokerErrorKind::AlreadyExists
+    );
     broker.skip_all(&broker.find().subscription(&name, "s").await.unwrap()).await.unwrap();
     assert_eq!(backlog(&broker).await, 0);
-    assert_eq!(kind(broker.expire_messages(&name, "s", older(1)).await), BrokerErrorKind::AlreadyExists);
+    assert_eq!(
+        kind(broker.expire_messages(&broker.find().subscription(&name, "s").await.unwrap(), older(1)).await),
+        BrokerErrorKind::AlreadyExists
+    );
     assert_eq!(kind(broker.skip(&name, "nobody", 1).await), BrokerErrorKind::SubscriptionNotFound);
 
     // All of this is durable, including the properties.
@@ -372,7 +378,10 @@ async fn a_connected_subscription_with_little_backlog_expires_only_old_messages(
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     published_at(&mut client, &[now - 50_000, now - 1000]).await;
     let older = |seconds| Expiry::OlderThan(Duration::from_secs(seconds));
-    assert_eq!(kind(broker.expire_messages(&topic(TOPIC), "s", older(60)).await), BrokerErrorKind::AlreadyExists);
+    assert_eq!(
+        kind(broker.expire_messages(&broker.find().subscription(&topic(TOPIC), "s").await.unwrap(), older(60)).await),
+        BrokerErrorKind::AlreadyExists
+    );
     broker.expire_all_messages(&topic(TOPIC), older(40)).await.unwrap();
     // The consumer has not read anything yet, and the expired message is not delivered.
     consumer.flow(10);
@@ -489,7 +498,7 @@ async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_eve
     assert_eq!(client.messages(2).await, "a b");
 
     for _ in 0..2 {
-        assert_eq!(broker.terminate_topic(&topic(TOPIC)).await.unwrap(), sent[1]);
+        assert_eq!(broker.terminate_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap()).await.unwrap(), sent[1]);
     }
     assert!(matches!(sender.next().await, Outgoing::CloseProducer { .. }));
     assert_eq!(kind(sender.produce_to(TOPIC).await), BrokerErrorKind::TopicTerminated);
@@ -510,7 +519,7 @@ async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_eve
     broker.shutdown().await;
     let broker = env.start().await;
     let mut client = Client::new(&broker);
-    assert_eq!(broker.terminate_topic(&topic(TOPIC)).await.unwrap(), sent[1]);
+    assert_eq!(broker.terminate_topic(&broker.find().topic(&topic(TOPIC)).await.unwrap()).await.unwrap(), sent[1]);
     assert_eq!(kind(client.produce_to(TOPIC).await), BrokerErrorKind::TopicTerminated);
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     consumer.flow(1);
@@ -582,7 +591,7 @@ async fn internal_stats_report_the_actual_state() {
     assert_eq!(cursors["s/1"].cursors_ledger_id, cursor.cursor_ledger);
     assert!(stored.terminated_position.is_none() && stored.partitions.is_none());
 
-    broker.terminate_topic(&name).await.unwrap();
+    broker.terminate_topic(&broker.find().topic(&name).await.unwrap()).await.unwrap();
     let stats = broker.topic_internal_stats(&name).await.unwrap();
     assert_eq!((stats.state.as_str(), stats.ledgers[0].entries), ("Terminated", 5));
     let stored = broker.stored_info(&name).await.unwrap();
@@ -617,7 +626,7 @@ async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_on
     assert_eq!(backlogs().await, [2, 2, 2]);
     broker.skip_all(&broker.find().subscription(&name, "s").await.unwrap()).await.unwrap();
     assert_eq!(backlogs().await, [0, 0, 0]);
-    broker.reset_cursor_to_time(&name, "s", 0).await.unwrap();
+    broker.reset_cursor_to_time(&broker.find().subscription(&name, "s").await.unwrap(), 0).await.unwrap();
     assert_eq!(backlogs().await, [2, 2, 2]);
     broker.expire_all_messages(&name, Expiry::OlderThan(Duration::from_secs(3600))).await.unwrap();
     assert_eq!(backlogs().await, [0, 0, 0]);
@@ -626,12 +635,15 @@ async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_on
     for refused in [
         broker.skip(&name, "s", 1).await.err(),
         broker.reset_cursor(&name, "s", to).await.err(),
-        broker.expire_messages(&name, "s", Expiry::Through(position)).await.err(),
+        broker
+            .expire_messages(&broker.find().subscription(&name, "s").await.unwrap(), Expiry::Through(position))
+            .await
+            .err(),
         broker.peek(&name, "s", 1).await.err(),
         broker.examine_message(&name, 1, true).await.err(),
         broker.message_id_by_time(&name, 1).await.err(),
         broker.analyze_backlog(&name, "s", Position::EARLIEST).await.err(),
-        broker.terminate_topic(&name).await.err(),
+        broker.terminate_topic(&broker.find().topic(&name).await.unwrap()).await.err(),
     ] {
         assert_eq!(refused.map(|error| error.kind), Some(BrokerErrorKind::NotAllowed));
     }
@@ -652,7 +664,8 @@ async fn a_send_during_termination_gets_a_receipt_or_a_closed_producer() {
         let name = format!("{TOPIC}-ending-{number}");
         let mut client = Client::new(&broker);
         let producer = client.produce_to(&name).await.unwrap();
-        let ending = async { broker.terminate_topic(&topic(&name)).await.unwrap() };
+        let ending =
+            async { broker.terminate_topic(&broker.find().topic(&topic(&name)).await.unwrap()).await.unwrap() };
         let sending = async {
             for sequence_id in 0..20 {
                 producer.send(publish(sequence_id, b"a", None));

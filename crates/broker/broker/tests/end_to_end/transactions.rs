@@ -246,7 +246,10 @@ async fn open_transactions_are_tracked_without_consumers() {
         let stats = broker.topic_stats(&name).await.unwrap();
         assert_eq!((last.entry.0, stats.ongoing_txn_count, stats.subscriptions["s"].msg_backlog), (0, 1, 1));
         assert!(broker.topic_properties(&name).await.unwrap().is_empty());
-        assert_eq!(broker.terminate_topic(&name).await.unwrap_err().kind, BrokerErrorKind::PreconditionFailed);
+        assert_eq!(
+            broker.terminate_topic(&broker.find().topic(&name).await.unwrap()).await.unwrap_err().kind,
+            BrokerErrorKind::PreconditionFailed
+        );
         broker.unload_topic(&name).await.unwrap();
         let stored = ManagedLedger::stored(&env.store, &name.managed_ledger_name()).await.unwrap().unwrap();
         let noted = stored.info.properties.iter().find(|one| one.key == "hulse.open-transactions-from");

@@ -30,6 +30,11 @@ impl Member {
         // The claims of a dead worker last until its lease ends. The function is deleted either way.
         let _ = timeout(Duration::from_secs(20), ended).await.is_ok();
         self.worker.delete_upload(name, &function.package().package_path).await;
+        // The state and the subscriptions are found by name, so a function that has been created meanwhile has them now.
+        self.logs.catch_up().await?;
+        if self.logs.tables.borrow().functions.contains_key(name) {
+            return Ok(Vec::new());
+        }
         let cleared =
             self.worker.state.of(name.tenant(), name.namespace(), name.name()).clear().await.map_err(Refusal::failed);
         if let Err(refusal) = topics::unsubscribe(self, &function.details).await.and(cleared) {

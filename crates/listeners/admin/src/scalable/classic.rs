@@ -66,7 +66,7 @@ pub(crate) async fn check_may_terminate(admin: &Admin, topic: &TopicName) -> Res
 pub(crate) async fn expire(admin: &Admin, topic: &TopicName, name: &str, expiry: Expiry) -> Answer {
     let mut outcome = Err(Refusal::not_found("Subscription not found"));
     for segment in admin.broker.scalable().existing_layout(topic).await?.topics(topic) {
-        match admin.broker.expire_messages(&segment, name, expiry).await {
+        match admin.broker.expire_messages(&admin.broker.find().subscription(&segment, name).await?, expiry).await {
             Ok(()) => outcome = Ok(()),
             Err(error) if error.kind == Kind::AlreadyExists => outcome = outcome.map_err(|_| error.into()),
             Err(error) if matches!(error.kind, Kind::SubscriptionNotFound | Kind::TopicNotFound) => {}

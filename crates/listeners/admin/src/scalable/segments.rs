@@ -48,13 +48,15 @@ pub(crate) fn path_of(segment: &TopicName, request: &ForwardedRequest) -> Option
         ForwardedRequest::Delete { incarnation, force, reason } => {
             (format!("{root}{}", ForceQuery::encode(*incarnation, *force, *reason)), false)
         }
-        ForwardedRequest::Terminate => (format!("{root}/terminate"), false),
+        ForwardedRequest::Terminate { incarnation } => {
+            (format!("{root}/terminate{}", Meant::encode(*incarnation)), false)
+        }
         ForwardedRequest::Backlog { name } => (format!("{}/backlog", subscription(name)), false),
         ForwardedRequest::SkipAll { name, incarnation } => {
             (format!("{}/skip-all{}", subscription(name), Meant::encode(*incarnation)), false)
         }
-        ForwardedRequest::ResetToTime { name, time_ms } => {
-            (format!("{}/seek?timestamp={time_ms}", subscription(name)), false)
+        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => {
+            (format!("{}/seek{}&timestamp={time_ms}", subscription(name), Meant::encode(*incarnation)), false)
         }
         ForwardedRequest::CreateSubscription { name, .. } | ForwardedRequest::DeleteSubscription { name, .. } => {
             (subscription(name), true)
@@ -102,8 +104,8 @@ async fn remove(
     reply::no_content()
 }
 
-async fn terminate(State(admin): State<Admin>, Owned(segment, _): Owned) -> Answer {
-    admin.broker.terminate_topic(&segment).await?;
+async fn terminate(State(admin): State<Admin>, Owned(segment, _): Owned, Query(meant): Query<Meant>) -> Answer {
+    admin.broker.terminate_topic(&meant.topic(&admin, &segment).await?).await?;
     reply::no_content()
 }
 
@@ -130,8 +132,9 @@ async fn seek(
     State(admin): State<Admin>,
     Owned(segment, name): Owned,
     QueryParams(query): QueryParams<SeekQuery>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
-    admin.broker.reset_cursor_to_time(&segment, &name, query.time_ms()).await?;
+    admin.broker.reset_cursor_to_time(&meant.subscription(&admin, &segment, &name).await?, query.time_ms()).await?;
     reply::no_content()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use pulsar_proto::proto::{CommandCloseProducer, CommandProducer, KeyValue, ProducerAccessMode, Schema};
+use pulsar_proto::proto::{CommandCloseProducer, CommandProducer, KeyValue, ProducerAccessMode, Schema, ServerError};
 use pulsar_proto::{Command, MessageId as Id, TopicName};
 use runtime::TaskKind;
 use tokio::sync::futures::Notified;
@@ -95,7 +95,10 @@ impl Route<ToProducer> for EpochRoute {
         self.producer.update(|state| match event {
             ToProducer::Receipt(receipt) => state.machine.receipt(epoch, &receipt, &mut state.effects),
             ToProducer::Refused(error) => {
-                warn!(producer = error.producer_id, code = ?error.error(), error.message, "the broker rejected a message");
+                // That error fails the send, so the caller reports it.
+                if error.error() != ServerError::NotAllowedError {
+                    warn!(producer = error.producer_id, code = ?error.error(), error.message, "the broker rejected a message");
+                }
                 let (code, sequence_id) = (error.error(), error.sequence_id);
                 state.machine.refused(epoch, sequence_id, code, error.message, &mut state.effects);
             }
