@@ -21,7 +21,7 @@ const ANY_NODE: &[Role] = &[Role::Owner, Role::Caller, Role::Callee];
 
 const INACTIVITY: &str = "brokerDeleteInactiveTopicsEnabled=true brokerDeleteInactiveTopicsFrequencySeconds=5
     brokerDeleteInactiveTopicsMaxInactiveDurationSeconds=10 brokerDeleteInactivePartitionedTopicMetadataEnabled=true";
-const EXPIRY: &str = "subscriptionExpirationTimeMinutes=60 subscriptionExpiryCheckIntervalInMinutes=1";
+const EXPIRY: &str = "subscriptionExpirationTimeMinutes=2 subscriptionExpiryCheckIntervalInMinutes=1";
 const KAFKA: &str = "--kafka offsetsTopicNumPartitions=1";
 const KAFKA_AND_MQTT: &str = "--kafka offsetsTopicNumPartitions=1 --mqtt mqttSessionLogPartitions=1";
 const MQTT: &str = "--mqtt mqttSessionLogPartitions=1 mqttTopicMappings=d/#=fleet";
@@ -74,11 +74,28 @@ kinds! {
 }
 
 #[test]
-fn a_late_step_spares_the_next_queue() {
-    queue().check_steps(Role::Caller, &["call to port 8080 with NAME"]);
+fn a_late_step_spares_the_next_topic() {
+    topic().check_steps(Role::Owner, &["put /managed-ledgers", "delete /schemas", "delete /managed-ledgers"]);
+    partitioned_topic().check_steps(Role::Caller, &["DELETE at", "delete /admin/partitioned-topics"]);
+    kafka_topic().check_steps(Role::Owner, &["delete /schemas"]);
+    inactive_topic().check_steps(Role::Owner, &["delete /schemas"]);
 }
 
 #[test]
-fn a_late_step_spares_the_next_topic() {
-    topic().check_steps(Role::Owner, &["delete /managed-ledgers"]);
+fn a_late_step_spares_the_next_subscription_and_schema() {
+    subscription().check_steps(Role::Owner, &["delete /managed-ledgers"]);
+    schema().check_steps(Role::Owner, &["delete /schemas"]);
+}
+
+#[test]
+fn a_late_step_spares_the_next_namespace_and_tenant() {
+    namespace().check_steps(Role::Caller, &["DELETE at"]);
+    tenant().check_steps(Role::Owner, &["put /managed-ledgers"]);
+}
+
+#[test]
+fn a_late_step_spares_the_next_queue_and_exchange() {
+    queue().check_steps(Role::Caller, &["put /amqp", "DELETE at"]);
+    queue_purge().check_steps(Role::Caller, &["call to port 8080 with NAME"]);
+    exchange().check_steps(Role::Owner, &["delete /amqp/public%2Fdefault/x-NAME"]);
 }

@@ -2,18 +2,18 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use metadata::Expected;
+use metadata::{Event, Expected};
 
 use super::freezing::Knowledge;
-use super::things::{SUBSCRIPTION, Thing, delete};
+use super::things::{LIFETIME, SUBSCRIPTION, Thing, delete};
 use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::script::*;
 
-/// Everything that expires here lasts for an hour.
-const BEYOND_EXPIRY: Duration = Duration::from_secs(2 * 60 * 60);
+/// The wait for an expiry begins this much before the [`LIFETIME`] is over.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 /// The time within which a session that lasts for three seconds is removed.
-const SESSION_END: Duration = Duration::from_secs(15);
+const SESSION_END: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 pub(super) enum Deletion {
@@ -38,15 +38,24 @@ pub(super) enum Deletion {
     SessionExpiry,
     /// The topic loses its subscription.
     Inactivity,
-    /// Two hours pass.
+    /// Nobody uses the thing for its [`LIFETIME`].
     Expiry,
+}
+
+/// How a deletion has ended for its client.
+#[derive(Clone, Copy)]
+pub(super) enum End {
+    /// Whatever the client is told, the successor must stay.
+    Any,
+    /// A clean start was accepted at this time. It must end the session that exists then, even if that is the successor.
+    Accepted(Instant),
 }
 
 impl Deletion {
     pub(super) fn knowledge(self, thing: &dyn Thing, name: &str) -> Knowledge {
         use Deletion::*;
         match self {
-            Rest | DeleteTopics | ExchangeDelete => Knowledge::FromRecord(thing.record(name).unwrap()),
+            Rest | DeleteTopics | ExchangeDelete => Knowledge::FromRecords(thing.records(name)),
             CleanStart => Knowledge::FromOwner,
             Unsubscribe | DeleteGroups | QueueDelete | QueuePurge | LastConsumer | Abandoned | SessionExpiry
             | Inactivity | Expiry => Knowledge::FromMemory,
@@ -57,76 +66,70 @@ impl Deletion {
     /// its request only once, because another one could rightly delete the successor.
     pub(super) async fn prepare<'a>(
         self,
-        thing: &'a dyn Thing,
+        thing: &dyn Thing,
         node: &'a Server,
         name: &'a str,
-    ) -> LocalBoxFuture<'a, ()> {
+    ) -> LocalBoxFuture<'a, End> {
         match self {
-            Deletion::Rest => delete_once(node, thing.path(name)).boxed_local(),
-            Deletion::Unsubscribe => {
-                let consumer = node.subscribe(name, SUBSCRIPTION).await;
-                consumer.unsubscribe().map(drop).boxed_local()
-            }
+            Deletion::Rest => any_end(delete_once(node, thing.path(name))),
+            Deletion::Unsubscribe => any_end(node.subscribe(name, SUBSCRIPTION).await.unsubscribe()),
             Deletion::DeleteTopics => {
                 let mut connection = node.kafka().await;
-                async move { connection.delete_topic(name).await }.map(drop).boxed_local()
+                any_end(async move { connection.delete_topic(name).await })
             }
             Deletion::DeleteGroups => {
                 let mut connection = node.kafka().await;
-                async move { connection.delete_group(name).await }.map(drop).boxed_local()
+                any_end(async move { connection.delete_group(name).await })
             }
             Deletion::QueueDelete => {
                 let mut channel = node.amqp().await;
-                async move { channel.delete(name).await }.map(drop).boxed_local()
+                any_end(async move { channel.delete(name).await })
             }
             Deletion::QueuePurge => {
                 let mut channel = node.amqp().await;
-                async move { channel.try_purge(name).await }.map(drop).boxed_local()
+                any_end(async move { channel.try_purge(name).await })
             }
             Deletion::ExchangeDelete => {
                 let mut channel = node.amqp().await;
-                async move { channel.delete_exchange(name).await }.map(drop).boxed_local()
+                any_end(async move { channel.delete_exchange(name).await })
             }
             Deletion::LastConsumer => {
                 let mut channel = node.amqp().await;
                 channel.consume(name).await;
                 channel.deliveries().await;
-                let cancelling = async move {
-                    channel.cancel(name).await;
-                    until_gone(thing, node, name).await;
-                };
-                cancelling.boxed_local()
+                let gone = end_of_record(thing, node, name);
+                any_end(async move { tokio::join!(channel.cancel(name), gone) })
             }
             Deletion::Abandoned => {
                 let (store, path) = (node.store(), thing.record(name).unwrap());
-                let mut record: Value =
-                    serde_json::from_slice(&store.get(&path).await.unwrap().unwrap().value).unwrap();
+                let stored = store.get(&path).await.unwrap().unwrap();
+                let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
                 record["deleting"] = json!(true);
                 store.put(&path, record.to_string().into(), Expected::Any).await.unwrap();
                 wait(SECOND).await;
-                until_gone(thing, node, name).boxed_local()
+                any_end(end_of_record(thing, node, name))
             }
-            Deletion::CleanStart => {
-                let connecting = async move { node.mqtt(Login::clean(name)).await.disconnect().await };
-                connecting.boxed_local()
-            }
+            // The new session ends too, because the client vanishes.
+            Deletion::CleanStart => node.mqtt(Login::clean(name)).map(|_| End::Accepted(Instant::now())).boxed_local(),
             Deletion::SessionExpiry => {
                 node.mqtt(Login { expiry_s: 3, ..Login::lasting(name) }).await.disconnect().await;
                 wait(SECOND).await;
-                wait(SESSION_END).boxed_local()
+                any_end(wait(SESSION_END))
             }
             Deletion::Inactivity => {
                 delete(node, &topic(&format!("{name}/subscription/{SUBSCRIPTION}"))).await;
-                until_gone(thing, node, name).boxed_local()
+                any_end(end_of_record(thing, node, name))
             }
             Deletion::Expiry => {
-                // A subscription counts as unused from the first check that finds it so.
-                leap(2 * MINUTE).await;
-                runtime::simulation::leap(BEYOND_EXPIRY);
-                until_gone(thing, node, name).boxed_local()
+                wait(LIFETIME - EXPIRY_MARGIN).await;
+                any_end(end_of_record(thing, node, name))
             }
         }
     }
+}
+
+fn any_end<'a>(client: impl Future + 'a) -> LocalBoxFuture<'a, End> {
+    client.map(|_| End::Any).boxed_local()
 }
 
 /// Follows no redirect, and waits for longer than any freeze.
@@ -136,10 +139,17 @@ async fn delete_once(node: &Server, path: String) {
     drop(http_client::send(request, http_client::Limits { time: HOUR, response_bytes: 1 << 20 }, None).await);
 }
 
-async fn until_gone(thing: &dyn Thing, node: &Server, name: &str) {
-    let record = thing.record(name).unwrap();
-    // The successor may be there some milliseconds later.
-    while node.has_record(&record).await {
-        wait(5 * MILLISECOND).await;
+/// Waits for the next deletion of the thing's record after this call.
+fn end_of_record(thing: &dyn Thing, node: &Server, name: &str) -> impl Future<Output = ()> + use<> {
+    let (store, record) = (node.store(), thing.record(name).unwrap());
+    let mut changes = store.watch(&record);
+    async move {
+        while let Some(event) = changes.next().await {
+            if matches!(event, Event::Deleted { .. }) && event.path() == Some(&record) {
+                break;
+            }
+        }
+        // The watch lasts as long as its session.
+        drop(store);
     }
 }

@@ -27,9 +27,9 @@ const BOOKIE_PORT: u16 = 3181;
 pub(super) enum Knowledge {
     /// The deletion begins with the first step that has the name.
     FromMemory,
-    /// The deletion begins after the node has read this path. If a write or a call with the name comes first, the node has
-    /// decided without that read, and the deletion begins there.
-    FromRecord(String),
+    /// The deletion begins after the node has read these paths. If a write or a call with the name comes first, the node has
+    /// decided without those reads, and the deletion begins there.
+    FromRecords(Vec<String>),
     /// The first call with the name only passes the request on. The deletion begins after it.
     FromOwner,
 }
@@ -50,6 +50,7 @@ pub(super) struct Delayed {
     /// Counts all steps of the deletion, from 1.
     pub(super) number: usize,
     pub(super) step: Step,
+    pub(super) since: Instant,
 }
 
 /// Freezes a node at most once.
@@ -120,21 +121,22 @@ impl State {
         if !(self.is_wanted)(&id) {
             return Decision::Perform;
         }
-        self.delayed = Some(Delayed { id, number: self.occurrences.values().sum(), step });
+        self.delayed = Some(Delayed { id, number: self.occurrences.values().sum(), step, since: Instant::now() });
         Decision::Freeze
     }
 
     fn belongs_to_deletion(&mut self, step: &Step) -> bool {
-        let Some(awaited) = &self.awaited else { return true };
+        let Some(awaited) = &mut self.awaited else { return true };
         if !has_name(step, &self.name) {
             return false;
         }
         let (is_included, has_begun) = match (awaited, step) {
-            (Knowledge::FromRecord(record), Step::Read { operation, path }) => {
-                (false, *operation == "get" && path == record)
+            (Knowledge::FromRecords(unread), Step::Read { operation, path }) => {
+                unread.retain(|record| *operation != "get" || record != path);
+                (false, unread.is_empty())
             }
             (Knowledge::FromOwner, _) => (false, matches!(step, Step::Call { .. })),
-            (Knowledge::FromMemory | Knowledge::FromRecord(_), _) => (true, true),
+            (Knowledge::FromMemory | Knowledge::FromRecords(_), _) => (true, true),
         };
         if has_begun {
             self.awaited = None;
@@ -162,11 +164,16 @@ fn shape_of(step: &Step, name: &str) -> String {
     match step {
         Step::Read { operation, path } | Step::Write { operation, path } => {
             let path = path.replace(name, "NAME");
-            let is_id = |part: &str| !part.contains("NAME") && part.contains(|it: char| it.is_ascii_digit());
+            let is_id = |part: &str| {
+                !part.contains("NAME") && !part.contains('%') && part.contains(|it: char| it.is_ascii_digit())
+            };
             // The first two parts say what kind of record it is, and may have the version of a format.
             let is_kept = |index, part| index < 2 || index == 2 && path.starts_with("/hulse/") || !is_id(part);
             let parts = path.split('/').enumerate().map(|(index, part)| if is_kept(index, part) { part } else { "ID" });
             format!("{operation} {}", Vec::from_iter(parts).join("/"))
+        }
+        Step::Call { to, text } if text.starts_with("DELETE ") && has_name(step, name) => {
+            format!("DELETE at port {} with NAME", to.port())
         }
         Step::Call { to, .. } if has_name(step, name) => format!("call to port {} with NAME", to.port()),
         Step::Call { to, .. } => format!("call to port {}", to.port()),

@@ -9,7 +9,7 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
 
-use super::deletions::Deletion;
+use super::deletions::{Deletion, End};
 use super::freezing::{Delayed, Freezer, Knowledge, StepId};
 use super::things::Thing;
 use crate::simulation::node::report_session_timeout;
@@ -24,7 +24,10 @@ const EXPECTED_WARNINGS: &[&str] = &[
     "topic closed without storing its final state",
     "topic fenced",
     "managed ledger fenced",
+    "write failed, recovering",
+    "cannot open topic",
     "connection lost",
+    "cannot compact the topic",
     "changed policies are stored, but not yet in effect",
 ];
 
@@ -94,19 +97,20 @@ struct Case<'a> {
     /// What the successor must look like.
     expected: Value,
     freezer: Freezer,
-    has_ended: &'a Cell<bool>,
+    end: &'a Cell<Option<End>>,
 }
 
 enum Outcome {
     /// The successor has stayed as it was.
     Spared,
-    /// The other nodes could not create a successor during the freeze, for this reason.
-    Blocked(String),
+    /// The step proves nothing for this reason, such as that the other nodes could not create a successor.
+    LeftOut(String),
     Harmed(String),
 }
 
 impl Kind {
     /// Delays the first step of one deletion, the second of the next, and so on until each has been delayed.
+    /// `SIM_STEPS=TEXT` chooses the steps whose [shape](StepId::shape) contains that text.
     pub(super) fn check_every_step(self) {
         script(async move || {
             let mut sweep = Sweep::start(self).await;
@@ -115,7 +119,8 @@ impl Kind {
                 let mut misses = 0;
                 while misses < MISSES {
                     let known = covered.clone();
-                    let delayed = sweep.play(role, move |id| !known.contains(id)).await;
+                    let chosen = std::env::var("SIM_STEPS").unwrap_or_default();
+                    let delayed = sweep.play(role, move |id| id.shape.contains(&chosen) && !known.contains(id)).await;
                     misses = if delayed.is_some() { 0 } else { misses + 1 };
                     covered.extend(delayed);
                 }
@@ -155,10 +160,10 @@ impl Sweep {
         drop(attempt(self.kind.thing.discard(&self.nodes[0], &name)).await);
         Server::close_pulsar_clients().await;
 
-        let (Delayed { id, number, step }, outcome) = played?;
+        let (Delayed { id, number, step, .. }, outcome) = played?;
         let line = format!("{role:?}, step {number} ({step}): {outcome}");
         eprintln!("{line}");
-        if !matches!(outcome, Outcome::Blocked(_)) {
+        if !matches!(outcome, Outcome::LeftOut(_)) {
             self.proven.push(role);
         }
         if matches!(outcome, Outcome::Harmed(_)) {
@@ -192,18 +197,17 @@ impl Sweep {
         let deleting = deletion.prepare(thing, asked, name).await;
         let knowledge = match (role, deletion.knowledge(thing, name)) {
             // The caller has looked at the name.
-            (Role::Callee, Knowledge::FromRecord(_)) | (Role::Owner | Role::Callee, Knowledge::FromOwner) => {
+            (Role::Callee, Knowledge::FromRecords(_)) | (Role::Owner | Role::Callee, Knowledge::FromOwner) => {
                 Knowledge::FromMemory
             }
             (_, knowledge) => knowledge,
         };
-        let has_ended = &Cell::new(false);
+        let end = &Cell::new(None);
         let freezer = Freezer::watch(frozen, name, knowledge, is_wanted);
-        let case = Case { thing, name, frozen, other: third, expected, freezer, has_ended };
+        let case = Case { thing, name, frozen, other: third, expected, freezer, end };
         let client = async {
-            // Whatever the client is told, the successor must stay.
-            drop(catch(timeout(2 * PHASE_LIMIT, deleting)).await);
-            has_ended.set(true);
+            let ended = catch(timeout(2 * PHASE_LIMIT, deleting)).await;
+            end.set(Some(ended.ok().and_then(Result::ok).unwrap_or(End::Any)));
             pending().await
         };
         // Only the second branch ends, and it waits for the client.
@@ -233,12 +237,13 @@ impl Sweep {
 impl Case<'_> {
     async fn play(&self) -> Option<(Delayed, Outcome)> {
         let delayed = self.until_frozen().await?;
-        let earliest_end = Instant::now() + SHORTEST_FREEZE;
         let replaced = self.replace().await;
-        tokio::time::sleep_until(earliest_end).await;
+        tokio::time::sleep_until(delayed.since + SHORTEST_FREEZE).await;
         self.frozen.node().process().resume();
         self.until_quiet().await;
+        let is_slow = matches!(self.end.get(), Some(End::Accepted(at)) if at >= delayed.since + SHORTEST_FREEZE);
         let outcome = match replaced {
+            Ok(()) if is_slow => Outcome::LeftOut("the request was accepted after the freeze".to_owned()),
             Ok(()) => self.check_successor().await.map_or_else(Outcome::Harmed, |()| Outcome::Spared),
             Err(outcome) => outcome,
         };
@@ -248,7 +253,7 @@ impl Case<'_> {
     /// Returns the step that is delayed, unless the deletion ends first.
     async fn until_frozen(&self) -> Option<Delayed> {
         let is_frozen = || self.freezer.delayed().is_some();
-        poll(2 * PHASE_LIMIT, async || is_frozen() || self.has_ended.get()).await;
+        poll(2 * PHASE_LIMIT, async || is_frozen() || self.end.get().is_some()).await;
         poll(AFTERMATH, async || is_frozen()).await;
         self.freezer.cancel();
         self.freezer.delayed()
@@ -259,11 +264,11 @@ impl Case<'_> {
         assert!(poll(PHASE_LIMIT, async || !self.is_registered().await).await, "the frozen node is not replaced");
         wait(TAKEOVER).await;
         let removed = attempt(self.thing.remove(self.other, self.name)).await;
-        removed.map_err(|why| Outcome::Blocked(format!("the deletion failed: {why}")))?;
+        removed.map_err(|why| Outcome::LeftOut(format!("the deletion failed: {why}")))?;
         // From here on the successor can inherit something, or lose it to the clean-up of a node that is not frozen.
         match catch(timeout(PHASE_LIMIT, self.thing.create(self.other, self.name, SUCCESSOR))).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Outcome::Blocked("the creation does not end".to_owned())),
+            Ok(Err(_)) => return Err(Outcome::LeftOut("the creation does not end".to_owned())),
             Err(why) => return Err(Outcome::Harmed(format!("during the freeze, the creation failed: {why}"))),
         }
         self.compare(self.other).await.map_err(|found| Outcome::Harmed(format!("during the freeze, {found}")))
@@ -272,7 +277,7 @@ impl Case<'_> {
     async fn until_quiet(&self) {
         let is_back = poll(PHASE_LIMIT, async || self.is_registered().await).await;
         assert!(is_back, "the node that was frozen does not register again");
-        poll(PHASE_LIMIT, async || self.has_ended.get()).await;
+        poll(PHASE_LIMIT, async || self.end.get().is_some()).await;
         wait(QUIET).await;
         poll(PHASE_LIMIT, async || self.freezer.last_named_at().elapsed() >= QUIET).await;
     }
@@ -310,7 +315,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Outcome::Spared => write!(out, "spared"),
-            Outcome::Blocked(reason) => write!(out, "no successor: {reason}"),
+            Outcome::LeftOut(reason) => write!(out, "left out: {reason}"),
             Outcome::Harmed(harm) => write!(out, "HARMED: {harm}"),
         }
     }

@@ -13,8 +13,11 @@ pub(super) use self::mqtt::Session;
 pub(super) use self::pulsar::*;
 use crate::simulation::script::*;
 
+/// The time after which an unused queue or subscription expires, if it does. A successor is checked sooner.
+pub(super) const LIFETIME: Duration = Duration::from_secs(120);
+
 /// How often a deletion that fails is repeated, a second apart.
-const REPETITIONS: usize = 10;
+const REPETITIONS: usize = 30;
 
 #[async_trait(?Send)]
 pub(super) trait Thing: Sync {
@@ -26,6 +29,11 @@ pub(super) trait Thing: Sync {
 
     /// Returns the path of the thing's own node in the metadata store, if it has one.
     fn record(&self, name: &str) -> Option<String>;
+
+    /// Returns the paths that a node must read to know which thing has the name.
+    fn records(&self, name: &str) -> Vec<String> {
+        Vec::from_iter(self.record(name))
+    }
 
     /// Returns the path whose `DELETE` deletes the thing.
     fn path(&self, name: &str) -> String {

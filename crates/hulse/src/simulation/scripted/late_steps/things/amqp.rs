@@ -3,15 +3,12 @@
 use async_trait::async_trait;
 
 use super::pulsar::{Topic, describe_log, in_default};
-use super::{Thing, column, messages, show};
+use super::{LIFETIME, Thing, column, messages, show};
 use crate::simulation::protocols::amqp::{AUTO_DELETE, Channel, DURABLE};
 use crate::simulation::script::*;
 
 /// The records of the virtual host `default`.
 const RECORDS: &str = "/amqp/public%2Fdefault";
-
-/// The queue that an [`Exchange`] routes to. It outlasts all of them.
-const BOUND_QUEUE: &str = "bound";
 
 pub(crate) enum Queue {
     Plain,
@@ -22,7 +19,7 @@ pub(crate) enum Queue {
     Expiring,
 }
 
-/// It is bound to a queue and from another exchange.
+/// It is bound from another exchange, and to a queue of the same name, which outlasts it.
 pub(crate) struct Exchange;
 
 /// It has the queue `q` and the exchange `x`.
@@ -34,7 +31,7 @@ impl Thing for Queue {
         let (flags, arguments) = match self {
             Queue::Plain | Queue::WithOtherReader => (DURABLE, Value::Null),
             Queue::AutoDelete => (DURABLE | AUTO_DELETE, Value::Null),
-            Queue::Expiring => (DURABLE, json!({"x-expires": HOUR.as_millis() as u64})),
+            Queue::Expiring => (DURABLE, json!({"x-expires": LIFETIME.as_millis() as u64})),
         };
         let mut channel = node.amqp().await;
         channel.try_declare(name, flags, arguments).await.unwrap();
@@ -73,11 +70,11 @@ impl Thing for Queue {
 impl Thing for Exchange {
     async fn create(&self, node: &Server, name: &str, content: &str) {
         let mut channel = node.amqp().await;
-        channel.declare(BOUND_QUEUE, Value::Null).await;
+        channel.declare(name, Value::Null).await;
         channel.declare_exchange(name, "direct", DURABLE, json!({"of": content})).await.unwrap();
         // The id of a binding follows from its key, so the successor has one binding with an old id.
         for key in ["same", content] {
-            channel.bind(BOUND_QUEUE, name, key).await;
+            channel.bind(name, name, key).await;
             channel.bind_exchange(name, "amq.direct", key).await;
         }
         channel.close().await;
@@ -96,12 +93,13 @@ impl Thing for Exchange {
         Some(format!("{RECORDS}/x-{name}"))
     }
 
-    fn home(&self, _: &str) -> String {
-        topic(BOUND_QUEUE)
-    }
-
     async fn remove(&self, node: &Server, name: &str) {
         node.amqp().await.delete_exchange(name).await.unwrap();
+    }
+
+    async fn discard(&self, node: &Server, name: &str) {
+        self.remove(node, name).await;
+        Queue::Plain.remove(node, name).await;
     }
 }
 

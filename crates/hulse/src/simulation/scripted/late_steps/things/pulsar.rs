@@ -89,11 +89,11 @@ impl Thing for ScalableTopic {
         let path = format!("scalable/{SCALABLE}/{name}");
         let layout = show(node, &path).await;
         let stats = show(node, &format!("{path}/stats")).await;
+        // A scalable topic has no readers, so only the backlog shows its messages.
         json!({
             "properties": layout["properties"],
-            "backlog": stats["subscriptions"][SUBSCRIPTION]["msgBacklog"],
+            "backlog": stats["subscriptions"][SUBSCRIPTION]["msgBacklog"].as_u64().expect("the subscription has no backlog"),
             "grants": show(node, &format!("{path}/permissions")).await,
-            "messages": if layout["segments"].is_object() { node.read(&format!("{SCALABLE}/{name}")).await } else { Vec::new() },
         })
     }
 
@@ -153,8 +153,12 @@ impl Thing for PartitionedSubscription {
         found
     }
 
-    fn record(&self, name: &str) -> Option<String> {
-        Subscription.record(&format!("{name}-partition-0"))
+    fn record(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn records(&self, name: &str) -> Vec<String> {
+        partitions_of(name).filter_map(|partition| Subscription.record(&partition)).collect()
     }
 
     fn path(&self, name: &str) -> String {
