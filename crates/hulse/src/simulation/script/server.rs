@@ -223,9 +223,9 @@ impl Server {
         self.0.node.process().resume();
     }
 
-    /// Returns whether the metadata store of a node has this path. It takes no time, and the node does not notice.
-    pub(crate) async fn has_record(&self, path: &str) -> bool {
-        self.0.node.machine().store.0.exists(path).await.unwrap()
+    /// Reads a path in the metadata store of a node. It takes no time, and the node does not notice.
+    pub(crate) async fn record(&self, path: &str) -> Option<metadata::Node> {
+        self.0.node.machine().store.0.get(path).await.unwrap()
     }
 
     /// Holds back all that the two servers send to each other, until [`heal`](super::heal).

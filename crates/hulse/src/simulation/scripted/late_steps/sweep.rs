@@ -7,6 +7,7 @@ use std::future::pending;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
+use metadata::Expected;
 use tokio::time::timeout;
 
 use super::deletions::{Deletion, End};
@@ -14,6 +15,7 @@ use super::freezing::{Delayed, Freezer, Knowledge, StepId};
 use super::things::Thing;
 use crate::simulation::node::report_session_timeout;
 use crate::simulation::script::*;
+use crate::simulation::steps::Step;
 
 const SETTINGS: &str =
     "forceDeleteNamespaceAllowed=true forceDeleteTenantAllowed=true loadBalancerSheddingEnabled=false";
@@ -237,7 +239,11 @@ impl Sweep {
 impl Case<'_> {
     async fn play(&self) -> Option<(Delayed, Outcome)> {
         let delayed = self.until_frozen().await?;
+        let target = self.target_of(&delayed.step).await;
         let replaced = self.replace().await;
+        if let (Ok(()), Some((path, version))) = (&replaced, target) {
+            self.raise_version(path, version).await;
+        }
         tokio::time::sleep_until(delayed.since + SHORTEST_FREEZE).await;
         self.frozen.node().process().resume();
         self.until_quiet().await;
@@ -274,6 +280,30 @@ impl Case<'_> {
         self.compare(self.other).await.map_err(|found| Outcome::Harmed(format!("during the freeze, {found}")))
     }
 
+    /// Returns the record of the thing that a step is about to write, with its version.
+    async fn target_of<'a>(&self, step: &'a Step) -> Option<(&'a str, i64)> {
+        match step {
+            Step::Write { path, .. } if path.contains(self.name) => {
+                Some((path, self.other.record(path).await?.stat.version))
+            }
+            Step::Write { .. } | Step::Read { .. } | Step::Call { .. } => None,
+        }
+    }
+
+    /// The deletion itself may have raised the version of a record. This lets the successor's record catch up, as it
+    /// would after some more writes.
+    async fn raise_version(&self, path: &str, version: i64) {
+        let lagging = async || self.other.record(path).await.filter(|record| record.stat.version < version);
+        // An open topic would notice the writes, and open its ledger again.
+        if lagging().await.is_none() || attempt(self.thing.unload(self.other, self.name)).await.is_err() {
+            return;
+        }
+        let store = self.other.store();
+        while let Some(record) = lagging().await {
+            store.put(path, record.value, Expected::Any).await.unwrap();
+        }
+    }
+
     async fn until_quiet(&self) {
         let is_back = poll(PHASE_LIMIT, async || self.is_registered().await).await;
         assert!(is_back, "the node that was frozen does not register again");
@@ -283,7 +313,7 @@ impl Case<'_> {
     }
 
     async fn is_registered(&self) -> bool {
-        self.other.has_record(&format!("/loadbalance/brokers/{}:8080", self.frozen.host())).await
+        self.other.record(&format!("/loadbalance/brokers/{}:8080", self.frozen.host())).await.is_some()
     }
 
     async fn check_successor(&self) -> Result<(), String> {

@@ -92,7 +92,7 @@ impl Thing for ScalableTopic {
         // A scalable topic has no readers, so only the backlog shows its messages.
         json!({
             "properties": layout["properties"],
-            "backlog": stats["subscriptions"][SUBSCRIPTION]["msgBacklog"].as_u64().expect("the subscription has no backlog"),
+            "backlog": stats["subscriptions"][SUBSCRIPTION]["msgBacklog"],
             "grants": show(node, &format!("{path}/permissions")).await,
         })
     }
