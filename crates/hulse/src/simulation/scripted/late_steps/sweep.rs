@@ -7,13 +7,15 @@ use std::future::pending;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
+use metadata::Expected;
 use tokio::time::timeout;
 
-use super::deletions::Deletion;
+use super::deletions::{Deletion, End};
 use super::freezing::{Delayed, Freezer, Knowledge, StepId};
 use super::things::Thing;
 use crate::simulation::node::report_session_timeout;
 use crate::simulation::script::*;
+use crate::simulation::steps::Step;
 
 const SETTINGS: &str =
     "forceDeleteNamespaceAllowed=true forceDeleteTenantAllowed=true loadBalancerSheddingEnabled=false";
@@ -24,7 +26,10 @@ const EXPECTED_WARNINGS: &[&str] = &[
     "topic closed without storing its final state",
     "topic fenced",
     "managed ledger fenced",
+    "write failed, recovering",
+    "cannot open topic",
     "connection lost",
+    "cannot compact the topic",
     "changed policies are stored, but not yet in effect",
 ];
 
@@ -94,19 +99,20 @@ struct Case<'a> {
     /// What the successor must look like.
     expected: Value,
     freezer: Freezer,
-    has_ended: &'a Cell<bool>,
+    end: &'a Cell<Option<End>>,
 }
 
 enum Outcome {
     /// The successor has stayed as it was.
     Spared,
-    /// The other nodes could not create a successor during the freeze, for this reason.
-    Blocked(String),
+    /// The step proves nothing for this reason, such as that the other nodes could not create a successor.
+    LeftOut(String),
     Harmed(String),
 }
 
 impl Kind {
     /// Delays the first step of one deletion, the second of the next, and so on until each has been delayed.
+    /// `SIM_STEPS=TEXT` chooses the steps whose [shape](StepId::shape) contains that text.
     pub(super) fn check_every_step(self) {
         script(async move || {
             let mut sweep = Sweep::start(self).await;
@@ -115,7 +121,8 @@ impl Kind {
                 let mut misses = 0;
                 while misses < MISSES {
                     let known = covered.clone();
-                    let delayed = sweep.play(role, move |id| !known.contains(id)).await;
+                    let chosen = std::env::var("SIM_STEPS").unwrap_or_default();
+                    let delayed = sweep.play(role, move |id| id.shape.contains(&chosen) && !known.contains(id)).await;
                     misses = if delayed.is_some() { 0 } else { misses + 1 };
                     covered.extend(delayed);
                 }
@@ -155,10 +162,10 @@ impl Sweep {
         drop(attempt(self.kind.thing.discard(&self.nodes[0], &name)).await);
         Server::close_pulsar_clients().await;
 
-        let (Delayed { id, number, step }, outcome) = played?;
+        let (Delayed { id, number, step, .. }, outcome) = played?;
         let line = format!("{role:?}, step {number} ({step}): {outcome}");
         eprintln!("{line}");
-        if !matches!(outcome, Outcome::Blocked(_)) {
+        if !matches!(outcome, Outcome::LeftOut(_)) {
             self.proven.push(role);
         }
         if matches!(outcome, Outcome::Harmed(_)) {
@@ -192,18 +199,17 @@ impl Sweep {
         let deleting = deletion.prepare(thing, asked, name).await;
         let knowledge = match (role, deletion.knowledge(thing, name)) {
             // The caller has looked at the name.
-            (Role::Callee, Knowledge::FromRecord(_)) | (Role::Owner | Role::Callee, Knowledge::FromOwner) => {
+            (Role::Callee, Knowledge::FromRecords(_)) | (Role::Owner | Role::Callee, Knowledge::FromOwner) => {
                 Knowledge::FromMemory
             }
             (_, knowledge) => knowledge,
         };
-        let has_ended = &Cell::new(false);
+        let end = &Cell::new(None);
         let freezer = Freezer::watch(frozen, name, knowledge, is_wanted);
-        let case = Case { thing, name, frozen, other: third, expected, freezer, has_ended };
+        let case = Case { thing, name, frozen, other: third, expected, freezer, end };
         let client = async {
-            // Whatever the client is told, the successor must stay.
-            drop(catch(timeout(2 * PHASE_LIMIT, deleting)).await);
-            has_ended.set(true);
+            let ended = catch(timeout(2 * PHASE_LIMIT, deleting)).await;
+            end.set(Some(ended.ok().and_then(Result::ok).unwrap_or(End::Any)));
             pending().await
         };
         // Only the second branch ends, and it waits for the client.
@@ -233,12 +239,17 @@ impl Sweep {
 impl Case<'_> {
     async fn play(&self) -> Option<(Delayed, Outcome)> {
         let delayed = self.until_frozen().await?;
-        let earliest_end = Instant::now() + SHORTEST_FREEZE;
+        let target = self.target_of(&delayed.step).await;
         let replaced = self.replace().await;
-        tokio::time::sleep_until(earliest_end).await;
+        if let (Ok(()), Some((path, version))) = (&replaced, target) {
+            self.raise_version(path, version).await;
+        }
+        tokio::time::sleep_until(delayed.since + SHORTEST_FREEZE).await;
         self.frozen.node().process().resume();
         self.until_quiet().await;
+        let is_slow = matches!(self.end.get(), Some(End::Accepted(at)) if at >= delayed.since + SHORTEST_FREEZE);
         let outcome = match replaced {
+            Ok(()) if is_slow => Outcome::LeftOut("the request was accepted after the freeze".to_owned()),
             Ok(()) => self.check_successor().await.map_or_else(Outcome::Harmed, |()| Outcome::Spared),
             Err(outcome) => outcome,
         };
@@ -248,7 +259,7 @@ impl Case<'_> {
     /// Returns the step that is delayed, unless the deletion ends first.
     async fn until_frozen(&self) -> Option<Delayed> {
         let is_frozen = || self.freezer.delayed().is_some();
-        poll(2 * PHASE_LIMIT, async || is_frozen() || self.has_ended.get()).await;
+        poll(2 * PHASE_LIMIT, async || is_frozen() || self.end.get().is_some()).await;
         poll(AFTERMATH, async || is_frozen()).await;
         self.freezer.cancel();
         self.freezer.delayed()
@@ -259,26 +270,50 @@ impl Case<'_> {
         assert!(poll(PHASE_LIMIT, async || !self.is_registered().await).await, "the frozen node is not replaced");
         wait(TAKEOVER).await;
         let removed = attempt(self.thing.remove(self.other, self.name)).await;
-        removed.map_err(|why| Outcome::Blocked(format!("the deletion failed: {why}")))?;
+        removed.map_err(|why| Outcome::LeftOut(format!("the deletion failed: {why}")))?;
         // From here on the successor can inherit something, or lose it to the clean-up of a node that is not frozen.
         match catch(timeout(PHASE_LIMIT, self.thing.create(self.other, self.name, SUCCESSOR))).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Outcome::Blocked("the creation does not end".to_owned())),
+            Ok(Err(_)) => return Err(Outcome::LeftOut("the creation does not end".to_owned())),
             Err(why) => return Err(Outcome::Harmed(format!("during the freeze, the creation failed: {why}"))),
         }
         self.compare(self.other).await.map_err(|found| Outcome::Harmed(format!("during the freeze, {found}")))
     }
 
+    /// Returns the record of the thing that a step is about to write, with its version.
+    async fn target_of<'a>(&self, step: &'a Step) -> Option<(&'a str, i64)> {
+        match step {
+            Step::Write { path, .. } if path.contains(self.name) => {
+                Some((path, self.other.record(path).await?.stat.version))
+            }
+            Step::Write { .. } | Step::Read { .. } | Step::Call { .. } => None,
+        }
+    }
+
+    /// The deletion itself may have raised the version of a record. This lets the successor's record catch up, as it
+    /// would after some more writes.
+    async fn raise_version(&self, path: &str, version: i64) {
+        let lagging = async || self.other.record(path).await.filter(|record| record.stat.version < version);
+        // An open topic would notice the writes, and open its ledger again.
+        if lagging().await.is_none() || attempt(self.thing.unload(self.other, self.name)).await.is_err() {
+            return;
+        }
+        let store = self.other.store();
+        while let Some(record) = lagging().await {
+            store.put(path, record.value, Expected::Any).await.unwrap();
+        }
+    }
+
     async fn until_quiet(&self) {
         let is_back = poll(PHASE_LIMIT, async || self.is_registered().await).await;
         assert!(is_back, "the node that was frozen does not register again");
-        poll(PHASE_LIMIT, async || self.has_ended.get()).await;
+        poll(PHASE_LIMIT, async || self.end.get().is_some()).await;
         wait(QUIET).await;
         poll(PHASE_LIMIT, async || self.freezer.last_named_at().elapsed() >= QUIET).await;
     }
 
     async fn is_registered(&self) -> bool {
-        self.other.has_record(&format!("/loadbalance/brokers/{}:8080", self.frozen.host())).await
+        self.other.record(&format!("/loadbalance/brokers/{}:8080", self.frozen.host())).await.is_some()
     }
 
     async fn check_successor(&self) -> Result<(), String> {
@@ -310,7 +345,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Outcome::Spared => write!(out, "spared"),
-            Outcome::Blocked(reason) => write!(out, "no successor: {reason}"),
+            Outcome::LeftOut(reason) => write!(out, "left out: {reason}"),
             Outcome::Harmed(harm) => write!(out, "HARMED: {harm}"),
         }
     }
