@@ -197,7 +197,8 @@ impl Finder {
     }
 
     /// Finds the subscription on a topic or on each of its partitions. Where it is not stored, the result stands for a
-    /// non-durable subscription, and never for a durable one that is created later.
+    /// non-durable subscription, and never for a durable one that is created later. Fails with `SubscriptionNotFound` if it
+    /// is deleted from a partition meanwhile.
     pub async fn subscription(&self, topic: &TopicName, name: &str) -> Result<FoundSubscription, BrokerError> {
         self.subscription_on(topic, &self.catalog.partitions_or_self(topic).await?, name).await
     }
@@ -209,12 +210,13 @@ impl Finder {
         topics: &[TopicName],
         name: &str,
     ) -> Result<FoundSubscription, BrokerError> {
-        let mut parts = self.read_cursors(topics, name).await?;
+        let parts = self.read_cursors(topics, name).await?;
         // After a pause between two reads, the later ones could be those of a successor.
-        while parts.len() > 1 {
+        if parts.len() > 1 {
             let again = self.read_cursors(topics, name).await?;
-            if std::mem::replace(&mut parts, again) == parts {
-                break;
+            if parts.iter().zip(&again).any(|(first, second)| first.1 != Incarnation::NOT_STORED && first != second) {
+                let message = format!("subscription `{name}` of {whole} has been deleted by another request");
+                return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
             }
         }
         self.confirm().await?;

@@ -42,6 +42,7 @@
 //! | connections to other clusters | `replication` |
 //! | decommissioning a bookie | `decommissions`; the decisions are in the `auto-recovery` crate |
 //! | what is deleted with a topic, a namespace or a tenant | `deletion`, `namespace_deletion` |
+//! | how a name becomes the thing that a deletion takes | `finding` |
 //! | offloading on request, and the checks of `hulse verify` | `tiered_storage` |
 //! | which ledgers and objects count as orphans | `orphans` |
 //! | reading by offset | `fetching` |
