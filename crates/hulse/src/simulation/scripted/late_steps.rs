@@ -22,6 +22,7 @@ const ANY_NODE: &[Role] = &[Role::Owner, Role::Caller, Role::Callee];
 const INACTIVITY: &str = "brokerDeleteInactiveTopicsEnabled=true brokerDeleteInactiveTopicsFrequencySeconds=5
     brokerDeleteInactiveTopicsMaxInactiveDurationSeconds=10 brokerDeleteInactivePartitionedTopicMetadataEnabled=true";
 const EXPIRY: &str = "subscriptionExpirationTimeMinutes=2 subscriptionExpiryCheckIntervalInMinutes=1";
+const RETENTION: &str = "defaultRetentionTimeInMinutes=600 defaultRetentionSizeInMB=100";
 const KAFKA: &str = "--kafka offsetsTopicNumPartitions=1";
 const KAFKA_AND_MQTT: &str = "--kafka offsetsTopicNumPartitions=1 --mqtt mqttSessionLogPartitions=1";
 const MQTT: &str = "--mqtt mqttSessionLogPartitions=1 mqttTopicMappings=d/#=fleet";
@@ -46,6 +47,7 @@ macro_rules! kinds {
 // A REST request about one topic is redirected to its owner, so no other node takes a step. Timers run at the owner.
 kinds! {
     topic: Topic, Rest, OWNER, "";
+    unread_topic: UnreadTopic, Rest, OWNER, RETENTION;
     topic_of_all_protocols: SharedTopic, Rest, OWNER, KAFKA_AND_MQTT;
     topic_of_a_queue: Queue::Plain, Rest, OWNER, "--amqp";
     partitioned_topic: PartitionedTopic, Rest, ANY_NODE, "";
@@ -75,7 +77,8 @@ kinds! {
 
 #[test]
 fn a_late_step_spares_the_next_topic() {
-    topic().check_steps(Role::Owner, &["put /managed-ledgers", "delete /schemas", "delete /managed-ledgers"]);
+    topic().check_steps(Role::Owner, &["put /managed-ledgers", "delete /schemas"]);
+    unread_topic().check_steps(Role::Owner, &["delete /managed-ledgers"]);
     partitioned_topic().check_steps(Role::Caller, &["DELETE at", "delete /admin/partitioned-topics"]);
     kafka_topic().check_steps(Role::Owner, &["delete /schemas"]);
     inactive_topic().check_steps(Role::Owner, &["delete /schemas"]);

@@ -116,18 +116,19 @@ impl Kind {
     pub(super) fn check_every_step(self) {
         script(async move || {
             let mut sweep = Sweep::start(self).await;
+            let chosen: &'static str = std::env::var("SIM_STEPS").unwrap_or_default().leak();
             for &role in self.roles {
                 let mut covered = BTreeSet::new();
                 let mut misses = 0;
                 while misses < MISSES {
                     let known = covered.clone();
-                    let chosen = std::env::var("SIM_STEPS").unwrap_or_default();
-                    let delayed = sweep.play(role, move |id| id.shape.contains(&chosen) && !known.contains(id)).await;
+                    let delayed = sweep.play(role, move |id| id.shape.contains(chosen) && !known.contains(id)).await;
                     misses = if delayed.is_some() { 0 } else { misses + 1 };
                     covered.extend(delayed);
                 }
             }
-            sweep.judge(self.roles);
+            // A role may have none of the chosen steps.
+            sweep.judge(if chosen.is_empty() { self.roles } else { &[] });
         });
     }
 
@@ -230,6 +231,7 @@ impl Sweep {
         let figures = format!("{} of {} successors were harmed", failures.len(), proven.len());
         assert!(failures.is_empty(), "{figures}:\n{}", failures.join("\n"));
         eprintln!("{figures}");
+        assert!(!proven.is_empty(), "no successor was created while a node was frozen");
         for role in roles {
             assert!(proven.contains(role), "{role:?}: no successor was created while the node was frozen");
         }

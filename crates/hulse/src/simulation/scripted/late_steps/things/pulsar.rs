@@ -13,6 +13,8 @@ const PARTITIONS: usize = 2;
 const SCALABLE: &str = "public/scalable";
 
 pub(crate) struct Topic;
+/// It has no subscription, because the store refuses to delete a record that has children.
+pub(crate) struct UnreadTopic;
 pub(crate) struct PartitionedTopic;
 pub(crate) struct ScalableTopic;
 /// The topic has the name, and outlasts its [`SUBSCRIPTION`].
@@ -36,6 +38,22 @@ impl Thing for Topic {
 
     fn record(&self, name: &str) -> Option<String> {
         Some(format!("/managed-ledgers/public/default/persistent/{name}"))
+    }
+}
+
+#[async_trait(?Send)]
+impl Thing for UnreadTopic {
+    async fn create(&self, node: &Server, name: &str, content: &str) {
+        node.put(&topic(name), ()).await;
+        node.publish(name, messages(content)).await;
+    }
+
+    async fn describe(&self, node: &Server, name: &str) -> Value {
+        json!({"log": describe_log(node, &in_default(name)).await})
+    }
+
+    fn record(&self, name: &str) -> Option<String> {
+        Topic.record(name)
     }
 }
 
