@@ -6,6 +6,7 @@
 mod pulsar;
 mod reference;
 mod server;
+pub(super) mod warnings;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -57,7 +58,17 @@ const LOG_TAIL: usize = 30;
 /// Nodes stop one after the other at the end of a script. Depending on the seed, the last ones have time to say so.
 const WARNINGS_AT_THE_END: [&str; 2] = ["cannot re-replicate a ledger", "connection lost"];
 
+/// What all warnings, and all errors, have in common after their time.
+const BLANK_LINES: [&str; 2] = ["s WARN message=", "s ERROR message="];
+
+/// The warnings that may appear from a line of the log on.
+struct AnnouncedFault {
+    first_line: usize,
+    warnings: &'static [&'static str],
+}
+
 thread_local! {
+    static FAULTS: RefCell<Vec<AnnouncedFault>> = const { RefCell::new(Vec::new()) };
     static LINES_BEFORE_THE_END: Cell<usize> = const { Cell::new(usize::MAX) };
     static ANNOUNCED: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
 }
@@ -69,11 +80,11 @@ pub(super) fn script(steps: impl AsyncFnOnce() + Send + 'static) {
 }
 
 /// Like [`script`], for one that draws what it does.
-pub(super) fn script_with_seeds(seeds: std::ops::Range<u64>, steps: impl AsyncFnOnce() + Send + 'static) {
-    check(seeds, Box::new(move || async move { steps().await }.boxed_local()));
+pub(super) fn script_with_seeds(seeds: impl IntoIterator<Item = u64>, steps: impl AsyncFnOnce() + Send + 'static) {
+    check(Vec::from_iter(seeds), Box::new(move || async move { steps().await }.boxed_local()));
 }
 
-fn check(seeds: std::ops::Range<u64>, steps: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) {
+fn check(seeds: Vec<u64>, steps: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) {
     let history = History::new(async move |_| {
         log::begin_recording();
         let played = async {
@@ -92,26 +103,45 @@ fn check(seeds: std::ops::Range<u64>, steps: Box<dyn FnOnce() -> LocalBoxFuture<
 }
 
 fn check_log() -> Result<(), String> {
-    let is_announced = |text: &str| ANNOUNCED.with_borrow(|parts| parts.iter().any(|part| text.contains(part)));
-    let mut lines = log::recorded();
-    let at_the_end = lines.split_off(LINES_BEFORE_THE_END.get().min(lines.len()));
-    let at_the_end = at_the_end.into_iter().filter(|line| !WARNINGS_AT_THE_END.iter().any(|it| line.text.contains(it)));
-    match lines.into_iter().chain(at_the_end).find(|line| line.level <= Level::WARN && !is_announced(&line.text)) {
-        Some(line) => Err(format!("this was not announced: {}", line.text)),
-        None => Ok(()),
-    }
+    let is_expected = |number: usize, line: &log::Line| {
+        let has = |text: &&str| line.text.contains(text);
+        let is_of_fault = |fault: &AnnouncedFault| number >= fault.first_line && fault.warnings.iter().any(has);
+        ANNOUNCED.with_borrow(|texts| texts.iter().any(has))
+            || line.level == Level::WARN && FAULTS.with_borrow(|faults| faults.iter().any(is_of_fault))
+            || number >= LINES_BEFORE_THE_END.get() && WARNINGS_AT_THE_END.iter().any(has)
+    };
+    let lines = log::recorded().into_iter().enumerate();
+    let unexpected = lines.filter(|(number, line)| line.level <= Level::WARN && !is_expected(*number, line));
+    let unexpected = Vec::from_iter(unexpected.map(|(_, line)| line.text).take(LOG_TAIL));
+    if unexpected.is_empty() { Ok(()) } else { Err(format!("this was not announced: {}", unexpected.join(" | "))) }
 }
 
-/// Checks the log now, and allows whatever the final stop adds to it. Nodes stop one after the other, so the last ones
+/// Allows the warnings of the final stop, as the last step of a script. Nodes stop one after the other, so the last ones
 /// lose their bookies, possibly in the middle of a write.
 pub(super) fn announce_the_final_stop() {
-    check_log().unwrap();
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
 }
 
-/// Allows the warnings and errors that contain this text.
+/// Allows the warnings and errors that contain this text. It panics if the text is empty or names only a level.
+#[track_caller]
 pub(super) fn announce(text: &'static str) {
+    require_specific(text);
     ANNOUNCED.with_borrow_mut(|parts| parts.push(text));
+}
+
+/// Allows one of the lists in [`warnings`] from now on. It allows no error.
+#[track_caller]
+pub(super) fn announce_fault(warnings: &'static [&'static str]) {
+    for text in warnings {
+        require_specific(text);
+    }
+    FAULTS.with_borrow_mut(|faults| faults.push(AnnouncedFault { first_line: log::recorded().len(), warnings }));
+}
+
+#[track_caller]
+fn require_specific(text: &str) {
+    let is_general = BLANK_LINES.iter().any(|line| line.contains(text));
+    assert!(!is_general, "`{text}` would allow any message: name the one that the test expects");
 }
 
 /// Returns whether a server has logged a line that contains this text.
@@ -182,4 +212,11 @@ pub(super) fn token(role: &str) -> String {
 pub(super) fn expiring_token(role: &str, lifetime: Duration) -> String {
     let key = SigningKey::secret(TOKENS.split_once("tokenSecretKey=").unwrap().1).unwrap();
     key.sign(role, Some(runtime::clock::wall() + lifetime), &[]).unwrap()
+}
+
+#[test]
+fn a_text_that_allows_any_message_cannot_be_announced() {
+    for text in ["", " ", "WARN", "ERROR", "message="] {
+        assert!(std::panic::catch_unwind(|| announce(text)).is_err(), "`{text}` is accepted");
+    }
 }

@@ -302,7 +302,8 @@ fn the_limits_of_a_stream_hold_beside_a_stalled_consumer() {
 #[test]
 fn an_exclusive_consumer_shares_nothing_with_that_of_a_thawed_node() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::TAKEOVER);
         let servers: [Server; 3] = nodes("--amqp").await;
         servers[0].amqp().await.declare("q", NONE).await;
         let owner = servers[0].get(&topic("q/stats")).await["ownerBroker"].take();

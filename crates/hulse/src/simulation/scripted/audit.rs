@@ -70,7 +70,7 @@ fn records_wait_for_the_cluster_version() {
     script(async || {
         let [node] = nodes(STORED).await;
         node.store().delete(cluster_version::NODE, Expected::Any).await.unwrap();
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         node.stop().await;
         node.start().await;
         change(&node, 1).await;
@@ -109,7 +109,7 @@ fn each_node_shows_the_records_of_all_also_of_a_lost_one() {
         }
         assert_eq!(changes(&nodes[0]).await, ["6", "5", "4", "3", "2", "1"]);
         wait(2 * SECOND).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         nodes[2].cut_power();
         let first = nodes[1].get("audit?filter=messageTTL&limit=4").await;
         assert_eq!(field(&nodes[0], &format!("audit?before={}", first["next"]), "change").await, ["2", "1"]);
@@ -122,9 +122,8 @@ fn each_node_shows_the_records_of_all_also_of_a_lost_one() {
 fn logins_go_on_and_are_recorded_while_the_store_is_away() {
     script(async || {
         let nodes = reference("").await.nodes;
-        announce("metadata");
-        announce("session");
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
         nodes.iter().for_each(Server::cut_from_store);
         timeout(SECOND, nodes[2].kafka()).await.unwrap();
         let path = "audit/access?role=app";

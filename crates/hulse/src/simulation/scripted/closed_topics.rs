@@ -264,8 +264,7 @@ fn a_backlog_and_its_age_are_reported_without_a_client() {
 #[test]
 fn one_broker_reports_a_backlog_when_its_owner_changes() {
     script(async || {
-        // The nodes warn that they lack the one that is down.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let all: [Server; 3] = nodes("").await;
         let everyone = Vec::from_iter(&all);
         leave_backlog(&all[0], 50).await;

@@ -73,7 +73,8 @@ fn an_outage_of_the_metadata_store_is_told_in_every_way() {
     script(async || {
         let all: [Server; 3] = nodes("").await;
         assert_eq!(open(&all[0]).await, NONE);
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
         all.iter().for_each(Server::cut_from_store);
         // Nobody has asked so far.
         wait(80 * SECOND).await;
@@ -96,7 +97,7 @@ fn writable_bookies_are_lacking_only_when_a_second_node_is_down() {
     script(async || {
         let [first, second, third] = nodes("").await;
         first.publish("t", ["a"]).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         third.kill();
         wait(20 * SECOND).await;
         let found = first.findings().await;
@@ -123,7 +124,8 @@ fn writable_bookies_are_lacking_only_when_a_second_node_is_down() {
 fn a_node_that_is_cut_off_from_the_bookies_says_so() {
     script(async || {
         let [first, second, third] = nodes("").await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         first.partition(&second);
         first.partition(&third);
         wait(20 * SECOND).await;
@@ -158,7 +160,8 @@ fn full_nodes_are_not_called_standalone() {
 
 /// Fills the disks with the topic `t`. Exactly the `expected` conditions must then be open.
 async fn fill(servers: &[Server], free_bytes: u64, expected: &[Condition]) {
-    announce_the_final_stop();
+    announce_fault(warnings::ABSENT_NODE);
+    announce_fault(warnings::FULL_DISKS);
     runtime::simulation::speed_up_network();
     let (server, text) = (&servers[0], "x".repeat(64 << 10));
     server.subscribe("t", "s").await.close().await;
@@ -296,7 +299,8 @@ fn delayed_messages_that_arrive_without_a_consumer_are_not_due() {
 fn a_third_node_tells_of_a_partition_between_the_other_two() {
     script(async || {
         let [first, second, third] = nodes(QUIET).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         first.partition(&second);
         wait(50 * SECOND).await;
         assert_eq!(figure(&first, "PeerUnreachable").await, 1.0);

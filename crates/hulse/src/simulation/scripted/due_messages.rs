@@ -157,7 +157,7 @@ fn a_rocketmq_tenant_that_may_keep_no_more_due_messages_delays_no_other() {
     const COUNT: usize = 24_000;
     script_with_seeds(0..1, async || {
         // A node stops, and a topic lacks its bookie.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         runtime::simulation::speed_up_network();
         let nodes: [Server; 4] = nodes("rocketmqListeners=rocketmq://HOST:9876 --memory-limit=128M").await;
         let (server, partition) = (&nodes[0], "public/wide/T-partition-0");

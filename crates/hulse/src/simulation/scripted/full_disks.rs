@@ -217,6 +217,7 @@ fn the_first_topic_policy_of_a_namespace_can_be_set() {
 #[test]
 fn a_change_of_configs_that_takes_effect_succeeds_although_its_copy_cannot_be_written() {
     script(async || {
+        announce("cannot copy the changed configs of a topic to its policies");
         let site = Site::start(Kind::Standalone, "").await;
         let mut client = site.kafka_topic("retention.ms=-1", backlog()).await;
         site.fill("ballast", Restart::None).await;
@@ -268,6 +269,7 @@ fn a_pulsar_transaction_ends_in_a_topic_whose_writes_have_failed() {
 fn an_orphaned_pulsar_transaction_is_aborted_in_a_topic_whose_writes_have_failed() {
     // Without a further transaction, only the topics of a coordinator's own broker learn what it has ended.
     script(async || {
+        announce("aborting a transaction that its coordinator does not have any more");
         let site = Site::start(Kind::Standalone, "").await;
         site.first().subscribe("t", "s").await.close().await;
         let producer = site.first().producer("t").await;
@@ -368,7 +370,8 @@ fn on_both_sites(steps: impl AsyncFn(&Site, Restart) + Copy + Send + 'static) {
 
 impl Site {
     async fn start(kind: Kind, settings: &str) -> Site {
-        announce("");
+        announce_fault(warnings::FULL_DISKS);
+        announce_fault(warnings::ABSENT_NODE);
         runtime::simulation::speed_up_network();
         let settings = format!("{SETTINGS} {settings}");
         match kind {

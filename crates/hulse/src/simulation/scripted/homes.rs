@@ -5,7 +5,9 @@ use crate::simulation::script::*;
 #[test]
 fn a_home_and_its_rights_reach_every_node_and_hold_without_the_metadata_store() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
+        announce_fault(warnings::TAKEOVER);
         let all = reference("").await.nodes;
         all[0].put("namespaces/public/shop", ()).await;
         all[1].stop().await;

@@ -51,7 +51,8 @@ fn list_all_topics() -> MetadataRequest {
 #[test]
 fn a_node_gets_no_topics_until_the_others_resolve_its_name() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         let [first, _, third] = nodes("").await;
         third.stop().await;
         remove_name(third.host());
@@ -76,7 +77,8 @@ fn a_node_gets_no_topics_until_the_others_resolve_its_name() {
 #[test]
 fn a_node_that_one_other_does_not_reach_is_alive_at_once_and_ready_after_a_minute() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         let [_, second, third] = nodes("").await;
         third.stop().await;
         third.partition(&second);
@@ -97,7 +99,7 @@ fn a_node_that_one_other_does_not_reach_is_alive_at_once_and_ready_after_a_minut
 #[test]
 fn nodes_that_have_all_crashed_become_ready_together_or_one_after_the_other() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let all: [Server; 3] = nodes("").await;
         let began = Instant::now();
         all.iter().for_each(Server::kill);
@@ -113,7 +115,8 @@ fn nodes_that_have_all_crashed_become_ready_together_or_one_after_the_other() {
 #[test]
 fn an_outage_of_all_nodes_leaves_them_ready_and_forbids_a_stop() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
         let all: [Server; 3] = nodes("").await;
         all.iter().for_each(Server::cut_from_store);
         wait(MINUTE).await;
@@ -127,7 +130,7 @@ fn an_outage_of_all_nodes_leaves_them_ready_and_forbids_a_stop() {
 #[test]
 fn a_node_can_be_stopped_only_while_the_others_can_stand_in() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let [first, second, third] = nodes("").await;
         first.subscribe("t", "s").await.close().await;
         let producer = first.producer("t").await;
@@ -148,7 +151,7 @@ fn a_node_can_be_stopped_only_while_the_others_can_stand_in() {
 #[ignore = "long"]
 fn no_node_can_be_stopped_while_another_lags() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         // One commit of the slow disk may take longer than a node tolerates by default.
         let [first, second, third] = nodes("journalCommitOnIoThreads=false bookkeeperClientTimeoutInSeconds=600").await;
         first.subscribe("t", "s").await.close().await;
@@ -292,7 +295,7 @@ fn the_client_of_a_stopped_node_declares_its_exclusive_queues_again_at_once() {
 #[ignore = "long"]
 fn a_rolling_restart_by_the_stop_check_loses_nothing() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let reference = reference("").await;
         let restarts = async {
             for node in &reference.nodes {
@@ -319,7 +322,7 @@ async fn failures_to_reach_third(first: &Server, question: usize) -> Value {
 #[test]
 fn the_status_recognizes_a_node_that_has_returned() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let [first, _, third] = nodes("").await;
         assert_eq!(failures_to_reach_third(&first, 0).await, json!([]));
         third.crash().await;

@@ -98,7 +98,9 @@ fn skipped_days_close_a_ledger_and_end_its_retention_but_no_connection() {
 #[test]
 fn nodes_keep_what_they_confirm_while_one_is_cut_off_and_another_loses_power() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
+        announce_fault(warnings::TAKEOVER);
         let [first, second, third] = nodes("").await;
         first.subscribe("t", "s").await.close().await;
         first.partition(&second);

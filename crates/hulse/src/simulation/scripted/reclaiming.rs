@@ -245,7 +245,7 @@ fn a_ttl_reaches_the_bundles_that_nobody_owns_after_a_restart_or_that_have_moved
 fn the_ttl_of_a_topic_reaches_it_although_only_owners_read_its_policies() {
     script(async || {
         // The last nodes to stop warn that they lack the others.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let all: [Server; 3] = nodes("transactionCoordinatorEnabled=false").await;
         let small = ["public/a", "public/b", "public/c"];
         for namespace in small {

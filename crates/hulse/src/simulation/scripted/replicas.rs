@@ -63,7 +63,7 @@ fn ledgers_that_were_opened_without_a_node_are_completed_when_it_is_back() {
 #[test]
 fn an_open_ledger_whose_writer_has_crashed_is_completed_too() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let [first, second, third] = nodes(QUIET).await;
         third.stop().await;
         let consumer = first.subscribe("t", "s").await;
@@ -85,7 +85,7 @@ fn an_open_ledger_whose_writer_has_crashed_is_completed_too() {
 fn a_rolling_restart_under_load_leaves_three_replicas() {
     script(async || {
         let reference = reference("").await;
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let restart = async {
             for node in &reference.nodes {
                 node.stop().await;
@@ -102,7 +102,8 @@ fn a_rolling_restart_under_load_leaves_three_replicas() {
 #[test]
 fn searches_that_have_timed_out_in_a_partition_do_not_delay_the_repair() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         let all: [Server; 3] = nodes(QUIET).await;
         all[0].subscribe("t", "s").await.close().await;
         let producer = all[0].producer("t").await;

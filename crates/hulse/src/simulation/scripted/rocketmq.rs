@@ -271,7 +271,8 @@ fn no_refusal_of_its_topic_loses_a_held_message() {
 fn a_name_server_can_send_its_consumers_to_another_node_and_replaces_that_when_it_hangs() {
     script(async || {
         // A node hangs, and at the end the nodes stop one after the other.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::TAKEOVER);
         let nodes: [Server; 3] = nodes("rocketmqListeners=rocketmq://HOST:9876 rocketmqRouteToNextBroker=true").await;
         let mut name_server = nodes[0].rocketmq().await;
         let mut routed = async || {

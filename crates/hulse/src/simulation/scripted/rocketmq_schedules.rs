@@ -85,7 +85,7 @@ fn a_tenant_uses_the_common_schedule_until_the_upgrade_is_finalized() {
     script(async || {
         let [node] = nodes(ON_NODES).await;
         node.store().delete(cluster_version::NODE, Expected::Any).await.unwrap();
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         node.stop().await;
         node.start().await;
         add_tenant(&node, "shop").await;
@@ -103,8 +103,7 @@ fn a_tenant_uses_the_common_schedule_until_the_upgrade_is_finalized() {
 #[test]
 fn the_schedule_of_a_tenant_follows_its_topic_to_another_node() {
     script(async || {
-        // A node is killed.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let nodes: [Server; 3] = nodes(ON_NODES).await;
         add_tenant(&nodes[0], "shop").await;
         let due_ms = unix_ms() + 60_000;

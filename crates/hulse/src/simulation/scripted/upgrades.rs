@@ -18,7 +18,7 @@ fn the_reference_deployment_loses_nothing_in_restarts_and_in_finalizing() {
         first.store().delete(cluster_version::NODE, Expected::Any).await.unwrap();
         let steps = async {
             wait(5 * SECOND).await;
-            announce_the_final_stop();
+            announce_fault(warnings::ABSENT_NODE);
             for node in &reference.nodes {
                 node.stop().await;
                 node.start().await;

@@ -35,7 +35,7 @@ fn a_growing_disk_has_a_forecast() {
 
 /// Returns four nodes, each of which has closed ledgers.
 async fn four_nodes(settings: &str) -> [Server; 4] {
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
     let all = nodes(&format!("{QUIET} {settings}")).await;
     for name in numbers(0..6) {
         all[0].subscribe(&name, "s").await.close().await;
@@ -77,7 +77,7 @@ fn a_node_that_stays_stopped_is_replaced_after_the_delay() {
 #[test]
 fn a_node_is_ready_for_a_rollout_once_it_has_copied_what_it_missed() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let [first, _, third] = nodes(QUIET).await;
         first.subscribe("t", "s").await.close().await;
         let producer = first.producer("t").await;
@@ -95,7 +95,8 @@ fn a_node_is_ready_for_a_rollout_once_it_has_copied_what_it_missed() {
 #[test]
 fn the_repair_begins_when_a_partition_heals() {
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
         let [first, second, third] = nodes(&format!("{QUIET} bookkeeperClientTimeoutInSeconds=5")).await;
         first.subscribe("t", "s").await.close().await;
         let producer = first.producer("t").await;
@@ -118,7 +119,7 @@ fn the_repair_begins_when_a_partition_heals() {
 
 /// Returns three nodes, a producer of `t`, and a node with a slow disk that does not own that topic.
 async fn with_a_slow_replica(settings: &str, create: impl AsyncFnOnce(&Server)) -> (client::Producer, Server) {
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
     let [first, second, third] = nodes(&format!("{QUIET} journalCommitOnIoThreads=false {settings}")).await;
     create(&first).await;
     let producer = first.producer("t-partition-0").await;
@@ -212,6 +213,7 @@ fn a_bounded_lag_slows_producers_only_while_the_replica_makes_progress() {
 fn min_insync_replicas_raises_the_ack_quorum_as_far_as_there_are_nodes() {
     for (wanted, quorum) in [(1, 2), (3, 3), (4, 3)] {
         script(async move || {
+            announce("min.insync.replicas exceeds the number of bookies");
             let create = async |server: &Server| {
                 let mut kafka = server.kafka().await;
                 kafka.create("t", &format!("min.insync.replicas={wanted}")).await;
@@ -228,7 +230,7 @@ fn min_insync_replicas_raises_the_ack_quorum_as_far_as_there_are_nodes() {
 #[test]
 fn the_only_node_warns_that_it_cannot_meet_min_insync_replicas() {
     script(async || {
-        announce("");
+        announce("min.insync.replicas exceeds the number of bookies");
         let [node] = nodes("--kafka").await;
         let mut kafka = node.kafka().await;
         kafka.create("t", "min.insync.replicas=2").await;
@@ -243,7 +245,7 @@ fn a_node_is_refilled_with_few_reads() {
     const TOPICS: usize = 8;
     const ENTRIES: usize = 2000;
     script(async || {
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         let [first, second, third] = nodes(&format!("{QUIET} journalCommitOnIoThreads=false")).await;
         let mut producers = Vec::new();
         for name in numbers(0..TOPICS) {

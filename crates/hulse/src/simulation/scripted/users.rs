@@ -41,7 +41,9 @@ fn a_revocation_reaches_a_node_that_was_stopped_or_cut_off() {
     script(async || {
         let [first, cut_off, stopped] = cluster().await;
         let secrets = [PASSWORD.to_owned(), token("a"), token("b")];
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
+        announce_fault(warnings::TAKEOVER);
         stopped.stop().await;
         let mut open = Vec::new();
         for secret in &secrets {
@@ -75,7 +77,9 @@ fn a_node_whose_session_has_expired_reads_the_users_again() {
     script(async || {
         let [first, _, cut_off] = cluster().await;
         assert_eq!(code(&cut_off, PASSWORD).await, 0);
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::STORE_OUTAGE);
+        announce_fault(warnings::TAKEOVER);
         cut_off.cut_from_store();
         wait(10 * SECOND).await;
         first.post("users/joe/passwords", json!({"password": "another one"})).await;

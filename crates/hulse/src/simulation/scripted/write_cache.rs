@@ -30,7 +30,8 @@ async fn stats(server: &Server, name: &str) -> Value {
 }
 
 async fn black_out(servers: &[Server]) {
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
+    announce("several bookies have crashed");
     servers.iter().for_each(Server::cut_power);
     wait(7 * SECOND).await;
     join_all(servers.iter().map(Server::start)).await;
@@ -39,7 +40,9 @@ async fn black_out(servers: &[Server]) {
 /// Cuts the power of the owner of `t` when only it and one more node hold four confirmed messages. Returns the owner, that
 /// holder and the third node. Without the holder, the other two would make the majority that ends the ledger.
 async fn crash_one_of_two_holders(servers: [Server; 3]) -> [Server; 3] {
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
+    announce_fault(warnings::PARTITION);
+    announce("cannot open topic");
     let [owner, holder, third] = owner_first(servers, "t").await;
     let producer = owner.producer("t").await;
     // The owner has not connected to that bookie yet, so nothing arrives there later.
@@ -174,6 +177,8 @@ fn a_crashed_bookie_does_not_testify_that_an_entry_is_absent() {
 fn a_crashed_bookie_waits_for_the_other_holder_and_holds_up_no_synced_topic() {
     for is_registered in [true, false] {
         script(async move || {
+            announce_fault(warnings::TAKEOVER);
+            announce("this bookie may have lost entries, and cannot compare open ledgers");
             let servers = start("", 1000).await;
             servers[0].put("namespaces/public/synced", json!({})).await;
             let synced = Vec::from_iter((0..6).map(|number| format!("persistent://public/synced/{number}")));
@@ -208,6 +213,8 @@ fn a_crashed_bookie_waits_for_the_other_holder_and_holds_up_no_synced_topic() {
 #[test]
 fn an_operator_gives_up_a_holder_that_is_gone_and_the_loss_is_reported() {
     script(async || {
+        announce("this bookie may have lost entries, and cannot compare open ledgers");
+        announce("several bookies have crashed");
         let [owner, holder, third] = crash_one_of_two_holders(start("", 1000).await).await;
         holder.cut_power();
         wait(7 * SECOND).await;
@@ -235,7 +242,8 @@ fn the_power_loss_of_one_machine_takes_nothing() {
         (1, false, [2, 2, 2]),
     ] {
         script(async move || {
-            announce("");
+            announce_fault(warnings::ABSENT_NODE);
+            announce_fault(warnings::TAKEOVER);
             let servers = start("", 1000).await;
             let [ensemble, write, ack] = quorums;
             let persistence =
@@ -306,6 +314,7 @@ fn a_power_loss_of_all_takes_only_the_stated_tail_and_says_so() {
 #[test]
 fn an_idempotent_producer_goes_on_after_its_last_batches_are_lost() {
     script(async || {
+        announce("the offsets skip ahead");
         let servers = owner_first(start("--kafka", 1000).await, "t").await;
         let mut kafka = servers[0].kafka().await;
         for sequence in 0..20 {
@@ -344,6 +353,7 @@ fn no_cursor_is_stored_beyond_the_synced_entries() {
 #[test]
 fn a_transaction_is_synced_with_all_that_precedes_it() {
     script(async || {
+        announce("cannot end a transaction in a topic");
         let servers = start("transactionCoordinatorEnabled=true", 1000).await;
         servers[0].subscribe("u", "keep").await.close().await;
         let client = servers[0].pulsar();
@@ -368,6 +378,7 @@ fn a_transaction_is_synced_with_all_that_precedes_it() {
 #[test]
 fn the_offsets_of_lost_records_are_not_used_again() {
     script(async || {
+        announce("the offsets skip ahead");
         let servers = start("--kafka", 1000).await;
         servers[0].kafka().await.create("k", "").await;
         let servers = owner_first(servers, "k-partition-0").await;

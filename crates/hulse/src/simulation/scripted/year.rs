@@ -258,8 +258,7 @@ async fn play_three_months(servers: &[Server]) -> [Usage; 2] {
 }
 
 async fn three_nodes() -> [Server; 3] {
-    // The others warn of a node that is away.
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
     nodes(PROTOCOLS).await
 }
 

@@ -90,7 +90,7 @@ fn a_stop_gives_a_busy_worker_each_job_once() {
 fn a_stop_loses_no_job_in_the_tls_buffer_of_a_busy_worker() {
     for pause in [200 * MILLISECOND, 3 * SECOND] {
         script(async move || {
-            announce("");
+            announce_fault(warnings::ABSENT_NODE);
             let mut jobs = jobs_around_a_stop(&reference("").await.nodes[0], pause).await;
             // Of the last write to TLS, it is not known how much has reached the socket.
             assert!(jobs.len() <= SMALL_JOBS + 2, "{jobs:?}");

@@ -190,6 +190,6 @@ fn idle_queues_cost_no_reads_of_metadata_and_are_swept_after_their_owner_has_gon
         wait(30 * SECOND).await;
         assert_eq!(channel.ready("dead").await as usize, QUEUES);
         // The nodes stop one after the other, and the last one sweeps the queues without enough bookies.
-        announce("");
+        announce_the_final_stop();
     });
 }

@@ -32,7 +32,7 @@ fn one_partition_makes_a_bundle_hot_and_the_brokers_unbalanced_until_there_are_m
     script(async || {
         runtime::simulation::speed_up_network();
         let [first, _second] = nodes(&format!("{KEYS} exposeBundlesMetricsInPrometheus=true")).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         let producers = partitions(&first, 24).await;
         let used = Cell::new(1);
         let publish = async || publish_round(&producers[..used.get()], MB as usize).await;
@@ -45,7 +45,7 @@ fn bundles_move_often_until_the_load_has_been_even_for_a_day() {
     script(async || {
         let keys = format!("{KEYS} loadBalancerTrafficShedderMinMsgRate=1 loadBalancerSheddingIntervalMinutes=0.1");
         let [first] = nodes(&keys).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         let producers = partitions(&first, 24).await;
         join_all([2, 3, 4].map(|number| first.add_node([127, 0, 1, number], &keys))).await;
         repeating(async || publish_round(&producers, 10).await, first.cures(&[list::BUNDLES_MOVE], leap(DAY))).await;

@@ -86,7 +86,13 @@ fn conditions_stay_closed_after_the_faults() {
 
 /// Ends when no condition is open, but looks for that only from `idle_time` after the last fault on.
 async fn history(idle_time: Duration) {
-    announce("");
+    announce_fault(warnings::ABSENT_NODE);
+    announce_fault(warnings::TAKEOVER);
+    announce_fault(warnings::STORE_OUTAGE);
+    announce_fault(warnings::PARTITION);
+    announce_fault(warnings::FULL_DISKS);
+    announce_fault(warnings::LOST_QUORUM);
+    announce("timeout reading topic-level policies");
     shrink_logs(4 * MB, 4 * MB);
     simulation::speed_up_network();
     let keys = format!("{KEYS} fastFailoverEnabled={}", draw(0..4) > 0);

@@ -26,7 +26,6 @@ async fn publish_round(producer: &Producer) {
 fn publishes_are_slow_until_the_disk_is_replaced() {
     script(async || {
         let all = [standalone(KEYS).await];
-        announce_the_final_stop();
         let producer = all[0].producer("t").await;
         producer.publish(["first"]).await;
         slow_down(&all[0], 1500 * MILLISECOND);
@@ -60,7 +59,7 @@ fn fsyncs_are_slow_until_the_disk_is_replaced() {
 fn adds_are_slow_until_the_disks_are_replaced() {
     script(async || {
         let all = nodes::<2>(KEYS).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         let producer = all[0].producer("t").await;
         slow_down(other_than_owner(&all, "t").await, 125 * MILLISECOND);
         let steps = all[0].cures(&[list::BOOKIE_ADD], replace_disks(&all));
@@ -70,7 +69,7 @@ fn adds_are_slow_until_the_disks_are_replaced() {
 
 /// Stores entries of `t` that no cache has, and returns their ledger.
 async fn store_uncached(server: &Server) -> LedgerId {
-    announce_the_final_stop();
+    announce_fault(warnings::ABSENT_NODE);
     server.subscribe("t", "s").await.close().await;
     server.publish("t", numbers(0..3)).await;
     server.crash().await;

@@ -8,7 +8,7 @@ use super::*;
 fn nodes_are_too_few_until_there_are_three_and_must_have_the_same_settings() {
     script(async || {
         let [first, _second] = nodes(QUIET).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         let third = first.cures(&[list::TOO_FEW_NODES], first.add_node([127, 0, 1, 3], "")).await;
         first.cures(&[list::SETTING_DIFFERS], restart_with(&third, QUIET)).await;
     });
@@ -18,7 +18,9 @@ fn nodes_are_too_few_until_there_are_three_and_must_have_the_same_settings() {
 fn the_status_finds_a_partition_a_frozen_node_a_wrong_clock_and_disabled_recovery() {
     script(async || {
         let [first, second] = nodes(&format!("{QUIET} fastFailoverEnabled=false")).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce_fault(warnings::PARTITION);
+        announce_fault(warnings::TAKEOVER);
         first.partition(&second);
         first.cures(&[list::NODE_UNREACHABLE], async { heal() }).await;
 
@@ -38,7 +40,7 @@ fn the_status_finds_a_partition_a_frozen_node_a_wrong_clock_and_disabled_recover
 #[test]
 fn a_node_has_a_loopback_address_until_it_advertises_another() {
     script(async || {
-        announce("");
+        announce("metadata session lost");
         let first = Server::first_node([192, 0, 2, 1], QUIET).await;
         let second = first.add_node([192, 0, 2, 2], &format!("{QUIET} bindAddress=HOST allowLoopback=true")).await;
         // It may never become ready.
@@ -51,7 +53,7 @@ fn a_node_has_a_loopback_address_until_it_advertises_another() {
 fn an_upgrade_is_open_until_it_is_finalized() {
     script(async || {
         let [node] = nodes(QUIET).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         node.store().delete(cluster_version::NODE, metadata::Expected::Any).await.unwrap();
         node.crash().await;
         node.cures(&[list::NOT_FINALIZED], node.call("POST", "hulse/cluster-version", ())).await;

@@ -33,7 +33,7 @@ fn replicas_are_missing_until_the_lost_node_is_back() {
         let [first, _second, third] = nodes(QUIET).await;
         first.subscribe("t", "s").await.close().await;
         first.publish("t", ["x"]).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         third.kill();
         first.cures(&[list::UNDER_REPLICATED], third.start()).await;
     });
@@ -44,7 +44,7 @@ fn a_replica_lags_until_it_has_a_faster_disk() {
     script(async || {
         runtime::simulation::speed_up_network();
         let all = nodes::<3>(&format!("{QUIET} journalCommitOnIoThreads=false")).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         all[0].subscribe("t", "s").await.close().await;
         let producer = all[0].producer("t").await;
         producer.publish(["first"]).await;
@@ -62,7 +62,8 @@ fn garbage_collection_stops_until_its_limit_is_lifted() {
     script(async || {
         let keys = "gcWaitTime=10000 managedLedgerMaxEntriesPerLedger=1 managedLedgerMinLedgerRolloverTimeMinutes=0";
         let [node] = nodes(&format!("{QUIET} {keys} gcMaxShareOfLedgersAtOnce=0.5")).await;
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
+        announce("a larger share than gcMaxShareOfLedgersAtOnce");
         for (name, ledgers) in [("kept", 1), ("t", 120)] {
             node.subscribe(name, "s").await.close().await;
             let producer = node.producer(name).await;

@@ -110,7 +110,8 @@ fn replication_is_cut_and_delayed_until_the_url_is_corrected() {
     script(async || {
         let east = standalone("clusterName=east").await;
         let west = standalone("clusterName=west").await;
-        announce_the_final_stop();
+        announce("cannot replicate; the messages are kept");
+        announce("connection lost");
         let urls = |port: u16| {
             let host = west.host();
             json!({"serviceUrl": format!("http://{host}:8080"), "brokerServiceUrl": format!("pulsar://{host}:{port}")})

@@ -29,7 +29,7 @@ fn replicas_follow_the_running_nodes_and_the_persistence_policy() {
         for broker in metadata(&a).await.brokers {
             assert_eq!(broker.rack.as_deref(), (*broker.host == b.host().to_string()).then_some("zone-b"));
         }
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         b.stop().await;
         until_equal(async || counts(&a).await, (3, 2)).await;
         b.start().await;

@@ -78,7 +78,7 @@ fn check(restart: Restart, way_out: WayOut) {
         let confirmed = fill(&all).await;
         if !matches!(restart, Restart::None) {
             // Nodes that end together miss each other.
-            announce_the_final_stop();
+            announce_fault(warnings::ABSENT_NODE);
         }
         match restart {
             Restart::None => {}

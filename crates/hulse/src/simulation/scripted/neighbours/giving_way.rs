@@ -325,6 +325,8 @@ async fn crowded_history() {
     }
     if is_cluster {
         announce_the_final_stop();
+        // With some seeds, such as 5000002, a node that stops beside the held tenants uses up its whole timeout.
+        announce("graceful shutdown timed out");
     }
 }
 

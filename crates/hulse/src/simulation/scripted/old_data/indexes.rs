@@ -89,7 +89,8 @@ async fn indexed_before(server: &Server) -> Option<u64> {
 #[test]
 fn a_write_cache_loses_no_message_that_the_stored_index_describes() {
     script(async || {
-        announce("");
+        announce("several bookies have crashed");
+        announce_fault(warnings::ABSENT_NODE);
         runtime::simulation::speed_up_network();
         let servers: [Server; 3] = nodes(RETENTION).await;
         let server = &servers[0];

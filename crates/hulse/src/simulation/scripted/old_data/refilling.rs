@@ -10,8 +10,7 @@ const MESSAGES: usize = 1500;
 #[ignore = "long"]
 fn a_lost_node_is_refilled_at_half_the_bandwidth_with_few_reads() {
     script(async || {
-        // The loss of a node causes warnings of many kinds.
-        announce("");
+        announce_fault(warnings::ABSENT_NODE);
         runtime::simulation::speed_up_network();
         let [first, second, lost, new] = nodes("lostBookieRecoveryDelay=0").await;
         new.stop().await;
