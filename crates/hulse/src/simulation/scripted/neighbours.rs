@@ -239,8 +239,7 @@ fn a_held_topic_does_not_stop_the_other_connections_of_its_tenant_and_its_wait_i
 
 #[test]
 fn a_tenant_that_publishes_at_full_speed_gets_the_whole_disk_and_takes_turns_with_another() {
-    // On so slow a disk, the wait beside the first burst is close to the limit: seed 0 gives 1.03 s.
-    script_with_seeds(1..4, async || {
+    script_with_seeds(0..4, async || {
         let server = standalone(&format!("{SETTINGS} journalCommitOnIoThreads=false")).await;
         let (busy, quiet) =
             (Tenant::create(&server, "busy", Pulsar).await, Tenant::create(&server, "quiet", Pulsar).await);
