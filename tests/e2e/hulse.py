@@ -27,6 +27,9 @@ ANSWER_SECONDS = 300
 # the C++ client 4.2 leaves its creation timer running, which cancels for good a reconnection that waits when it fires.
 OUTAGE_SECONDS = 600
 
+# What all errors in a log have in common.
+ANY_ERROR = '{"timestamp":"","level":"ERROR","message":"","target":""}'
+
 
 # Below those that the system gives to clients: one of them could take the port before the server does. Tests that run beside each
 # other share none, and none comes twice soon.
@@ -167,6 +170,7 @@ class Server:
 
     def announce(self, pattern):
         """A warning or error that the test provokes; anything else in the log fails it."""
+        assert not re.search(pattern, ANY_ERROR), f"{pattern!r} would allow any error: name what the test expects"
         self.announced.append(re.compile(pattern))
 
     def kill9(self):

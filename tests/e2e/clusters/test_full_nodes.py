@@ -8,6 +8,7 @@ import pulsar
 import pytest
 from disks import own_disk
 from hulse import ANSWER_SECONDS, until
+from nodes import AFTER_A_FAULT
 from reference import running_reference
 
 pytestmark = pytest.mark.long
@@ -95,7 +96,7 @@ def disks(tmp_path):
 def test_consumers_empty_full_nodes_after_a_restart(tmp_path, disks):
     with running_reference(tmp_path / "reference", data_dirs=[disk / "data" for disk in disks]) as reference:
         for node in reference.all:
-            node.announce("")
+            node.announce(AFTER_A_FAULT)
         leave_mqtt_backlog(reference)
         with contextlib.closing(reference.login().pulsar(reference.url)) as client:
             client.subscribe(TOPIC, "s").close()

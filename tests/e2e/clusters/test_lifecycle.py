@@ -25,7 +25,7 @@ def test_a_bookie_is_ready_when_the_brokers_have_reached_it(start_cluster):
     running = start_cluster(bookies=3)
     broker = running.broker(metadataStoreSessionTimeoutMillis=600_000)
     bookie = running.bookies[0]
-    broker.announce("")
+    broker.announce(AFTER_A_FAULT)
     broker.process.send_signal(signal.SIGSTOP)
     try:
         bookie.stop()

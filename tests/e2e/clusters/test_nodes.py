@@ -124,7 +124,7 @@ def test_a_node_starts_beside_one_with_the_same_port_on_the_machines_own_address
         cookie = f'4\nbookieHost: "{other}"\njournalDir: "/other"\nledgerDirs: "1\\t/other"\n'
         nodes.etcd("put", key=f"/ledgers/cookies/{other}".encode(), value=cookie.encode())
         node.settings["clusterName"] = "test"
-        node.start(wait=False).announce("")
+        node.start(wait=False).announce(AFTER_A_FAULT)
         until(lambda: "cookies checked" in node.log_text() or node.process.poll() is not None, 120)
         assert "cookies checked" in node.log_text()
 

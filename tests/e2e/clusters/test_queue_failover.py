@@ -10,6 +10,7 @@ from amqp_support import Inbox, confirming, connect, drain, listening, publish, 
 from cluster_faults import freeze
 from harness import E2E
 from hulse import free_port, until
+from nodes import AFTER_A_FAULT
 
 pytestmark = pytest.mark.long
 
@@ -19,7 +20,7 @@ def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path
     languages.need(tool)
     running, ports = start_cluster(), [free_port(), free_port()]
     first, second = (running.broker(rocketmqListeners=f"rocketmq://127.0.0.1:{port}") for port in ports)
-    second.announce("")
+    second.announce(AFTER_A_FAULT)
     route = rocketmq.Client(ports[0])
     until(lambda: b":%d" % ports[1] in route.must(rocketmq.ROUTE, topic="T").body)
     if tool == "go":
@@ -52,7 +53,7 @@ def test_a_purge_after_a_crash_spares_what_a_worker_holds(start_cluster):
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
     channel.queue_declare("q", durable=True, arguments=arguments)
     other = running.broker(**listening())
-    other.announce("")
+    other.announce(AFTER_A_FAULT)
     sent = [bytes([number]) * 3_000_000 for number in range(12)]
     publish(channel, "q", *sent, b"waiting")
     worker, admin = connect(other).channel(), confirming(connect(other))

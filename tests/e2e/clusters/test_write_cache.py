@@ -80,7 +80,7 @@ def test_the_kill_of_one_node_takes_nothing(tmp_path):
 def test_an_idempotent_producer_of_librdkafka_goes_on_after_a_lost_tail(tmp_path):
     with running_nodes(tmp_path) as nodes:
         first, *_ = nodes.start(3, "--kafka", **FEW_PARTITIONS)
-        nodes.announce("")
+        nodes.announce(AFTER_A_FAULT)
         nodes.run("status", "--wait")
         assert first.call("POST", POLICY, 1000)[0] == 204
         with connected(first) as client:

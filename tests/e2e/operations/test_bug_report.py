@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 from hulse import BINARY, until
+from nodes import AFTER_A_FAULT
 from reference import ADMIN, APP, SECRET, running_reference, token
 
 PAYLOAD = "the content of a message"
@@ -59,7 +60,7 @@ def test_a_report_has_all_nodes_that_run_and_no_secret(tmp_path):
             assert any("log opened" in line for line in own["log"])
 
         for node in reference.all:
-            node.announce(".")
+            node.announce(AFTER_A_FAULT)
         refused = run(reference.tool("bug-report", "-", role=APP))
         assert (refused.returncode, refused.stdout) == (1, "")
 

@@ -18,7 +18,7 @@ from ensembles import EtcdEnsemble
 from functions_support import PYTHON, UP, Functions
 from hulse import BINARY, until
 from measuring import perf
-from nodes import running_nodes
+from nodes import AFTER_A_FAULT, running_nodes
 from pulsar_support import connected
 from reference import APP, OWNER, running_reference
 
@@ -112,7 +112,7 @@ def test_an_expired_certificate_fails_the_strict_check_and_the_health_command(co
 def test_a_missing_member_and_an_outage_of_etcd(tmp_path):
     with running_nodes(tmp_path, lambda folder: EtcdEnsemble(folder, "127.0.0.1").start()) as nodes:
         (node,), etcd = nodes.start(1, transactionCoordinatorEnabled=False), nodes.server
-        node.announce(".")
+        node.announce(AFTER_A_FAULT)
         until_open(node, [])
         etcd.processes[2].kill()
         (case,) = until_open(node, ["EtcdMemberDown"])["EtcdMemberDown"]
@@ -199,7 +199,7 @@ def test_a_function_throws_until_its_input_is_fixed(configured, tmp_path):
 def test_metadata_calls_are_slow_until_etcd_no_longer_stalls(tmp_path):
     with running_nodes(tmp_path) as nodes:
         (node,), stall_seconds = nodes.start(1, transactionCoordinatorEnabled=False), 1
-        node.announce(".")
+        node.announce(AFTER_A_FAULT)
 
         def stall():
             nodes.server.process.send_signal(signal.SIGSTOP)
@@ -217,7 +217,7 @@ def test_metadata_calls_are_slow_until_etcd_no_longer_stalls(tmp_path):
 def test_etcd_fills_until_it_has_a_larger_quota(tmp_path):
     with running_nodes(tmp_path, lambda folder: cluster.etcd(folder, f"--quota-backend-bytes={8 << 20}")) as nodes:
         (node,), etcd = nodes.start(1, transactionCoordinatorEnabled=False, etcdCompactionEnabled=False), nodes.server
-        node.announce(".")
+        node.announce(AFTER_A_FAULT)
         for _ in range(65):
             nodes.etcd("put", key=b"/hulse/padding", value=bytes(100_000))
             # This is the load, not a wait: a forecast needs several measurements.
@@ -244,7 +244,7 @@ def test_releases_differ_until_the_upgrade_is_finished(tmp_path):
         old.binary = releases.program()
         old.start()
         nodes.start(1, transactionCoordinatorEnabled=False)
-        nodes.announce(".")
+        nodes.announce(AFTER_A_FAULT)
 
         def listed():
             return ["HulseReleasesDiffer"] * ("PROBLEM  the releases differ" in nodes.run("status"))

@@ -27,6 +27,7 @@ from certificates import Authority
 from cluster_faults import frozen
 from harness import E2E
 from hulse import HERE, Server, free_port, reset, until
+from nodes import AFTER_A_FAULT
 from test_authentication import CLASSES, guarded, token
 
 assert guarded  # A fixture.
@@ -251,7 +252,7 @@ def test_every_broker_serves_every_queue_through_moves_and_a_failover(tmp_path):
         assert owner.call("PUT", f"{TOPICS}/q/unload")[0] == 204
         publish(far, "q", *sent[10:20])
         inbox.wait(20)
-        other.announce("")
+        other.announce(AFTER_A_FAULT)
         publish(near, f"{0:250}", b"delayed", exchange="later", headers={"x-delay": 1000})
         owner.kill9()
         running.brokers.remove(owner)

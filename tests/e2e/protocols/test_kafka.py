@@ -28,6 +28,7 @@ from confluent_kafka.admin import (
 )
 from hulse import BINARY, free_port, until
 from kafka_support import SECONDS, client_options, consume, error_code, kafka, produce, result
+from nodes import AFTER_A_FAULT
 from test_authentication import CLASSES, SECRET, token
 
 assert kafka  # A fixture.
@@ -416,7 +417,7 @@ def test_every_broker_names_the_owners_and_follows_a_failover(start_cluster):
         until(lambda port=port: configs(admins[port], "t")["retention.ms"] == "120000")
     dead = leaders(ports[0])[0]
     (alive,) = set(ports) - {dead}
-    brokers[alive].announce(".")
+    brokers[alive].announce(AFTER_A_FAULT)
     admins.clear()
     brokers[dead].kill9()
     until(lambda: leaders(alive) == [alive] * 8, seconds=SECONDS, what="the failover")

@@ -400,7 +400,7 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
     running, port = start_cluster(), free_port()
     (bookie,), broker = running.bookies, running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
     for server in (bookie, broker):
-        server.announce(".")
+        server.announce(AFTER_A_FAULT)
     clients = Clients(broker, [port])
 
     def produce(values):

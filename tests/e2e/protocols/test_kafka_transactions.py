@@ -14,6 +14,7 @@ from hulse import free_port, until
 from kafka_records_wire import Wire
 from kafka_support import SECONDS, client_options, kafka  # noqa: F401
 from kafka_transactions_wire import TransactionalWire
+from nodes import AFTER_A_FAULT
 from wire import field
 
 PRODUCE, DESCRIBE_TRANSACTIONS, LIST_TRANSACTIONS = 0, 65, 66
@@ -268,7 +269,7 @@ def test_offsets_are_sent_after_the_coordinator_of_the_group_has_left(start_clus
     begin(one, "before")
     send_offset(leaving, one, 0)
     staying = broker_with_kafka(running)
-    staying.announce(".")
+    staying.announce(AFTER_A_FAULT)
     for client in (one, confluent_kafka.Producer(client_options(staying.bootstrap))):
         until(lambda client=client: len(client.list_topics("out", SECONDS).brokers) == 2, what="both brokers")
     send_offset(leaving, one, 1)

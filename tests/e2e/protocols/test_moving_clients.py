@@ -11,6 +11,7 @@ from cluster_faults import freeze
 from harness import running_cluster
 from hulse import until
 from mqtt_support import DISCONNECT, PUBACK, Device, Will, Wire, admin_path, listener, packet, publish_packet
+from nodes import AFTER_A_FAULT
 from pika.exceptions import ChannelClosedByBroker
 
 pytestmark = pytest.mark.long
@@ -56,7 +57,7 @@ def move(topic, target, other):
 
 
 def kill(broker, survivor):
-    survivor.announce("")
+    survivor.announce(AFTER_A_FAULT)
     broker.kill9()
 
 

@@ -8,6 +8,7 @@ import pytest
 from harness import running_cluster
 from hulse import until
 from mqtt_support import DISCONNECT, PUBACK, PUBREC, Device, Will, Wire, listener, packet, publish_packet, text
+from nodes import AFTER_A_FAULT
 
 pytestmark = pytest.mark.long
 
@@ -75,7 +76,7 @@ def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
         assert [len(doomed.expect(PUBREC)) for _ in range(4)] == [2] * 4
         brokers[0].kill9()
         for broker in brokers:
-            broker.announce("")
+            broker.announce(AFTER_A_FAULT)
 
         late = device(1)
         late.subscribe("+", "will/+")

@@ -20,6 +20,7 @@ from certificates import Authority
 from cluster_faults import frozen
 from harness import E2E
 from hulse import BINARY, free_port, reset, until
+from nodes import AFTER_A_FAULT
 from pulsar_support import connected
 from rocketmq_support import COMMIT, NO_PERMISSION, ROLLBACK, Client, decode_messages, succeeded
 from test_authentication import guarded, token
@@ -331,7 +332,7 @@ def test_any_broker_serves_any_queue_through_moves_and_a_crash(start_cluster, tm
     def start():
         ports = {"brokerServicePortTls": free_port(), "webServicePortTls": free_port()}
         broker = listening(running.broker, "rocketmq+ssl", **settings, **ports)
-        broker.announce("")
+        broker.announce(AFTER_A_FAULT)
         return broker
 
     def persist(work):

@@ -24,6 +24,7 @@ from functions_support import PYTHON, Functions
 from harness import ROOT
 from hulse import BINARY, free_port, until
 from long_runs import Options, report, run_cases
+from nodes import AFTER_A_FAULT
 from reference import Reference, SecuredEtcd, deployment, running_reference
 
 TOPICS = "/admin/v2/persistent/public/default"
@@ -90,7 +91,7 @@ class OnCall:
 
 @contextlib.contextmanager
 def on_call(reference: Reference) -> Iterator[OnCall]:
-    reference.announce(".")
+    reference.announce(AFTER_A_FAULT)
     with watching(reference.folder / "prometheus", reference) as prometheus:
         yield OnCall(reference, prometheus)
 
