@@ -29,6 +29,8 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if item.path.parent.name in ("functions", "connectors", "sql"):
             item.add_marker("compute")
+        if item.path.parent.name == "console" or item.path.name == "test_sql_iot.py":
+            item.add_marker("browser")
 
 
 @pytest.fixture

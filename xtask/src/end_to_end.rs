@@ -6,6 +6,7 @@ use std::path::Path;
 use xtask::run::{self, Failed, failed};
 use xtask::{build, compute};
 
+use crate::lanes::Lane;
 use crate::prerequisites::{PYTHON, WASM_TARGET};
 use crate::python;
 use crate::steps::Step;
@@ -13,8 +14,11 @@ use crate::steps::Step;
 /// The tests mostly wait, so several share a core.
 const WORKERS_PER_CORE: usize = 2;
 
-/// `tests/e2e/hulse.py` divides the ports among at most this many workers.
-const MAX_WORKERS: usize = 8;
+/// `tests/e2e/hulse.py` divides the ports among eight workers, and the last is the [`SPARE_WORKER`].
+const MAX_WORKERS: usize = 7;
+
+/// The name of the worker whose ports and addresses a long run can use beside pytest.
+pub(crate) const SPARE_WORKER: &str = "gw7";
 
 /// Runs `cargo xtask end-to-end`. All `arguments` but `--release` go to pytest.
 pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
@@ -35,18 +39,23 @@ pub(crate) fn run(server: &str, selection: &[&str]) -> Result<Vec<String>, Faile
     Ok(skipped_in(&std::fs::read_to_string(report).map_err(failed)?))
 }
 
-/// Divides the tests that have these `markers` into `count` steps. `build` returns the path of the server.
+/// Divides the tests that have these `markers` into `count` steps, and one more for those with a browser.
+/// `build` returns the path of the server.
 pub(crate) fn shards(
     part: &str,
     count: u32,
     markers: &'static str,
     build: fn() -> Result<String, Failed>,
 ) -> impl Iterator<Item = Step> {
-    (1..=count).map(move |number| {
+    let with_browser = Step::with_skips(format!("end-to-end: {part}, browser"), &[PYTHON], move || {
+        run(&build()?, &["-m", &format!("({markers}) and browser")])
+    });
+    let shards = (1..=count).map(move |number| {
         Step::with_skips(format!("end-to-end: {part} {number}/{count}"), &[PYTHON], move || {
-            run(&build()?, &["-m", markers, &format!("--shard={number}/{count}")])
+            run(&build()?, &["-m", &format!("({markers}) and not browser"), &format!("--shard={number}/{count}")])
         })
-    })
+    });
+    shards.chain([with_browser.in_lane(Lane::Last)])
 }
 
 /// Builds the programs and modules that the tests of functions, connectors and SQL start.

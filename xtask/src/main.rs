@@ -9,6 +9,7 @@ mod end_to_end;
 mod fuzz;
 mod git;
 mod journal;
+mod lanes;
 mod lint;
 mod prerequisites;
 mod python;
@@ -50,6 +51,9 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         Request::Run(action, arguments) => (action, arguments),
     };
     match (action, arguments) {
+        (Action::Test, [order, parts @ ..]) if order.starts_with(lanes::OPTION) => {
+            tiers::run_lane(&mut new_runner(), &order[lanes::OPTION.len()..], parts)
+        }
         (Action::Test, _) => with_summary(|runner| tiers::run(runner, arguments), tiers::progress),
         (Action::Lint, _) => with_summary(|runner| lint::run(runner, arguments), |_| String::new()),
         (Action::Docs, []) => site::build(),
@@ -90,11 +94,15 @@ fn with_summary(
     command: impl FnOnce(&mut Runner) -> Result<(), Failed>,
     conclusion: fn(&Runner) -> String,
 ) -> Result<(), Failed> {
-    let if_missing = std::env::var_os("HULSE_TEST_ALL_SERVERS").map_or(IfMissing::Skip, |_| IfMissing::Fail);
-    let mut runner = Runner::new(if_missing);
-    let result = command(&mut runner);
-    eprint!("\n{}{}{}", runner.table(), runner.skipped(), conclusion(&runner));
+    let mut runner = new_runner();
+    let (result, took) = steps::timed(|| command(&mut runner));
+    eprintln!("\n{}The run took {:.1} minutes.", runner.table(), took.as_secs_f64() / 60.0);
+    eprint!("{}{}", runner.skipped(), conclusion(&runner));
     result
+}
+
+fn new_runner() -> Runner {
+    Runner::new(std::env::var_os("HULSE_TEST_ALL_SERVERS").map_or(IfMissing::Skip, |_| IfMissing::Fail))
 }
 
 /// Returns the number of cores that this process may use.

@@ -85,7 +85,17 @@ fn needs_devtools(root: &Path, arguments: &[&str]) -> bool {
 /// Runs the long run `name` of `tests/e2e` against the release binary, which its help does not wait for.
 pub(crate) fn script(name: &str, arguments: &[&str]) -> Result<(), Failed> {
     let server = if matches!(arguments, ["--help" | "-h"]) { String::new() } else { build::release_binary()? };
-    run(&server, &[&[RUN, name], arguments].concat())
+    script_against(&server, name, arguments)
+}
+
+/// Runs the long run `name` of `tests/e2e` against the binary at `server`.
+pub(crate) fn script_against(server: &str, name: &str, arguments: &[&str]) -> Result<(), Failed> {
+    run(server, &[&[RUN, name], arguments].concat())
+}
+
+/// Creates the virtual environment of the tests and scripts, which two processes must not do at once.
+pub(crate) fn install_test_packages() -> Result<(), Failed> {
+    interpreter_with(TEST_PACKAGES).map(drop)
 }
 
 /// Runs `cargo xtask try-packages`, which builds its own binaries unless it is given some.

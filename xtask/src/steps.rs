@@ -4,14 +4,17 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use xtask::run::Failed;
 
 use crate::journal::{Journal, Passed};
+use crate::lanes::Lane;
 use crate::prerequisites::Prerequisite;
 
 /// One check. It builds what it needs, because the steps before it may have run long ago.
 pub(crate) struct Step {
     pub(crate) name: String,
+    pub(crate) lane: Lane,
     needs: &'static [Prerequisite],
     /// Returns the tests that it has skipped, with their reasons.
     work: Box<dyn Fn() -> Result<Vec<String>, Failed>>,
@@ -42,6 +45,15 @@ pub(crate) enum EarlierResults {
     RunAgain,
 }
 
+/// What the runner of another process has done.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    finished: Vec<Finished>,
+    skipped: Vec<String>,
+    failures: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
 struct Finished {
     name: String,
     took: Duration,
@@ -65,7 +77,11 @@ impl Step {
         needs: &'static [Prerequisite],
         work: impl Fn() -> Result<Vec<String>, Failed> + 'static,
     ) -> Self {
-        Self { name: name.into(), needs, work: Box::new(work) }
+        Self { name: name.into(), lane: Lane::Main, needs, work: Box::new(work) }
+    }
+
+    pub(crate) fn in_lane(self, lane: Lane) -> Self {
+        Self { lane, ..self }
     }
 }
 
@@ -106,10 +122,22 @@ impl Runner {
     }
 
     /// Runs all `steps`, and joins their failures.
-    pub(crate) fn run_all(&mut self, steps: &[Step]) -> Result<(), Failed> {
-        let failure = |step: &Step| self.run(step).err().map(|Failed(what)| format!("{}: {what}", step.name));
-        let failures = Vec::from_iter(steps.iter().filter_map(failure));
-        if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+    pub(crate) fn run_all<'a>(&mut self, steps: impl IntoIterator<Item = &'a Step>) -> Result<(), Failed> {
+        let run = |step: &Step| self.run(step).map_err(|Failed(what)| Failed(format!("{}: {what}", step.name)));
+        join_failures(steps.into_iter().map(run))
+    }
+
+    /// Moves the times and the skips so far into a report with this `result`.
+    pub(crate) fn take_report(&mut self, result: Result<(), Failed>) -> Report {
+        let failures = result.err().map(|Failed(what)| what);
+        Report { finished: std::mem::take(&mut self.finished), skipped: std::mem::take(&mut self.skipped), failures }
+    }
+
+    /// Adds the times and the skips of a report to this run, and returns its result.
+    pub(crate) fn add_report(&mut self, report: Report) -> Result<(), Failed> {
+        self.finished.extend(report.finished);
+        self.skipped.extend(report.skipped);
+        report.failures.map_or(Ok(()), |what| Err(Failed(what)))
     }
 
     fn run(&mut self, step: &Step) -> Result<(), Failed> {
@@ -153,7 +181,8 @@ impl Runner {
         self.skipped.extend(passed.left_out.iter().map(|line| format!("{}: {line}", step.name)));
     }
 
-    fn drop_outdated_journal(&mut self) {
+    /// Stops taking and recording results if the files are no longer those of the commit.
+    pub(crate) fn drop_outdated_journal(&mut self) {
         if let Some(Err(Failed(why))) = self.journal.as_ref().map(Journal::check_current) {
             self.record_skipped(format!("the recording of later results for the whole check: {why}"));
             self.journal = None;
@@ -181,6 +210,12 @@ impl Runner {
             false => format!("\nNot run (see docs/contributing/development.md):\n- {}\n", self.skipped.join("\n- ")),
         }
     }
+}
+
+/// Consumes all `results`, and puts each failure on a line of its own.
+pub(crate) fn join_failures(results: impl IntoIterator<Item = Result<(), Failed>>) -> Result<(), Failed> {
+    let failures = Vec::from_iter(results.into_iter().filter_map(Result::err).map(|Failed(what)| what));
+    if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
 }
 
 /// Returns the result of `work` and how long it took.

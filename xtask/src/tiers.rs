@@ -2,16 +2,18 @@
 //!
 //! A test belongs to the gate unless it has a marker: `#[ignore = "long"]` in Rust, and `long`, `release` or `compute`
 //! in pytest. An interruption loses the step that is running, so a step should take less than twenty minutes.
+//! After the gate, the steps run in [`lanes`].
 
 use std::fmt::Write;
 use std::path::Path;
 
-use xtask::run::{self, Failed, cargo};
+use xtask::run::{self, Failed, cargo, failed};
 use xtask::{build, compute};
 
 use crate::changes::Changed;
 use crate::journal::{self, Journal};
-use crate::prerequisites::{CLIPPY, DOCKER, ETCD, GIT, KUBERNETES, MAVEN, PYTHON, VALGRIND, ZOOKEEPER};
+use crate::lanes::{self, Lane, Order};
+use crate::prerequisites::{CLIPPY, DOCKER, ETCD, GIT, KUBERNETES, MAVEN, PYTHON, Prerequisite, VALGRIND, ZOOKEEPER};
 use crate::steps::{EarlierResults, Runner, Step};
 use crate::{end_to_end, lint, python, seeds};
 
@@ -32,10 +34,11 @@ const UNMARKED: &str = "not (long or release or compute)";
 const UNUSUAL_INPUT: [&str; 6] =
     ["test_admin.py", "test_faults.py", "test_messages.py", "test_rest.py", "test_strangers.py", "test_websocket.py"];
 
-/// The long Rust tests are divided into steps by these parts of their names. The first that matches counts, and a last
-/// step has all other tests.
+/// The long simulations are divided into steps by these parts of their names. The first that matches counts, and a last
+/// step has all other long tests.
 const LONG_TESTS: [&str; 5] =
     ["scripted::year::", "scripted::old_data::", "simulation::scripted::", "injected_bugs_are_found", "simulation::"];
+const OTHER_TESTS: &str = "other tests";
 
 /// The numbers of steps into which the end-to-end tests of a part are divided.
 const RELEASE_SHARDS: u32 = 8;
@@ -71,7 +74,17 @@ pub(crate) fn run(runner: &mut Runner, arguments: &[&str]) -> Result<(), Failed>
             check_compute_if_changed(runner)?;
         }
     }
-    runner.run_all(&Vec::from_iter(parts.iter().filter(|part| part.0 != GATE).flat_map(|part| part.1(seed))))
+    lanes::run_all(runner, &after_the_gate(&parts, seed), &names, seed)
+}
+
+/// Runs one lane of the parts with these `names`, for the `cargo xtask test` that has started this process.
+pub(crate) fn run_lane(runner: &mut Runner, order: &str, names: &[&str]) -> Result<(), Failed> {
+    let order: Order = serde_json::from_str(order).map_err(failed)?;
+    lanes::serve(runner, &order, &after_the_gate(&select(names)?, order.seed))
+}
+
+fn after_the_gate(parts: &[Part], seed: u64) -> Vec<Step> {
+    parts.iter().filter(|part| part.0 != GATE).flat_map(|part| part.1(seed)).collect()
 }
 
 /// Says what the whole check still lacks for the commit. It is empty if results are not recorded.
@@ -161,19 +174,22 @@ fn long(seed: u64) -> Vec<Step> {
         cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored"], &filters].concat())
     };
     let mut steps = Vec::from_iter(partition(&LONG_TESTS).into_iter().map(|(name, filters)| {
-        Step::new(format!("long: {name}"), &[], move || {
-            ignored(&["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"], &filters)
-        })
+        let packages = ["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"];
+        // Some of the other tests have a real clock.
+        let lane = if name == OTHER_TESTS { Lane::Main } else { Lane::Background };
+        Step::new(format!("long: {name}"), &[], move || ignored(&packages, &filters)).in_lane(lane)
     }));
     steps.extend([
         // These open the embedded store thousands of times, which pays for a second build of their crates.
         Step::new("cargo test: crashes", &[], move || {
             ignored(&["--package=metadata", "--package=sim", "--config=profile.dev.package.redb.opt-level=1"], &[])
-        }),
+        })
+        .in_lane(Lane::Background),
         Step::new("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], move || ignored(&["--package=metadata-remote"], &[])),
-        Step::new("clippy: each feature", &[CLIPPY], lint::clippy_with_each_feature),
+        Step::new("clippy: each feature", &[CLIPPY], lint::clippy_with_each_feature).in_lane(Lane::Background),
         // Only here do the libraries lack the features that other crates add, as in a program that embeds a server.
-        Step::new("check: embedded", &[], || cargo(&["check", "--package=hulse", "--lib", "--no-default-features"])),
+        Step::new("check: embedded", &[], || cargo(&["check", "--package=hulse", "--lib", "--no-default-features"]))
+            .in_lane(Lane::Background),
         Step::new("cargo test: no features", &[], || {
             cargo(&["test", "--package=hulse", "--no-default-features", "--test=integration"])
         }),
@@ -191,7 +207,7 @@ fn partition(filters: &[&str]) -> Vec<(String, Vec<String>)> {
     let groups = filters.iter().enumerate().map(|(index, filter)| {
         (filter.trim_matches(':').to_owned(), [vec![(*filter).to_owned()], skip(&filters[..index])].concat())
     });
-    groups.chain([("other tests".to_owned(), skip(filters))]).collect()
+    groups.chain([(OTHER_TESTS.to_owned(), skip(filters))]).collect()
 }
 
 /// Tests the binary that users run.
@@ -205,9 +221,7 @@ fn release(_seed: u64) -> Vec<Step> {
         Step::new("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"])),
     ];
     steps.extend(["nodes", "standalone"].map(|case| {
-        Step::new(format!("upgrade: {case}"), &[PYTHON, GIT, ETCD, MAVEN], move || {
-            python::script("upgrade", &["--cases", case])
-        })
+        deployment(&format!("upgrade: {case}"), &[PYTHON, GIT, ETCD, MAVEN], "upgrade", vec!["--cases", case])
     }));
     steps.extend(end_to_end::shards("release", RELEASE_SHARDS, "not compute", build::release_binary));
     steps
@@ -224,15 +238,20 @@ fn compute(seed: u64) -> Vec<Step> {
 
 /// Runs the image and the chart on real engines.
 fn containers(_seed: u64) -> Vec<Step> {
-    let mut steps = vec![Step::new("Docker", &[PYTHON, MAVEN, DOCKER], || python::script("docker_run", &[]))];
+    let mut steps = vec![deployment("Docker", &[PYTHON, MAVEN, DOCKER], "docker_run", Vec::new())];
     for mode in ["nodes", "cluster"] {
         steps.extend(KUBERNETES_STEPS.map(|(name, steps)| {
-            Step::new(format!("Kubernetes: {mode}, {name}"), &[PYTHON, GIT, KUBERNETES], move || {
-                python::script("kubernetes_run", &[&["--modes", mode, "--steps"], steps].concat())
-            })
+            let arguments = [&["--modes", mode, "--steps"], steps].concat();
+            deployment(&format!("Kubernetes: {mode}, {name}"), &[PYTHON, GIT, KUBERNETES], "kubernetes_run", arguments)
         }));
     }
     steps
+}
+
+/// Makes a step of a long run that mostly waits.
+fn deployment(name: &str, needs: &'static [Prerequisite], script: &'static str, arguments: Vec<&'static str>) -> Step {
+    let work = move || python::script_against(&lanes::release_binary()?, script, &arguments);
+    Step::new(name, needs, work).in_lane(Lane::Deployments)
 }
 
 fn test_compute(options: &[&str]) -> Result<(), Failed> {

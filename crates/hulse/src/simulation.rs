@@ -169,7 +169,9 @@ fn clients_of_brokers_and_bookies_survive_one_history_that_its_seed_repeats() {
 #[ignore = "long"]
 fn clients_lose_nothing_whatever_fails() {
     let history = any_cluster();
-    let seeds = Mutex::new(chosen_seeds().unwrap_or(0..12));
+    // The first twelve seeds meet every workload and fault between them. The last one has failed before.
+    let seeds = chosen_seeds().map_or_else(|| Vec::from_iter((0..12).chain([1438])), Vec::from_iter);
+    let seeds = Mutex::new(seeds.into_iter());
     let (happened, failed) = (Mutex::new(BTreeSet::new()), Mutex::new(Vec::new()));
     let play_seeds = || {
         for seed in std::iter::from_fn(|| seeds.lock().next()) {

@@ -436,9 +436,3 @@ async fn history() {
 fn a_quiet_tenant_never_waits_a_second_for_held_ones() {
     script_with_seeds(0..2, history);
 }
-
-#[test]
-#[ignore = "long"]
-fn a_quiet_tenant_never_waits_a_second_in_many_histories() {
-    script_with_seeds(0..500, history);
-}

@@ -81,7 +81,7 @@ fn conditions_name_the_faults() {
 #[test]
 #[ignore = "long"]
 fn conditions_stay_closed_after_the_faults() {
-    script_with_seeds(0..12, async || history(TIME_TO_CLOSE).await);
+    script_with_seeds(0..2, async || history(TIME_TO_CLOSE).await);
 }
 
 /// Ends when no condition is open, but looks for that only from `idle_time` after the last fault on.

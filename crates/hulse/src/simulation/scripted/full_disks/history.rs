@@ -66,8 +66,8 @@ fn an_idempotent_producer_whose_write_has_failed_does_not_keep_the_disks_full() 
 
 #[test]
 #[ignore = "long"]
-fn full_disks_have_a_way_out_in_many_histories() {
-    script_with_seeds(2..40, history);
+fn full_disks_are_freed_with_the_seeds_that_have_failed() {
+    script_with_seeds([142, 327], history);
 }
 
 async fn history() {

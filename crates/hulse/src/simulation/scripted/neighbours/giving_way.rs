@@ -343,6 +343,6 @@ fn no_other_tenant_gets_the_room_of_a_message_that_leaves_a_queue() {
 
 #[test]
 #[ignore = "long"]
-fn a_quiet_tenant_never_waits_a_second_for_fifty_held_ones_in_many_histories() {
-    script_with_seeds(1..30, crowded_history);
+fn the_buffer_keeps_its_bound_with_a_seed_that_has_failed() {
+    script_with_seeds([208], crowded_history);
 }

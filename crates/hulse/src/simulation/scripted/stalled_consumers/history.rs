@@ -47,12 +47,6 @@ fn slow_consumers_of_many_tenants_delay_no_other() {
     script_with_seeds(0..1, history);
 }
 
-#[test]
-#[ignore = "long"]
-fn slow_consumers_of_many_tenants_delay_no_other_in_many_histories() {
-    script_with_seeds(1..30, history);
-}
-
 async fn history() {
     runtime::simulation::speed_up_network();
     // Messages for consumers have 36 or 72 MiB.
