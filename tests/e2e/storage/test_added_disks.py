@@ -181,7 +181,7 @@ def test_a_missing_foreign_or_older_disk_is_refused(configured: Start, tmp_path:
     assert f"`{disk}` is missing" in refusal([BINARY, "backup", "--data-dir", server.folder, str(tmp_path / "backup")])
     assert not list(disk.iterdir())
 
-    server.announce('"level":"(WARN|ERROR)"')
+    server.announce("continuing despite data loss, as requested|entry cannot be read")
     server.arguments = ["--accept-log-loss"]
     server.start().stop()
     server.arguments = []
