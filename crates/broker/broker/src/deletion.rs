@@ -151,31 +151,28 @@ impl Broker {
         finder.partitioned(&partition.partitioned_topic()).await.ok()
     }
 
-    /// Deletes a partitioned topic if no partition is left.
-    ///
-    /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
-    /// schema and its retention.
+    /// Deletes a partitioned topic if no partition is left. A client that creates one meanwhile ends the deletion, and
+    /// finds the topic as it would find a new one.
     async fn delete_if_without_partitions(&self, found: &Found<Partitioned>) -> Result<(), BrokerError> {
         let Partitioned(topic) = found.name();
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else { return Ok(()) };
-        let mut names = self.partition_names(topic, metadata.partitions)?;
-        if self.is_any_stored(&names).await? {
+        let partitions = self.partition_names(topic, metadata.partitions)?;
+        if self.is_any_stored(&partitions).await? {
             return Ok(());
         }
-        tenancy.delete_partitioned(found.guard(), topic).await?;
-        if !matches!(self.is_any_stored(&names).await, Ok(false)) {
-            return tenancy.create_partitioned(topic, &metadata).await.map(drop);
+        for partition in &partitions {
+            tenancy.delete_partition_placeholder(found.guard(), partition, None).await?;
         }
-        let guard = self.guard_of_unused_name(topic);
-        for partition in &names {
-            tenancy.delete_partition_placeholder(&guard, partition, None).await?;
-        }
-        names.push(topic.clone());
-        if !self.is_any_stored(&names).await? && tenancy.partitioned(topic).await?.is_none() {
-            self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
-            self.delete_own_schema(&guard, topic).await?;
-            self.drop_topic_policies_or_warn(&guard, topic).await;
+        let paths = partitions.iter().map(|partition| stored_list::path_of(&partition.managed_ledger_name()));
+        let guard = paths.fold(found.guard().clone(), Guard::while_absent);
+        self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
+        self.delete_own_schema(&guard, topic).await?;
+        self.drop_topic_policies_or_warn(&guard, topic).await;
+        tenancy.delete_partitioned(&guard, topic).await?;
+        // A partition that was created just before that must not be left without its topic.
+        if !matches!(self.is_any_stored(&partitions).await, Ok(false)) {
+            tenancy.create_partitioned(topic, &metadata).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 
 use futures_util::FutureExt;
 use managed_ledger::{Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor};
-use metadata::{Expected, MetadataStore};
+use metadata::MetadataStore;
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
 
@@ -162,8 +162,8 @@ fn only_the_ledgers_that_a_stale_owner_has_prepared_in_vain_are_abandoned() {
         driver.settle(&mut fixture, &mut stale);
         drop(stale);
         let newest = block_on(fixture.context.ledgers.list()).unwrap().pop().unwrap();
-        let version = if is_cursor { stored.cursors[0].stat.version } else { stored.stat.version };
+        let stat = if is_cursor { stored.cursors[0].stat } else { stored.stat };
         let abandoned = fixture.context.ledgers.take_abandoned().now_or_never();
-        assert_eq!(abandoned, Some([(newest, Some(Expected::Version(version)))].into()));
+        assert_eq!(abandoned, Some([(newest, Some(stat.unchanged()))].into()));
     }
 }

@@ -83,13 +83,8 @@ async fn a_deletion_during_an_eviction_leaves_no_record() {
     let env = TestEnv::new();
     let store = CrashingStore::new(&env);
     let broker = env.start_with_store(config(), store.clone()).await;
-    during_eviction(
-        &broker,
-        &store,
-        Box::pin(broker.delete_topic(&broker.find().topic(&topic(NAME)).await.unwrap(), true)),
-    )
-    .await
-    .unwrap();
+    let deletion = async { broker.delete_topic(&broker.find().topic(&topic(NAME)).await?, true).await };
+    during_eviction(&broker, &store, Box::pin(deletion)).await.unwrap();
     assert!(broker.topic_memory().evicted.stats().is_empty() && !env.store.exists(NODE).await.unwrap());
     broker.shutdown().await;
 }

@@ -49,7 +49,7 @@ kinds! {
     topic: Topic, Rest, OWNER, "";
     unread_topic: UnreadTopic, Rest, OWNER, RETENTION;
     topic_of_all_protocols: SharedTopic, Rest, OWNER, KAFKA_AND_MQTT;
-    topic_of_a_queue: Queue::Plain, Rest, OWNER, "--amqp";
+    topic_of_a_queue: Queue::DeletedAsTopic, Rest, OWNER, "--amqp";
     partitioned_topic: PartitionedTopic, Rest, ANY_NODE, "";
     scalable_topic: ScalableTopic, Rest, ANY_NODE, "";
     subscription: Subscription, Rest, OWNER, "";

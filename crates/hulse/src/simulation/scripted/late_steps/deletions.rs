@@ -55,10 +55,10 @@ impl Deletion {
     pub(super) fn knowledge(self, thing: &dyn Thing, name: &str) -> Knowledge {
         use Deletion::*;
         match self {
-            Rest | DeleteTopics | ExchangeDelete => Knowledge::FromRecords(thing.records(name)),
-            CleanStart => Knowledge::FromOwner,
+            Rest | DeleteTopics | ExchangeDelete => Knowledge::AfterReads(thing.records(name)),
+            CleanStart => Knowledge::AfterCall,
             Unsubscribe | DeleteGroups | QueueDelete | QueuePurge | LastConsumer | Abandoned | SessionExpiry
-            | Inactivity | Expiry => Knowledge::FromMemory,
+            | Inactivity | Expiry => Knowledge::InMemory,
         }
     }
 

@@ -26,12 +26,12 @@ const BOOKIE_PORT: u16 = 3181;
 /// From when a node knows what it deletes.
 pub(super) enum Knowledge {
     /// The deletion begins with the first step that has the name.
-    FromMemory,
+    InMemory,
     /// The deletion begins after the node has read these paths. If a write or a call with the name comes first, the node has
     /// decided without those reads, and the deletion begins there.
-    FromRecords(Vec<String>),
+    AfterReads(Vec<String>),
     /// The first call with the name only passes the request on. The deletion begins after it.
-    FromOwner,
+    AfterCall,
 }
 
 /// Names the same step in different deletions of one kind.
@@ -131,12 +131,12 @@ impl State {
             return false;
         }
         let (is_included, has_begun) = match (awaited, step) {
-            (Knowledge::FromRecords(unread), Step::Read { operation, path }) => {
+            (Knowledge::AfterReads(unread), Step::Read { operation, path }) => {
                 unread.retain(|record| *operation != "get" || record != path);
                 (false, unread.is_empty())
             }
-            (Knowledge::FromOwner, _) => (false, matches!(step, Step::Call { .. })),
-            (Knowledge::FromMemory | Knowledge::FromRecords(_), _) => (true, true),
+            (Knowledge::AfterCall, _) => (false, matches!(step, Step::Call { .. })),
+            (Knowledge::InMemory | Knowledge::AfterReads(_), _) => (true, true),
         };
         if has_begun {
             self.awaited = None;

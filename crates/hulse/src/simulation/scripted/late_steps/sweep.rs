@@ -200,8 +200,8 @@ impl Sweep {
         let deleting = deletion.prepare(thing, asked, name).await;
         let knowledge = match (role, deletion.knowledge(thing, name)) {
             // The caller has looked at the name.
-            (Role::Callee, Knowledge::FromRecords(_)) | (Role::Owner | Role::Callee, Knowledge::FromOwner) => {
-                Knowledge::FromMemory
+            (Role::Callee, Knowledge::AfterReads(_)) | (Role::Owner | Role::Callee, Knowledge::AfterCall) => {
+                Knowledge::InMemory
             }
             (_, knowledge) => knowledge,
         };

@@ -12,6 +12,8 @@ const RECORDS: &str = "/amqp/public%2Fdefault";
 
 pub(crate) enum Queue {
     Plain,
+    /// Its topic is deleted, so an interrupted deletion is finished by repeating that.
+    DeletedAsTopic,
     /// Its topic has a subscription of Pulsar too, and outlasts it.
     WithOtherReader,
     AutoDelete,
@@ -29,7 +31,7 @@ pub(crate) struct VirtualHost;
 impl Thing for Queue {
     async fn create(&self, node: &Server, name: &str, content: &str) {
         let (flags, arguments) = match self {
-            Queue::Plain | Queue::WithOtherReader => (DURABLE, Value::Null),
+            Queue::Plain | Queue::DeletedAsTopic | Queue::WithOtherReader => (DURABLE, Value::Null),
             Queue::AutoDelete => (DURABLE | AUTO_DELETE, Value::Null),
             Queue::Expiring => (DURABLE, json!({"x-expires": LIFETIME.as_millis() as u64})),
         };
@@ -57,7 +59,10 @@ impl Thing for Queue {
     }
 
     async fn remove(&self, node: &Server, name: &str) {
-        node.amqp().await.delete(name).await.unwrap();
+        match self {
+            Queue::DeletedAsTopic => Topic.remove(node, name).await,
+            _ => _ = node.amqp().await.delete(name).await.unwrap(),
+        }
     }
 
     async fn discard(&self, node: &Server, name: &str) {
