@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use managed_ledger::discarding::Reason;
 use managed_ledger::stored_list;
-use metadata::{Guard, MetadataError, MetadataStore};
+use metadata::{Guard, Incarnation, MetadataError, MetadataStore};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
 use tenancy::unless_superseded;
@@ -30,7 +30,7 @@ use tokio::time::timeout;
 use topics::{ClosedTopic, InactiveTopicDeletion, TopicRequest};
 use tracing::warn;
 
-use crate::finding::{Found, Partitioned, Tenant};
+use crate::finding::{Found, FoundSubscription, Partitioned, Tenant};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
@@ -97,19 +97,39 @@ impl Broker {
         force: bool,
         reason: Reason,
     ) -> Result<(), BrokerError> {
-        let request = || ForwardedRequest::Delete { incarnation: topic.incarnation(), force, reason: reason.kind() };
-        let deleted = self.at_owner(topic.name(), || self.delete_here(topic, force, reason), request).await;
+        self.discard_topic_with(topic, None, force, reason).await
+    }
+
+    /// Like [`Self::discard_topic`]. With a `subscription`, it fails with `SubscriptionNotFound` unless that one is still
+    /// as it was found, because a topic that has outlived it may serve its successor.
+    pub async fn discard_topic_with(
+        &self,
+        topic: &Found<TopicName>,
+        subscription: Option<&FoundSubscription>,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
+        let with = || subscription.map(FoundSubscription::single);
+        let incarnation = topic.incarnation();
+        let request = || ForwardedRequest::Delete { incarnation, subscription: with(), force, reason: reason.kind() };
+        let deleted = self.at_owner(topic.name(), || self.delete_here(topic, with(), force, reason), request).await;
         topic.unless_gone(topic.name(), deleted).await
     }
 
-    async fn delete_here(&self, topic: &Found<TopicName>, force: bool, reason: Reason) -> Result<(), BrokerError> {
+    async fn delete_here(
+        &self,
+        topic: &Found<TopicName>,
+        subscription: Option<(String, Incarnation)>,
+        force: bool,
+        reason: Reason,
+    ) -> Result<(), BrokerError> {
         let broker = self.clone();
         let found = topic.clone();
         let (reply, answer) = oneshot::channel();
         // The task goes on if the caller is dropped, and ends with its shard at the latest.
         self.inner().shards.spawn_beside(topic.name(), TaskKind::Critical("topic deletion"), move || async move {
             let deleted = async {
-                let ask = |reply| TopicRequest::Delete { force, reason, reply };
+                let ask = |reply| TopicRequest::Delete { subscription, force, reason, reply };
                 let closed = broker.inner().router.ask_found_topic(&found, ask).await?;
                 broker.delete_closed(found.name(), closed, Deleted::Topic(found.name())).await
             };
@@ -151,28 +171,31 @@ impl Broker {
         finder.partitioned(&partition.partitioned_topic()).await.ok()
     }
 
-    /// Deletes a partitioned topic if no partition is left. A client that creates one meanwhile ends the deletion, and
-    /// finds the topic as it would find a new one.
+    /// Deletes a partitioned topic if no partition is left.
+    ///
+    /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
+    /// schema and its retention.
     async fn delete_if_without_partitions(&self, found: &Found<Partitioned>) -> Result<(), BrokerError> {
         let Partitioned(topic) = found.name();
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else { return Ok(()) };
-        let partitions = self.partition_names(topic, metadata.partitions)?;
-        if self.is_any_stored(&partitions).await? {
+        let mut names = self.partition_names(topic, metadata.partitions)?;
+        if self.is_any_stored(&names).await? {
             return Ok(());
         }
-        for partition in &partitions {
-            tenancy.delete_partition_placeholder(found.guard(), partition, None).await?;
+        tenancy.delete_partitioned(found.guard(), topic).await?;
+        if !matches!(self.is_any_stored(&names).await, Ok(false)) {
+            return tenancy.create_partitioned(topic, &metadata).await.map(drop);
         }
-        let paths = partitions.iter().map(|partition| stored_list::path_of(&partition.managed_ledger_name()));
-        let guard = paths.fold(found.guard().clone(), Guard::while_absent);
-        self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
-        self.delete_own_schema(&guard, topic).await?;
-        self.drop_topic_policies_or_warn(&guard, topic).await;
-        tenancy.delete_partitioned(&guard, topic).await?;
-        // A partition that was created just before that must not be left without its topic.
-        if !matches!(self.is_any_stored(&partitions).await, Ok(false)) {
-            tenancy.create_partitioned(topic, &metadata).await?;
+        let guard = self.guard_of_unused_name(topic);
+        for partition in &names {
+            tenancy.delete_partition_placeholder(&guard, partition, None).await?;
+        }
+        names.push(topic.clone());
+        if !self.is_any_stored(&names).await? && tenancy.partitioned(topic).await?.is_none() {
+            self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
+            self.delete_own_schema(&guard, topic).await?;
+            self.drop_topic_policies_or_warn(&guard, topic).await;
         }
         Ok(())
     }

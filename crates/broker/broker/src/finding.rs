@@ -110,6 +110,11 @@ impl FoundSubscription {
         self.parts.iter().any(|(_, incarnation)| *incarnation != Incarnation::NOT_STORED)
     }
 
+    /// Returns the name and the incarnation on a topic without partitions.
+    pub(crate) fn single(&self) -> (String, Incarnation) {
+        (self.name.clone(), self.parts.first().map_or(Incarnation::NOT_STORED, |(_, incarnation)| *incarnation))
+    }
+
     pub(crate) fn parts(&self) -> &[(TopicName, Incarnation)] {
         &self.parts
     }
@@ -248,7 +253,8 @@ impl Finder {
 
     /// A node without a value is merely the parent of others.
     async fn object<Name>(&self, name: Name, path: String) -> Result<Option<Found<Name>>, BrokerError> {
-        let Some(node) = self.read(&path).await?.filter(|node| !node.value.is_empty()) else { return Ok(None) };
+        let node = self.store().get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let Some(node) = node.filter(|node| !node.value.is_empty()) else { return Ok(None) };
         self.confirm().await?;
         Ok(Some(self.named(name, path, node.stat.incarnation)))
     }

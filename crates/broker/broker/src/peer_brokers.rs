@@ -26,7 +26,7 @@ use crate::serving::{Broker, Lookup};
 pub enum ForwardedRequest {
     Stats(StatsDetail),
     InternalStats,
-    Delete { incarnation: Incarnation, force: bool, reason: ReasonKind },
+    Delete { incarnation: Incarnation, subscription: Option<(String, Incarnation)>, force: bool, reason: ReasonKind },
     Unload,
     Terminate { incarnation: Incarnation },
     Trim,
@@ -43,7 +43,7 @@ pub enum ForwardedRequest {
     SetSubscriptionProperties { name: String, properties: BTreeMap<String, String> },
     SkipAll { name: String, incarnation: Incarnation },
     SetReplicated { name: String, is_replicated: bool },
-    ResetToTime { name: String, incarnation: Incarnation, time_ms: u64 },
+    ResetToTime { name: String, incarnation: Option<Incarnation>, time_ms: u64 },
     Expire { name: String, incarnation: Incarnation, older_than_seconds: u64 },
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
 use managed_ledger::discarding::Reason;
 use managed_ledger::{Entry, Position, Scanned, TrimKeeps};
+use metadata::Incarnation;
 use pulsar_proto::TopicName;
 use serde::Deserialize;
 use tenancy::StoredTopicInfo;
@@ -224,14 +225,30 @@ impl Broker {
         subscription: &FoundSubscription,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
-        let name = subscription.name();
-        for &(ref part, incarnation) in subscription.parts() {
-            let ask = |reply| SubscriptionRequest::Seek { to: SeekTo::PublishTime(time_ms), reply };
-            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
-            let request = || ForwardedRequest::ResetToTime { name: name.to_owned(), incarnation, time_ms };
-            self.at_owner(part, here, request).await?;
+        for (part, incarnation) in subscription.parts() {
+            self.seek_to_time(part, subscription.name(), Some(*incarnation), time_ms).await?;
         }
         Ok(())
+    }
+
+    /// Resets the cursor of one topic or partition to its first message. That discards nothing, so it takes a name, and
+    /// works while the metadata store is away.
+    pub async fn rewind(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
+        self.seek_to_time(topic, subscription, None, 0).await
+    }
+
+    async fn seek_to_time(
+        &self,
+        topic: &TopicName,
+        name: &str,
+        incarnation: Option<Incarnation>,
+        time_ms: u64,
+    ) -> Result<(), BrokerError> {
+        let request = |reply| SubscriptionRequest::Seek { to: SeekTo::PublishTime(time_ms), reply };
+        let ask = |reply| TopicRequest::Subscription { name: name.to_owned(), incarnation, request: request(reply) };
+        let here = || self.ask_topic(topic, Creation::Never, ask);
+        self.at_owner(topic, here, || ForwardedRequest::ResetToTime { name: name.to_owned(), incarnation, time_ms })
+            .await
     }
 
     /// Resets the cursor to a message, and tells consumers to reconnect. Fails with `ConsumerBusy` while another reset
@@ -300,12 +317,13 @@ impl Broker {
     /// Like [`Self::expire_messages`] for an unpartitioned topic of this broker, for a reason that the topic may refuse.
     pub async fn discard_messages(
         &self,
-        topic: &TopicName,
-        subscription: &str,
+        subscription: &FoundSubscription,
         expiry: Expiry,
         reason: Reason,
     ) -> Result<(), BrokerError> {
-        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Expire { expiry, reason, reply }).await
+        let (name, incarnation) = subscription.single();
+        let ask = |reply| SubscriptionRequest::Expire { expiry, reason, reply };
+        self.inner().router.ask_found_subscription(subscription.topic(), (&name, incarnation), ask).await
     }
 
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.

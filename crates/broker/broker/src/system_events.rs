@@ -107,7 +107,12 @@ impl EventPublisher {
                 schema_version: Some(version),
                 ..Default::default()
             };
-            let sent = producer.send(message).await.map_err(|error| write_error(&error))?;
+            let sent = producer.send(message).await.map_err(|error| match error {
+                client::SendError::Refused { code: proto::ServerError::NotAllowedError, message } => {
+                    BrokerError::new(BrokerErrorKind::NotAllowed, message)
+                }
+                error => write_error(&error),
+            })?;
             producer.close().await;
             Ok(position(sent))
         })

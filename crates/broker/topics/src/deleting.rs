@@ -46,3 +46,7 @@ pub(crate) fn check_incarnation(
         Some(_) | None => Ok(()),
     }
 }
+
+pub(crate) fn subscription_not_found() -> BrokerError {
+    BrokerError::new(BrokerErrorKind::SubscriptionNotFound, "Subscription not found")
+}

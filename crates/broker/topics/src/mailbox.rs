@@ -316,6 +316,8 @@ pub enum TopicRequest {
         reply: Reply<()>,
     },
     Delete {
+        /// A subscription that must have this incarnation, or must not be stored, for the deletion to go ahead.
+        subscription: Option<(String, Incarnation)>,
         force: bool,
         reason: Reason,
         reply: Reply<ClosedTopic>,

@@ -155,9 +155,10 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             (Method::GET, format!("/stats?{query}"))
         }
         ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
-        ForwardedRequest::Delete { incarnation, force, reason } => {
-            (Method::DELETE, ForceQuery::encode(*incarnation, *force, *reason))
-        }
+        ForwardedRequest::Delete { incarnation, subscription, force, reason } => (
+            Method::DELETE,
+            ForceQuery::encode(*incarnation, *force, *reason) + &Meant::encode_with(subscription.as_ref()),
+        ),
         ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
         ForwardedRequest::ControllerStatus => (Method::GET, "/stats?controllerOnly=true".to_owned()),
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
@@ -199,9 +200,14 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::SkipAll { name, incarnation } => {
             (Method::POST, format!("{}/skip_all{}", subscription(name), Meant::encode(*incarnation)))
         }
-        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => {
-            (Method::POST, format!("{}/resetcursor/{time_ms}{}", subscription(name), Meant::encode(*incarnation)))
-        }
+        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => (
+            Method::POST,
+            format!(
+                "{}/resetcursor/{time_ms}{}",
+                subscription(name),
+                incarnation.map_or_else(String::new, Meant::encode)
+            ),
+        ),
         ForwardedRequest::Expire { name, incarnation, older_than_seconds } => (
             Method::POST,
             format!("{}/expireMessages/{older_than_seconds}{}", subscription(name), Meant::encode(*incarnation)),
@@ -338,12 +344,22 @@ mod tests {
         let incarnation = broker::api::Incarnation(7);
         for (forwarded, expected) in [
             (
-                ForwardedRequest::Delete { incarnation, force: true, reason: ReasonKind::Requested },
+                ForwardedRequest::Delete {
+                    incarnation,
+                    subscription: None,
+                    force: true,
+                    reason: ReasonKind::Requested,
+                },
                 "DELETE ?incarnation=7&force=true",
             ),
             (
-                ForwardedRequest::Delete { incarnation, force: true, reason: ReasonKind::Retention },
-                "DELETE ?incarnation=7&force=true&reason=retention",
+                ForwardedRequest::Delete {
+                    incarnation,
+                    subscription: Some((name(), incarnation)),
+                    force: true,
+                    reason: ReasonKind::Retention,
+                },
+                "DELETE ?incarnation=7&force=true&reason=retention&with=7:a%20b%2Fc",
             ),
             (
                 ForwardedRequest::SkipAll { name: name(), incarnation },

@@ -131,11 +131,25 @@ impl ForceQuery {
 #[derive(Deserialize)]
 pub(crate) struct Meant {
     incarnation: Option<u64>,
+    /// A subscription that a topic must still have to be deleted, as `INCARNATION:NAME`.
+    with: Option<String>,
 }
 
 impl Meant {
     pub(crate) fn encode(incarnation: Incarnation) -> String {
         format!("?incarnation={incarnation}")
+    }
+
+    /// Returns the parameter that follows those of a topic's deletion.
+    pub(crate) fn encode_with(subscription: Option<&(String, Incarnation)>) -> String {
+        subscription.map_or_else(String::new, |(name, incarnation)| {
+            format!("&with={incarnation}:{}", http_client::escaped(name))
+        })
+    }
+
+    pub(crate) fn with(&self, topic: &TopicName) -> Option<FoundSubscription> {
+        let (incarnation, name) = self.with.as_ref()?.split_once(':')?;
+        Some(FoundSubscription::named(topic, name, Incarnation(incarnation.parse().ok()?)))
     }
 
     pub(crate) async fn topic(&self, admin: &Admin, topic: &TopicName) -> Result<Found<TopicName>, BrokerError> {

@@ -242,7 +242,7 @@ async fn remove(
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.discard_topic(&found, query.force(), reason).await?;
+    admin.broker.discard_topic_with(&found, meant.with(&topic).as_ref(), query.force(), reason).await?;
     reply::no_content()
 }
 

@@ -27,7 +27,7 @@ use crate::listener::max_unpacked_bytes;
 use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
 use crate::records::{Overflow, QueueArguments, QueueSpec};
 use crate::routing::Routed;
-use crate::streams::retention::{self, Removed};
+use crate::streams::retention::{self, Progress};
 use crate::vhost::VirtualHost;
 
 /// The longest time between two sweeps. Messages from Pulsar clients and other brokers are noticed this late.
@@ -81,7 +81,7 @@ pub(crate) struct Sweeper {
     /// Held during a sweep: two at once would each drop the overflow.
     sizes: Arc<Mutex<Sizes>>,
     /// The same for a stream.
-    removed: Mutex<Removed>,
+    removed: Mutex<Progress>,
     /// The dead letters that failed rounds have stored, each as its message and the id of the queue that has it. Later
     /// rounds send only the others. A round forgets those up to its last message, so this stays about as large as one round.
     stored: Mutex<BTreeSet<(MessageId, u64)>>,
@@ -246,7 +246,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
         return Ok(None);
     }
     if let Some(limits) = &queue.current().arguments.stream {
-        retention::enforce(vhost.broker(), queue, limits, &mut *queue.sweeper.removed.lock().await).await?;
+        retention::enforce(vhost, queue, limits, &mut *queue.sweeper.removed.lock().await).await?;
         return Ok(None);
     }
     let swept = sweep(vhost, queue, &mut *queue.sweeper.sizes.lock().await).await;

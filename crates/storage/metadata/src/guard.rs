@@ -70,6 +70,14 @@ impl Guard {
         self
     }
 
+    /// Returns the incarnation that must exist, if there is one.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.conditions.iter().find_map(|(_, condition)| match condition {
+            Condition::Exists(incarnation) => Some(*incarnation),
+            Condition::Unchanged(_) | Condition::Absent => None,
+        })
+    }
+
     /// Returns the store without the conditions.
     pub fn store(&self) -> &Arc<dyn MetadataStore> {
         &self.store

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// One life of a node, from its creation to its deletion. A later node at the same path has a higher one.
+/// One life of a node, from its creation to its deletion. A node that is created later has a higher one, unless the
+/// clock of a local store has stepped back.
 ///
 /// The store assigns it, so every node has one, whoever has written it. It is etcd's `create_revision`, ZooKeeper's
 /// `czxid`, and the creation time in the local stores. It changes when the metadata is restored or moved to another

@@ -346,24 +346,19 @@ impl TopicPolicyStore {
         followed: &FollowedNamespace,
     ) -> Result<(), BrokerError> {
         let log = change_events_topic(name)?;
-        let read_end = async || {
-            let stats = self.router.topic_internal_stats(&log).await?;
-            let unreadable = || BrokerError::new(BrokerErrorKind::Unknown, format!("cannot read the end of {log}"));
-            Position::parse(&stats.last_confirmed_entry).ok_or_else(unreadable)
-        };
+        let unreadable = || BrokerError::new(BrokerErrorKind::Unknown, format!("cannot read the end of {log}"));
         let mut backoff = Backoff::from_millis(2, 100);
-        let mut end = read_end().await?;
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
+            let stats = self.router.topic_internal_stats(&log).await?;
+            let end = Position::parse(&stats.last_confirmed_entry).ok_or_else(unreadable)?;
             confirm(guard).await?;
-            let Err(error) = self.write_event(name, event.clone(), SCHEMA_TEXT, Some(end), followed).await else {
-                return Ok(());
-            };
-            backoff.wait().await;
-            // Unless another event was first, the error has another cause.
-            if std::mem::replace(&mut end, read_end().await?) == end || Instant::now() >= deadline {
-                return Err(error);
+            match self.write_event(name, event.clone(), SCHEMA_TEXT, Some(end), followed).await {
+                // Another event was first.
+                Err(error) if error.kind == BrokerErrorKind::NotAllowed && Instant::now() < deadline => {}
+                written => return written,
             }
+            backoff.wait().await;
         }
     }
 

@@ -59,7 +59,7 @@ use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_
 use ledger::ErrorChain;
 use managed_ledger::discarding::DiscardCounts;
 use managed_ledger::{
-    Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position, Revision, WriteFailure,
+    Effect, Effects, Event, Incarnation, ManagedLedger, ManagedLedgerConfig, Now, Position, Revision, WriteFailure,
 };
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
@@ -87,7 +87,7 @@ use self::work_queues::WorkQueues;
 use crate::ack_log::AckLog;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::cleaning::retention::{LogRetention, RetentionEvent, guard_unknown_rules};
-use crate::deleting::{ClosedTopic, check_incarnation};
+use crate::deleting::{ClosedTopic, check_incarnation, subscription_not_found};
 use crate::links::Remotes;
 use crate::mailbox::{Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::{Charge, TopicMemory};
@@ -497,11 +497,10 @@ impl Topic {
                 self.create_subscription(&name, start, reply, ctx);
             }
             TopicRequest::Subscription { name, incarnation, request } => {
-                let gone = || BrokerError::new(BrokerErrorKind::SubscriptionNotFound, "Subscription not found");
                 let cursor = self.consuming.subscriptions.get(name.as_str()).map(|one| one.cursor);
                 if let Some(log) = self.ledger.managed()
                     && let Some(open) = cursor.or_else(|| log.cursor_named(&name)).map(|id| log.cursor_incarnation(id))
-                    && let Err(error) = check_incarnation(incarnation, open, gone)
+                    && let Err(error) = check_incarnation(incarnation, open, subscription_not_found)
                 {
                     return request.refuse(error);
                 }
@@ -543,7 +542,13 @@ impl Topic {
             TopicRequest::OffloadStatus { reply } => drop(reply.send(Ok(self.ledger.offload_status(ctx)))),
             TopicRequest::Properties { reply } => drop(reply.send(Ok(self.properties()))),
             TopicRequest::ChangeProperties { changes, reply } => self.change_properties(changes, reply, ctx),
-            TopicRequest::Delete { force, reason, reply } => {
+            TopicRequest::Delete { subscription, force, reason, reply } => {
+                if let Some((name, named)) = subscription
+                    && let Some(log) = self.ledger.managed()
+                    && log.cursor_named(&name).map_or(Incarnation::NOT_STORED, |id| log.cursor_incarnation(id)) != named
+                {
+                    return drop(reply.send(Err(subscription_not_found())));
+                }
                 let is_read = !self.consuming.consumers.is_empty() || self.offset_readers() > 0;
                 if !force && (!self.publishing.producers.is_empty() || is_read) {
                     let message = format!("Topic {} has active producers/subscriptions", self.name);

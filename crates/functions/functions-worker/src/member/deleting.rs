@@ -31,8 +31,8 @@ impl Member {
         let _ = timeout(Duration::from_secs(20), ended).await.is_ok();
         self.worker.delete_upload(name, &function.package().package_path).await;
         // The state and the subscriptions are found by name, so a function that has been created meanwhile has them now.
-        self.logs.catch_up().await?;
-        if self.logs.tables.borrow().functions.contains_key(name) {
+        let has_successor = || self.logs.tables.borrow().functions.contains_key(name);
+        if has_successor() || self.logs.catch_up().await.is_ok() && has_successor() {
             return Ok(Vec::new());
         }
         let cleared =

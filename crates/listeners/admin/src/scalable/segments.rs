@@ -45,7 +45,7 @@ pub(crate) fn path_of(segment: &TopicName, request: &ForwardedRequest) -> Option
     let subscription = |name: &str| format!("{root}/subscription/{}", escaped(name));
     let (path, loses_detail) = match request {
         ForwardedRequest::CreateSegment => (root.clone(), false),
-        ForwardedRequest::Delete { incarnation, force, reason } => {
+        ForwardedRequest::Delete { incarnation, force, reason, .. } => {
             (format!("{root}{}", ForceQuery::encode(*incarnation, *force, *reason)), false)
         }
         ForwardedRequest::Terminate { incarnation } => {
@@ -55,9 +55,14 @@ pub(crate) fn path_of(segment: &TopicName, request: &ForwardedRequest) -> Option
         ForwardedRequest::SkipAll { name, incarnation } => {
             (format!("{}/skip-all{}", subscription(name), Meant::encode(*incarnation)), false)
         }
-        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => {
-            (format!("{}/seek{}&timestamp={time_ms}", subscription(name), Meant::encode(*incarnation)), false)
-        }
+        ForwardedRequest::ResetToTime { name, incarnation, time_ms } => (
+            format!(
+                "{}/seek{}timestamp={time_ms}",
+                subscription(name),
+                incarnation.map_or("?".to_owned(), |one| Meant::encode(one) + "&")
+            ),
+            false,
+        ),
         ForwardedRequest::CreateSubscription { name, .. } | ForwardedRequest::DeleteSubscription { name, .. } => {
             (subscription(name), true)
         }

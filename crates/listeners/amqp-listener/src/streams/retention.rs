@@ -9,11 +9,13 @@
 use std::time::Duration;
 
 use broker::api::discarding::Reason;
-use broker::api::{Broker, BrokerError, BrokerErrorKind, Expiry, Position, search_from};
+use broker::api::{Broker, BrokerError, BrokerErrorKind, Expiry, FoundSubscription, Position, search_from};
 
 use super::unavailable;
-use crate::queue::{Queue, SUBSCRIPTION};
+use crate::exception::Exception;
+use crate::queue::Queue;
 use crate::records::{StreamLimits, interval_ms};
+use crate::vhost::VirtualHost;
 
 const DEFAULT_SEGMENT_BYTES: u64 = 500_000_000;
 
@@ -24,20 +26,29 @@ const PARTS_OF_TOPIC: u64 = 16;
 /// The most that the size of a ledger counts for an entry besides its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
+/// What one look at a stream leaves for the next.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// It is looked up again after any failure, because it may have been created again.
+    subscription: Option<FoundSubscription>,
+    removed: Removed,
+}
+
 /// The beginning of a ledger that has been measured and removed.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Removed {
+struct Removed {
     ledger: i64,
     entries: i64,
     bytes: u64,
 }
 
 pub(crate) async fn enforce(
-    broker: &Broker,
+    vhost: &VirtualHost,
     queue: &Queue,
     limits: &StreamLimits,
-    removed: &mut Removed,
-) -> Result<(), BrokerError> {
+    progress: &mut Progress,
+) -> Result<(), Exception> {
+    let broker = vhost.broker();
     let segment_bytes = limits.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
     let (topic, _) = queue.stats(broker).await?;
     let ledger_bytes = segment_bytes.max(MIN_LEDGER_BYTES).max(topic.storage_size / PARTS_OF_TOPIC);
@@ -49,7 +60,23 @@ pub(crate) async fn enforce(
     if topic.backlog_size <= segment_bytes || !queue.may_discard() {
         return Ok(());
     }
-    let discard = |expiry| broker.discard_messages(&queue.topic, SUBSCRIPTION, expiry, Reason::QueueLimit);
+    let subscription = match progress.subscription.take() {
+        Some(known) => known,
+        None => vhost.find_subscription(queue).await?,
+    };
+    discard_beyond(broker, &subscription, queue, limits, &mut progress.removed).await?;
+    progress.subscription = Some(subscription);
+    Ok(())
+}
+
+async fn discard_beyond(
+    broker: &Broker,
+    subscription: &FoundSubscription,
+    queue: &Queue,
+    limits: &StreamLimits,
+    removed: &mut Removed,
+) -> Result<(), BrokerError> {
+    let discard = |expiry| broker.discard_messages(subscription, expiry, Reason::QueueLimit);
     if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {
         match discard(Expiry::OlderThan(Duration::from_millis(age_ms))).await {
             // Nothing is that old.
@@ -75,7 +102,7 @@ pub(crate) async fn enforce(
         *removed = Removed { ledger, ..Removed::default() };
     }
     let excess_bytes = newer_bytes - max_bytes;
-    if excess_bytes > removed.bytes.saturating_add(segment_bytes) {
+    if excess_bytes > removed.bytes.saturating_add(limits.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES)) {
         let more = measure(broker, queue, *removed, excess_bytes).await?;
         if more.entries > removed.entries {
             let last = Position::new(ledger, more.entries - 1);

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use broker::api::discarding::Reason;
 use broker::api::{BrokerError, BrokerErrorKind, FoundSubscription, SubscriptionFlag, TopicName};
 use metadata::{Expected, Guard};
 
@@ -76,13 +77,13 @@ impl VirtualHost {
         let broker = self.broker();
         let found = broker.find().topic(topic).await?;
         let subscription = broker.find().within(guard).subscription(topic, SUBSCRIPTION).await?;
-        // Without the subscription, the queue's topic may be gone, and a client of another protocol may have created this one.
-        if !subscription.is_stored() {
+        // A queue's topic is created before its record. A later one without the subscription is another client's.
+        if !subscription.is_stored() && Some(found.incarnation()) > guard.incarnation() {
             return Ok(());
         }
         let deleted = async {
             if spec.created_topic && !self.has_other_readers(topic, spec.arguments.stream.is_some()).await? {
-                broker.delete_topic(&found, true).await
+                broker.discard_topic_with(&found, Some(&subscription), true, Reason::Requested).await
             } else {
                 broker.delete_subscription(&subscription, true).await
             }

@@ -286,10 +286,7 @@ impl KeeperHandle {
         let (sent, revoked) = router.change(counts).unwrap_or_default();
         if self.holder_position(topic).await > Some(floor.max(*start)) || sent > revoked {
             let name = holder_name(self.partition);
-            let reset = async {
-                shared.broker.reset_cursor_to_time(&shared.broker.find().subscription(topic, &name).await?, 0).await
-            };
-            Box::pin(reset).await.map_err(|error| unavailable(error.message))?;
+            Box::pin(shared.broker.rewind(topic, &name)).await.map_err(|error| unavailable(error.message))?;
             // The holder is opened again and acknowledges up to the floor. Without ranges, a later position is the topic's start.
             let position = self.holder_position(topic).await;
             let has_no_ranges = router.change(|table| {

@@ -293,7 +293,10 @@ impl<'a> Request<'a> {
                     true => batcher.get(&client, &path).await.ok().map(|(_, stat)| stat),
                     false => Some(stat),
                 };
-                // The creation has succeeded even if its time and incarnation can no longer be read.
+                // The next write of a persistent node needs its incarnation. Any other creation has succeeded without it.
+                if stat.is_none() && matches!(mode, ZkMode::Persistent) {
+                    return Err(ZkError::ConnectionLoss);
+                }
                 let found = stat.map(|stat| convert(&stat, 0));
                 let incarnation = found.map_or(Incarnation::NOT_STORED, |found| found.incarnation);
                 let created_ms = found.map_or(0, |found| found.created_ms);

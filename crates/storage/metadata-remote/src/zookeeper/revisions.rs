@@ -4,7 +4,8 @@
 //! the counter and then the node, compares the node's `czxid`, and sends a transaction that expects both versions. If
 //! the node is deleted and created again in between, the counter has risen, and the transaction fails.
 //!
-//! Pulsar's brokers raise no counter, so only the read protects against their deletions.
+//! Only the deletion of a revision raises a counter. Against any other, such as those of Pulsar's brokers, only the read
+//! protects.
 
 use bytes::Bytes;
 use zookeeper_client::{Client, Error as ZkError, MultiWriteError, MultiWriteResult, Stat as ZkStat};
