@@ -10,7 +10,7 @@ use crate::steps::Step;
 ///
 /// By themselves, these tests play only their first seeds and those that have failed.
 #[rustfmt::skip]
-const HISTORIES: [(&str, u64, &str); 7] = [
+const HISTORIES: [(&str, u64, &str); 8] = [
     ("platform", 12, "clients_lose_nothing_whatever_fails"),
     ("schedules", 1, "schedules::all_schedules_keep_every_guarantee"),
     ("full disks", 20, "scripted::full_disks::history::full_disks_have_a_way_out"),
@@ -18,6 +18,7 @@ const HISTORIES: [(&str, u64, &str); 7] = [
     ("held tenants", 20, "scripted::neighbours::a_quiet_tenant_never_waits_a_second_for_held_ones"),
     ("fifty held tenants", 5, "scripted::neighbours::giving_way::a_quiet_tenant_never_waits_a_second_for_fifty_held_ones"),
     ("slow consumers", 5, "scripted::stalled_consumers::history::slow_consumers_of_many_tenants_delay_no_other"),
+    ("late steps", 1, "scripted::late_steps::drawn_steps_spare_the_successors"),
 ];
 
 /// Returns the steps for the properties and the simulations of the first workspace.

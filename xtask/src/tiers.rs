@@ -40,6 +40,9 @@ const LONG_TESTS: [&str; 5] =
     ["scripted::year::", "scripted::old_data::", "simulation::scripted::", "injected_bugs_are_found", "simulation::"];
 const OTHER_TESTS: &str = "other tests";
 
+/// Leaves out the tests that delay every step of a deletion. The steps `new seeds` delay drawn ones.
+const EXHAUSTIVE: &str = "--skip=late_steps::every_step_of::";
+
 /// The numbers of steps into which the end-to-end tests of a part are divided.
 const RELEASE_SHARDS: u32 = 8;
 const COMPUTE_SHARDS: u32 = 4;
@@ -171,7 +174,7 @@ fn compute_in_gate() -> Vec<Step> {
 fn long(seed: u64) -> Vec<Step> {
     let ignored = |packages: &[&str], filters: &[String]| {
         let filters = Vec::from_iter(filters.iter().map(String::as_str));
-        cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored"], &filters].concat())
+        cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored", EXHAUSTIVE], &filters].concat())
     };
     let mut steps = Vec::from_iter(partition(&LONG_TESTS).into_iter().map(|(name, filters)| {
         let packages = ["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"];

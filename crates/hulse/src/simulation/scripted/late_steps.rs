@@ -27,12 +27,18 @@ const KAFKA: &str = "--kafka offsetsTopicNumPartitions=1";
 const KAFKA_AND_MQTT: &str = "--kafka offsetsTopicNumPartitions=1 --mqtt mqttSessionLogPartitions=1";
 const MQTT: &str = "--mqtt mqttSessionLogPartitions=1 mqttTopicMappings=d/#=fleet";
 
-/// Defines each kind as a function, and as a long test of all its steps.
+/// Defines each kind as a function, and as a long test of all its steps. The whole check runs only drawn steps.
 macro_rules! kinds {
     ($($name:ident: $thing:expr, $deletion:ident, $roles:expr, $settings:expr;)*) => {
         $(fn $name() -> Kind {
             Kind { thing: &$thing, deletion: Deletion::$deletion, roles: $roles, settings: $settings }
         })*
+
+        #[test]
+        #[ignore = "long"]
+        fn drawn_steps_spare_the_successors() {
+            $($name().check_drawn_steps();)*
+        }
 
         mod every_step_of {
             $(#[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
+use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use metadata::Expected;
@@ -60,6 +61,9 @@ const SETTLING: Duration = Duration::from_secs(15);
 
 /// The steps depend on which node owns what. A sweep ends when this many deletions in a row have had no new step.
 const MISSES: usize = 3;
+
+/// The number of steps that are drawn for each role.
+const DRAWN_STEPS: usize = 3;
 
 #[derive(Clone, Copy)]
 pub(super) struct Kind {
@@ -131,6 +135,29 @@ impl Kind {
             }
             // A role may have none of the chosen steps.
             sweep.judge(if chosen.is_empty() { self.roles } else { &[] });
+        });
+    }
+
+    /// In each role, counts the steps of one deletion, and then delays some that the seed draws.
+    pub(super) fn check_drawn_steps(self) {
+        script(async move || {
+            let mut sweep = Sweep::start(self).await;
+            for &role in self.roles {
+                let seen = Rc::new(RefCell::new(Vec::new()));
+                let noted = seen.clone();
+                let note = move |id: &StepId| {
+                    noted.borrow_mut().push(id.clone());
+                    false
+                };
+                sweep.play(role, note).await;
+                let steps = seen.take();
+                assert!(!steps.is_empty(), "{role:?}: the deletion has no step");
+                for _ in 0..DRAWN_STEPS {
+                    let drawn = steps[runtime::random::value::<u32>() as usize % steps.len()].clone();
+                    sweep.play(role, move |id| *id == drawn).await;
+                }
+            }
+            sweep.judge(&[]);
         });
     }
 
