@@ -171,33 +171,50 @@ impl Broker {
         finder.partitioned(&partition.partitioned_topic()).await.ok()
     }
 
-    /// Deletes a partitioned topic if no partition is left.
-    ///
-    /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
-    /// schema and its retention.
+    /// Deletes a partitioned topic if no partition is left. It is marked first, so that no client creates one meanwhile.
     async fn delete_if_without_partitions(&self, found: &Found<Partitioned>) -> Result<(), BrokerError> {
         let Partitioned(topic) = found.name();
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else { return Ok(()) };
-        let mut names = self.partition_names(topic, metadata.partitions)?;
-        if self.is_any_stored(&names).await? {
+        if self.is_any_stored(&self.partition_names(topic, metadata.partitions)?).await? {
             return Ok(());
         }
-        tenancy.delete_partitioned(found.guard(), topic).await?;
-        if !matches!(self.is_any_stored(&names).await, Ok(false)) {
-            return tenancy.create_partitioned(topic, &metadata).await.map(drop);
+        let marked = tenancy.change_partitioned_in(found.guard(), topic, |metadata| metadata.deleted = true).await?;
+        let Some(metadata) = marked else { return Ok(()) };
+        let deleted = async {
+            let partitions = self.partition_names(topic, metadata.partitions)?;
+            for partition in &partitions {
+                tenancy.delete_partition_placeholder(found.guard(), partition, None).await?;
+            }
+            if self.is_any_stored(&partitions).await? {
+                return Ok(false);
+            }
+            self.delete_marked(found, Deleted::InactiveTopic(topic)).await.map(|()| true)
+        };
+        let deleted = deleted.await;
+        // Nobody would repeat this deletion, so the topic must not stay marked.
+        if !matches!(deleted, Ok(true)) {
+            tenancy.undelete_partitioned(found.guard(), topic).await?;
         }
-        let guard = self.guard_of_unused_name(topic);
-        for partition in &names {
-            tenancy.delete_partition_placeholder(&guard, partition, None).await?;
+        deleted.map(drop)
+    }
+
+    /// Takes the last steps of the deletion of a partitioned topic, whose partitions are gone.
+    pub(crate) async fn delete_marked(
+        &self,
+        found: &Found<Partitioned>,
+        deleted: Deleted<'_>,
+    ) -> Result<(), BrokerError> {
+        let Partitioned(topic) = found.name();
+        // Since the mark, a client may have created a non-partitioned topic of this name. The schema and policies then
+        // belong to that topic.
+        if !self.inner().catalog.is_stored_or_open(topic).await? {
+            let guard = &found.guard().clone().while_absent(stored_list::path_of(&topic.managed_ledger_name()));
+            unless_superseded(self.delete_feature_state(guard, deleted).await)?;
+            unless_superseded(self.delete_own_schema(guard, topic).await)?;
+            self.drop_topic_policies_or_warn(guard, topic).await;
         }
-        names.push(topic.clone());
-        if !self.is_any_stored(&names).await? && tenancy.partitioned(topic).await?.is_none() {
-            self.delete_feature_state(&guard, Deleted::InactiveTopic(topic)).await?;
-            self.delete_own_schema(&guard, topic).await?;
-            self.drop_topic_policies_or_warn(&guard, topic).await;
-        }
-        Ok(())
+        self.inner().tenancy.delete_partitioned(found.guard(), topic).await
     }
 
     /// Returns a guard that holds until another broker opens or deletes the topic. A non-persistent topic has no node,
@@ -262,7 +279,7 @@ impl Broker {
 
     /// A non-persistent topic shares its schema with the persistent one of its name, whose messages still need it.
     /// So does a classic topic with a scalable one.
-    pub(crate) async fn delete_own_schema(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
+    async fn delete_own_schema(&self, guard: &Guard, topic: &TopicName) -> Result<(), BrokerError> {
         if !topic.is_persistent()
             && let Ok(stored) = TopicName::of(Domain::Persistent, &topic.namespace(), topic.local_name())
             && (self.inner().catalog.is_stored_or_open(&stored).await?
@@ -285,8 +302,10 @@ impl Broker {
         self.inner().topic_policy_store.drop_topic_policies(guard, topic).await
     }
 
-    pub(crate) async fn drop_topic_policies_or_warn(&self, guard: &Guard, topic: &TopicName) {
-        if let Err(error) = unless_superseded(self.drop_grants_and_policies(guard, topic).await) {
+    async fn drop_topic_policies_or_warn(&self, guard: &Guard, topic: &TopicName) {
+        if let Err(error) = self.drop_grants_and_policies(guard, topic).await
+            && !guard.has_ended().await
+        {
             warn!(%topic, %error, "cannot delete the policies of a deleted topic: a new topic of the same name will inherit them");
         }
     }

@@ -2,10 +2,9 @@
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
 use futures_util::future::try_join_all;
-use managed_ledger::{Position, stored_list};
+use managed_ledger::Position;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
-use tenancy::unless_superseded;
 use tokio::sync::oneshot;
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
 use topics::{Command, MovingTopics, SHADOW_SOURCE, SubscriptionStart, TopicRequest};
@@ -239,15 +238,7 @@ impl Broker {
                 Ok(()) | Err(_) => {}
             }
         }
-        // Since the first attempt, a client may have created a non-partitioned topic of this name. The schema and
-        // policies then belong to that topic.
-        if !self.inner().catalog.is_stored_or_open(topic).await? {
-            let guard = &guard.clone().while_absent(stored_list::path_of(&topic.managed_ledger_name()));
-            unless_superseded(self.delete_feature_state(guard, Deleted::Topic(topic)).await)?;
-            unless_superseded(self.delete_own_schema(guard, topic).await)?;
-            self.drop_topic_policies_or_warn(guard, topic).await;
-        }
-        tenancy.delete_partitioned(guard, topic).await
+        self.delete_marked(found, Deleted::Topic(topic)).await
     }
 
     async fn delete_partition(

@@ -77,7 +77,7 @@ kinds! {
     session_clean_start: Session, CleanStart, ANY_NODE, MQTT;
     session_expiry: Session, SessionExpiry, OWNER, MQTT;
     inactive_topic: Topic, Inactivity, OWNER, INACTIVITY;
-    inactive_partitioned_topic: PartitionedTopic, InactivePartitions, OWNER, INACTIVITY;
+    inactive_partitioned_topic: PartitionedTopic, Inactivity, OWNER, INACTIVITY;
     subscription_expiry: Subscription, Expiry, OWNER, EXPIRY;
 }
 

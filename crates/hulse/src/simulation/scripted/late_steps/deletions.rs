@@ -38,8 +38,6 @@ pub(super) enum Deletion {
     SessionExpiry,
     /// The topic loses its subscription.
     Inactivity,
-    /// The same for a partitioned topic. Its name goes first, so a successor may keep its schema, policies and grants.
-    InactivePartitions,
     /// Nobody uses the thing for its [`LIFETIME`].
     Expiry,
 }
@@ -60,7 +58,7 @@ impl Deletion {
             Rest | DeleteTopics | ExchangeDelete => Knowledge::AfterReads(thing.records(name)),
             CleanStart => Knowledge::AfterCall,
             Unsubscribe | DeleteGroups | QueueDelete | QueuePurge | LastConsumer | Abandoned | SessionExpiry
-            | Inactivity | InactivePartitions | Expiry => Knowledge::InMemory,
+            | Inactivity | Expiry => Knowledge::InMemory,
         }
     }
 
@@ -118,7 +116,7 @@ impl Deletion {
                 wait(SECOND).await;
                 any_end(wait(SESSION_END))
             }
-            Deletion::Inactivity | Deletion::InactivePartitions => {
+            Deletion::Inactivity => {
                 delete(node, &topic(&format!("{name}/subscription/{SUBSCRIPTION}"))).await;
                 any_end(end_of_record(thing, node, name))
             }

@@ -101,9 +101,7 @@ struct Case<'a> {
     /// The node that finishes the deletion and creates the successor.
     other: &'a Server,
     /// What the successor must look like.
-    expected: RefCell<Value>,
-    /// Whether the successor is expected to stay as it was created, with whatever it has inherited.
-    may_inherit: bool,
+    expected: Value,
     freezer: Freezer,
     end: &'a Cell<Option<End>>,
 }
@@ -224,8 +222,7 @@ impl Sweep {
         thing.describe(third, name).await;
         let before = thing.describe(asked, name).await;
         assert!(before.to_string().contains(PREDECESSOR), "{name} is not filled: {before}");
-        let expected = RefCell::new(serde_json::from_str(&before.to_string().replace(PREDECESSOR, SUCCESSOR)).unwrap());
-        let may_inherit = matches!(deletion, Deletion::InactivePartitions);
+        let expected = serde_json::from_str(&before.to_string().replace(PREDECESSOR, SUCCESSOR)).unwrap();
 
         let deleting = deletion.prepare(thing, asked, name).await;
         let knowledge = match (role, deletion.knowledge(thing, name)) {
@@ -237,7 +234,7 @@ impl Sweep {
         };
         let end = &Cell::new(None);
         let freezer = Freezer::watch(frozen, name, knowledge, is_wanted);
-        let case = Case { thing, name, frozen, other: third, expected, may_inherit, freezer, end };
+        let case = Case { thing, name, frozen, other: third, expected, freezer, end };
         let client = async {
             let ended = catch(timeout(2 * PHASE_LIMIT, deleting)).await;
             end.set(Some(ended.ok().and_then(Result::ok).unwrap_or(End::Any)));
@@ -309,11 +306,6 @@ impl Case<'_> {
             Ok(Err(_)) => return Err(Outcome::LeftOut("the creation does not end".to_owned())),
             Err(why) => return Err(Outcome::Harmed(format!("during the freeze, the creation failed: {why}"))),
         }
-        if self.may_inherit {
-            let created = self.thing.describe(self.other, self.name).await;
-            assert!(created.to_string().contains(SUCCESSOR), "{} is not filled: {created}", self.name);
-            self.expected.replace(created);
-        }
         self.compare(self.other).await.map_err(|found| Outcome::Harmed(format!("during the freeze, {found}")))
     }
 
@@ -361,7 +353,7 @@ impl Case<'_> {
 
     /// Fails with the parts of the successor that differ, as this node shows them.
     async fn compare(&self, node: &Server) -> Result<(), String> {
-        let expected = &self.expected.borrow().clone();
+        let expected = &self.expected;
         let began = Instant::now();
         loop {
             let found = attempt(self.thing.describe(node, self.name)).await;
