@@ -34,6 +34,7 @@ use tokio::task::JoinHandle;
 use tracing::info;
 
 pub(crate) use self::bookies::{max_lag_bytes, peak_add_bytes};
+use self::outages::ProofCollector;
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
@@ -265,6 +266,13 @@ pub(crate) async fn serve(
     let forecasts = Vec::from_iter(stores.forecasts.iter().chain(node.map(|node| &node.etcd)).cloned());
     let samples = move || of_node.iter().flat_map(|samples| samples()).chain(etcd::samples(&forecasts)).collect();
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, samples).await?;
+    let collector = ProofCollector {
+        broker: running.broker.clone(),
+        store: stores.all.clone(),
+        peers: running.peers.clone().expect("a broker of a cluster has peers"),
+        ledgers: bookies.ledgers.clone(),
+    };
+    let proofs = runtime::spawn(TaskKind::Critical("proofs that the metadata is current"), collector.run());
     monitoring::check_store(&running.monitor, &*stores.all);
     monitoring::check_store(&running.monitor, &*stores.bookkeeper);
     monitoring::check_way_to_bookies(&running.monitor, &running.broker.config().broker_id, &bookies.ledgers);
@@ -290,8 +298,7 @@ pub(crate) async fn serve(
         running.announce(&format!("cluster   {} at {}{of_node}", cluster_settings.cluster, cluster_settings.metadata));
     }
 
-    let (session, peers) = (stores.all.session(), running.peers.as_ref());
-    let outages = outages::follow(keys.session_expired_policy, session, &running.broker, peers, &bookies.ledgers);
+    let outages = outages::apply_policy(keys.session_expired_policy, stores.all.session(), &running.broker);
     // Each branch shuts the process down, so nothing is lost when the others are dropped.
     let result = runtime::select! {
         result = shutdown.wait_unless(stores.checked.until_older()) => result,
@@ -304,6 +311,7 @@ pub(crate) async fn serve(
         let _ = tokio::time::timeout(NOTE_TIMEOUT, stores.bookkeeper.put(&path, "".into(), Expected::Any)).await;
     }
     running.stop().await;
+    proofs.abort();
     arrivals.abort();
     load_manager.abort();
     failover.inspect(|task| task.abort());

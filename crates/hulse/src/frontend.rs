@@ -390,6 +390,7 @@ impl Frontend {
             let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
             monitoring::check_peers(&monitor, &broker.config().broker_id, peers.clone());
+            broker.proof().begin_to_require();
             network.join_cluster(peers);
         }
         let (binary_authentication, http_authentication) = ports.authentication.unzip();
@@ -411,7 +412,8 @@ impl Frontend {
         let protocols = ports.protocols.serve(&services).await?;
         let protocol_samples = protocols.samples_source();
         let stage = lifecycle::serve(&network, deployment.replicas.clone());
-        let inspections = network.serve_inspections().into_iter().chain(stage).collect();
+        let inspections =
+            network.serve_inspections().into_iter().chain(stage).chain(lifecycle::vouch(&network)).collect();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,

@@ -45,6 +45,15 @@ pub(crate) fn serve(network: &Network, replicas: Option<Replicas>) -> Option<Lis
     })
 }
 
+/// Answers the brokers that miss the metadata store. Returns `None` on a standalone.
+pub(crate) fn vouch(network: &Network) -> Option<Listener> {
+    let (peers, broker) = (network.peers()?.clone(), network.broker().clone());
+    Listener::serve_calls(network, &peers::VOUCHING, Offer::default(), move |request| {
+        let (peers, broker) = (peers.clone(), broker.clone());
+        async move { peers.answer_standing(broker.proof(), &request).await }
+    })
+}
+
 fn why_no_substitute(lifecycle: &Lifecycle, replicas: Option<&Replicas>) -> Option<String> {
     if let Some(why) = lifecycle.why_not_ready() {
         return Some(why);

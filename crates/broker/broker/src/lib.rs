@@ -31,6 +31,7 @@
 //! | how the owner of a bundle is found, and when a lookup waits | `owners`, `probing` |
 //! | how a bundle goes to another broker, also when this one stops | `moves::handover` |
 //! | where producers and consumers are sent when their topic moves | `moves` |
+//! | when a final answer may be given without the metadata store | `proof` |
 //! | what happens when a permission is revoked | `session` |
 //! | the checks on every published message | `publishing` |
 //! | requests to other brokers | `peer_brokers`, `peer_client` |
@@ -89,6 +90,7 @@ mod peer_client;
 mod permission_checks;
 mod placement;
 mod probing;
+mod proof;
 mod publishing;
 mod registration;
 mod replication;
@@ -118,6 +120,7 @@ pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrid
 pub use self::lifecycle::{Lifecycle, Stage, StopCheck};
 pub use self::liveness::PeerLiveness;
 pub use self::load_manager::locality::NODE_BROKERS;
+pub use self::proof::{Proof, Proven};
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

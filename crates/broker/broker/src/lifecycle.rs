@@ -1,6 +1,7 @@
 //! Whether a broker is starting, serving or leaving.
 //!
 //! **Invariant:** the stage only advances. So an outage, which all brokers may share, takes none of them out of service.
+//! Only a broker that is [left behind](Proof::is_left_behind) is not ready while it is serving.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -8,6 +9,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+
+use crate::proof::Proof;
 
 /// A polling client asks where its topics are at least this often. kafka-go does so within six seconds.
 const POLL_PERIOD: Duration = Duration::from_secs(7);
@@ -28,6 +31,7 @@ pub type StopCheck = Box<dyn Fn() -> BoxFuture<'static, Vec<String>> + Send + Sy
 
 /// The stage of this broker, and what its stop depends on.
 pub struct Lifecycle {
+    pub(crate) proof: Proof,
     stage: Mutex<Stage>,
     last_poll: Mutex<Option<Instant>>,
     stop_check: OnceLock<StopCheck>,
@@ -35,7 +39,12 @@ pub struct Lifecycle {
 
 impl Lifecycle {
     pub(crate) fn new(stage: Stage) -> Lifecycle {
-        Lifecycle { stage: Mutex::new(stage), last_poll: Mutex::default(), stop_check: OnceLock::new() }
+        Lifecycle {
+            proof: Proof::default(),
+            stage: Mutex::new(stage),
+            last_poll: Mutex::default(),
+            stop_check: OnceLock::new(),
+        }
     }
 
     pub fn stage(&self) -> Stage {
@@ -46,6 +55,9 @@ impl Lifecycle {
     pub fn why_not_ready(&self) -> Option<String> {
         match self.stage() {
             Stage::Starting(awaited) => Some(format!("is starting, and waits for {awaited}")),
+            Stage::Serving(_) if self.proof.is_left_behind() => {
+                Some("is cut off from the metadata store, and left behind by the other brokers".to_owned())
+            }
             Stage::Serving(_) => None,
             Stage::Leaving => Some("is leaving".to_owned()),
         }

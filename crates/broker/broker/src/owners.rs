@@ -41,6 +41,9 @@ use crate::topic_policies::FollowedNamespaces;
 /// another broker.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long an answer about a topic waits for a proof, and then for the node of its bundle. Its client tries again.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The pauses of a request whose bundle has changed its owner at the wrong moment, before each further attempt.
 const RETRY_DELAYS_MS: [u64; 8] = [0, 5, 10, 20, 50, 100, 200, 500];
 
@@ -169,6 +172,23 @@ impl Owners {
             return Ok(());
         }
         Err(not_ready(format!("{topic} cannot be loaded until this broker has its metadata session back")))
+    }
+
+    /// Fails with `ServiceNotReady` if another broker may have taken a topic that is open here. Call it before a final
+    /// answer about what the topic does not have, such as its end. A write needs no such check, because it is fenced.
+    pub async fn prove_ownership(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if self.lifecycle.proof.require(PROOF_TIMEOUT).await?.returned_at.is_none() {
+            return Ok(());
+        }
+        let reading = async {
+            let bundle =
+                self.catalog.namespace_of(topic).await.ok()?.bundles.of(topic.namespace_str(), topic.bundle_hash());
+            self.storage.metadata.get(&bundle.owner_path()).await.ok()?
+        };
+        match timeout(PROOF_TIMEOUT, Box::pin(reading)).await {
+            Ok(Some(node)) if node.stat.mine => Ok(()),
+            Ok(_) | Err(_) => Err(not_ready(format!("this broker was cut off, and may no longer own {topic}"))),
+        }
     }
 
     fn is_leaving(&self) -> bool {

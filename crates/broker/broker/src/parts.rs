@@ -22,6 +22,7 @@ use crate::moves::BundleMoves;
 use crate::owners::Owners;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
+use crate::proof::Proof;
 use crate::registration::Registration;
 use crate::replication::Replication;
 use crate::roles::Roles;
@@ -75,6 +76,11 @@ impl Broker {
     /// Returns the part that knows whether this broker is starting, serving or leaving.
     pub fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.inner().registration.lifecycle
+    }
+
+    /// Returns what a final answer needs: the proof that this broker has missed no change.
+    pub fn proof(&self) -> &Proof {
+        &self.lifecycle().proof
     }
 
     /// Returns the part that unloads, moves and splits bundles.

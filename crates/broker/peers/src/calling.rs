@@ -42,22 +42,28 @@ struct Idle {
 impl Peers {
     /// Sends a request to a service that answers calls, and returns the answer.
     pub async fn call(&self, service: &Service, owner: &Owner, request: &[u8]) -> Result<Bytes, PeerError> {
-        let call = async {
-            let member = self.member(owner).await?;
-            let callee = (service.name, member.record.public_key.clone());
-            let mut socket = match self.0.idle.take(&callee) {
-                Some(socket) => socket,
-                None => self.connect(service, &member, &[]).await?,
-            };
-            let answer = self.exchange(&mut *socket, request).await;
-            match answer {
-                Ok(_) | Err(Problem::Refused(_)) => self.0.idle.keep(callee, socket),
-                // The others are probably broken too.
-                Err(_) => drop(self.0.idle.0.lock().remove(&callee)),
-            }
-            answer
-        };
+        let call = async { self.call_member(service, &self.member(owner).await?, request).await };
         in_time(service, owner.name(), Box::pin(call)).await
+    }
+
+    pub(crate) async fn call_member(
+        &self,
+        service: &Service,
+        member: &Member,
+        request: &[u8],
+    ) -> Result<Bytes, Problem> {
+        let callee = (service.name, member.record.public_key.clone());
+        let mut socket = match self.0.idle.take(&callee) {
+            Some(socket) => socket,
+            None => self.connect(service, member, &[]).await?,
+        };
+        let answer = self.exchange(&mut *socket, request).await;
+        match answer {
+            Ok(_) | Err(Problem::Refused(_)) => self.0.idle.keep(callee, socket),
+            // The others are probably broken too.
+            Err(_) => drop(self.0.idle.0.lock().remove(&callee)),
+        }
+        answer
     }
 
     /// Opens a stream to a service. It returns when the service has accepted the `opening` request.
@@ -79,15 +85,6 @@ impl Peers {
         })
     }
 
-    /// Asks one of the other brokers, and returns whether it finds this broker missing from the registry. A broker that
-    /// cannot reach the metadata store goes by the registry that it knew last.
-    pub async fn is_unknown_to_others(&self) -> bool {
-        let members = self.members().await.unwrap_or_default();
-        let Some(index) = (random::value::<u32>() as usize).checked_rem(members.len()) else { return false };
-        let answer = self.connect(&PULSAR, &members[index], &[]).await;
-        matches!(answer, Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string())
-    }
-
     async fn open_at(&self, address: &str) -> Result<Option<Box<dyn Socket>>, Problem> {
         if !self.0.registry.is_registered() {
             return Ok(None);
@@ -103,7 +100,12 @@ impl Peers {
         self.0.registry.find(|member| member.is(owner)).await?.ok_or(Problem::NotRegistered)
     }
 
-    async fn connect(&self, service: &Service, member: &Member, opening: &[u8]) -> Result<Box<dyn Socket>, Problem> {
+    pub(crate) async fn connect(
+        &self,
+        service: &Service,
+        member: &Member,
+        opening: &[u8],
+    ) -> Result<Box<dyn Socket>, Problem> {
         let cutoff =
             self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
         self.connect_unless(&cutoff, service, member, opening).await

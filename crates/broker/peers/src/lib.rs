@@ -25,6 +25,7 @@ mod member;
 mod registry;
 #[cfg(test)]
 mod tests;
+mod vouching;
 mod wire;
 
 use std::sync::Arc;
@@ -46,6 +47,8 @@ pub use self::member::{Address, Member, Offer, Owner, PeerPort};
 use self::member::{Offered, Record};
 use self::registry::Registry;
 pub use self::registry::{Registration, is_offering};
+use self::vouching::Vouchers;
+pub use self::vouching::{Standing, VOUCHING};
 pub use self::wire::{FIRST_BYTE, answer_header};
 
 /// Something that a listener does for the same listener on other brokers.
@@ -80,6 +83,7 @@ struct Inner {
     tls: Option<ClientTls>,
     liveness: PeerLiveness,
     idle: IdleConnections,
+    vouchers: Vouchers,
     max_answer_bytes: usize,
 }
 
@@ -107,6 +111,7 @@ impl Peers {
             tls,
             liveness,
             idle: IdleConnections::default(),
+            vouchers: Vouchers::default(),
             // An answer may hold the largest message, also that of a broker with a higher limit.
             max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),
         }))
@@ -145,12 +150,14 @@ impl Peers {
 
     /// Like [`Self::offering`], but includes the brokers that have withdrawn and still run.
     pub async fn running(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
-        let is_dead = |Member { record, is_serving, .. }: &Member| {
-            !*is_serving
-                && self.0.liveness.cutoff(&record.web_service_url, record.web_service_url_tls.as_deref()).is_set()
-        };
         let members = self.members().await?;
-        Ok(members.iter().filter(|one| one.offer(service).is_some() && !is_dead(one)).map(Member::as_owner).collect())
+        let is_running = |one: &&Member| one.offer(service).is_some() && !self.is_dead(one);
+        Ok(members.iter().filter(is_running).map(Member::as_owner).collect())
+    }
+
+    /// Whether fast failover has taken a broker for dead, whose session has not expired yet.
+    pub fn is_dead(&self, Member { record, is_serving, .. }: &Member) -> bool {
+        !*is_serving && self.0.liveness.cutoff(&record.web_service_url, record.web_service_url_tls.as_deref()).is_set()
     }
 
     fn offered_version(&self, service: &str) -> Option<u32> {

@@ -66,6 +66,10 @@ impl Registry {
         }
     }
 
+    pub(crate) fn store(&self) -> &dyn MetadataStore {
+        &*self.store
+    }
+
     pub(crate) fn is_registered(&self) -> bool {
         self.registration.lock().strong_count() > 0
     }

@@ -1,14 +1,23 @@
-//! What a broker does while it has no metadata session (`zookeeperSessionExpiredPolicy`).
+//! What a broker does while the metadata store does not answer: what it remembers, how it gets a [`Proof`] that it has
+//! missed nothing, when it is left behind, and `zookeeperSessionExpiredPolicy`.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use broker::Proof;
 use broker::api::Broker;
+use futures_util::future::join_all;
 use hulse_config::SessionExpiredPolicy;
 use ledger::Ledgers;
-use metadata::{Remember, SessionState, SessionWatch};
-use peers::Peers;
+use metadata::{MetadataStore, Remember, SessionState, SessionWatch};
+use peers::{Peers, Standing};
+use rate_limit::aligned_pause;
+use runtime::clock::{session_time, since_start};
+use runtime::random;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 
 const COPY: Remember = Remember { all: true, levels: usize::MAX, absence: false, changes: true };
 pub(super) const COPY_WITH_ABSENCE: Remember = Remember { absence: true, ..COPY };
@@ -35,49 +44,216 @@ pub(super) const REMEMBERED: &[(&str, Remember)] = &[
     ("/managed-ledgers", Remember { levels: 4, changes: false, ..COPY }),
 ];
 
-/// How often a broker without a session looks for signs that the others have one, and how long it waits for each.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two reads of the store. The next proof is there before the last one ends.
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The store counts as silent when a read takes longer than this.
+const READ_PATIENCE: Duration = Duration::from_millis(300);
+
+/// A read is repeated after this time, because it may be stuck on a connection that is dead.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause after a failed read, and between two looks whether a request needs a proof.
+const SHORT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The pause between two questions to the other brokers.
+const ASKING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of brokers that are asked while no request needs a proof.
+const SAMPLE: usize = 3;
+
+/// A broker is left behind when it has reached neither the store nor a majority of the brokers for this long.
+const LONGEST_ISOLATION: Duration = Duration::from_secs(20);
+
+/// One question counts for no longer than this, so that a pause of this process is no isolation.
+const LONGEST_QUESTION: Duration = Duration::from_secs(6);
 
 /// The reason why the process shut itself down.
 #[derive(Debug, Error)]
 #[error("the metadata session has expired, and zookeeperSessionExpiredPolicy is `shutdown`; `reconnect` keeps serving")]
 pub(super) struct SessionExpired;
 
+/// Keeps the [`Proof`] of a broker up to date.
+pub(super) struct ProofCollector {
+    pub(super) broker: Broker,
+    pub(super) store: Arc<dyn MetadataStore>,
+    pub(super) peers: Peers,
+    pub(super) ledgers: Arc<Ledgers>,
+}
+
+/// What the answers of the other brokers amount to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Finding {
+    /// All brokers have vouched for this one.
+    Proven,
+    /// One of them has gone on without this one.
+    Unregistered,
+    /// Those that have answered are no majority, together with this one.
+    Isolated,
+    Undecided,
+}
+
 /// Applies the policy, and returns when the process must stop.
-pub(super) async fn follow(
+pub(super) async fn apply_policy(
     policy: SessionExpiredPolicy,
     mut session: SessionWatch,
     broker: &Broker,
-    peers: Option<&Peers>,
-    ledgers: &Ledgers,
 ) -> SessionExpired {
-    if policy == SessionExpiredPolicy::Shutdown {
-        let generation = session.current().generation;
-        while session.current().state != SessionState::Lost && session.current().generation == generation {
-            session.changed().await;
-        }
-        return SessionExpired;
+    if policy != SessionExpiredPolicy::Shutdown {
+        broker.owners().keep_bundles_without_session();
+        return std::future::pending().await;
     }
-    broker.owners().keep_bundles_without_session();
-    loop {
-        while session.current().state == SessionState::Alive {
-            session.changed().await;
+    let generation = session.current().generation;
+    while session.current().state != SessionState::Lost && session.current().generation == generation {
+        session.changed().await;
+    }
+    SessionExpired
+}
+
+impl ProofCollector {
+    /// Never returns.
+    pub(super) async fn run(self) {
+        let asking = async {
+            loop {
+                self.proof().until_store_is_silent().await;
+                Box::pin(self.follow_outage()).await;
+            }
+        };
+        tokio::join!(self.read_store(), asking);
+    }
+
+    fn proof(&self) -> &Proof {
+        self.broker.proof()
+    }
+
+    fn has_session(&self) -> bool {
+        self.store.session().current().state == SessionState::Alive
+    }
+
+    async fn read_store(&self) {
+        loop {
+            let asked_at = session_time();
+            let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, self.store.exists("/")).await, Ok(Ok(_))) });
+            let in_time = timeout(READ_PATIENCE, &mut read).await;
+            if in_time != Ok(true) {
+                self.proof().note_silence();
+            }
+            let is_answered = match in_time {
+                Ok(is_answered) => is_answered,
+                Err(_) => read.await,
+            };
+            if is_answered {
+                if self.proof().is_left_behind() {
+                    info!("the metadata store answers again: serving clients");
+                }
+                self.proof().note_answer(asked_at);
+            }
+            // A late answer is a proof that ends soon.
+            let is_fresh = is_answered && session_time() - asked_at < READ_PATIENCE;
+            sleep(if is_fresh { aligned_pause(READ_INTERVAL, since_start()) } else { SHORT_PAUSE }).await;
         }
-        let fenced_before = ledgers.fenced_writers();
-        while session.current().state != SessionState::Alive {
-            sleep(CHECK_INTERVAL).await;
+    }
+
+    /// Asks the other brokers until the store has answered.
+    async fn follow_outage(&self) {
+        let (proof, fenced_before) = (self.proof(), self.ledgers.fenced_writers());
+        let answered_at = proof.answered_at();
+        let lasts = || proof.is_store_silent() && proof.answered_at() == answered_at;
+        let mut isolation = Duration::ZERO;
+        while lasts() && !proof.is_left_behind() {
+            let (asked_at, is_needed) = (session_time(), proof.is_needed());
+            // A sample that has no majority may be bad luck.
+            let finding = self.ask_brokers(if is_needed || !isolation.is_zero() { usize::MAX } else { SAMPLE }).await;
+            if finding == Finding::Proven {
+                proof.note_vouched(asked_at);
+            }
             // Either sign shows that the store works for others. They take the bundles, and this broker's clients would
             // never learn of it.
-            let is_alone = ledgers.fenced_writers() != fenced_before
-                || match peers {
-                    Some(peers) => timeout(CHECK_TIMEOUT, peers.is_unknown_to_others()).await == Ok(true),
-                    None => false,
-                };
-            if is_alone {
-                broker.owners().give_up_bundles_until_reconnected();
-                session.changed().await;
+            let is_replaced = finding == Finding::Unregistered || self.ledgers.fenced_writers() != fenced_before;
+            if lasts()
+                && (is_replaced && !self.has_session()
+                    || isolation >= LONGEST_ISOLATION && finding == Finding::Isolated)
+            {
+                warn!(
+                    is_replaced,
+                    "broker cut off from the metadata store and left behind: not ready, closing its clients"
+                );
+                proof.note_left_behind();
+                break;
             }
+            while session_time() < asked_at + ASKING_INTERVAL && proof.is_needed() == is_needed {
+                sleep(SHORT_PAUSE).await;
+            }
+            isolation = match finding {
+                Finding::Isolated => isolation + (session_time() - asked_at).min(LONGEST_QUESTION),
+                Finding::Proven | Finding::Unregistered | Finding::Undecided => Duration::ZERO,
+            };
+        }
+        while proof.is_left_behind() {
+            // This has no effect until the store's client has noticed the outage.
+            self.broker.owners().give_up_bundles_until_reconnected();
+            sleep(SHORT_PAUSE).await;
+        }
+    }
+
+    async fn ask_brokers(&self, at_most: usize) -> Finding {
+        let Ok(Ok(members)) = timeout(READ_TIMEOUT, self.peers.members()).await else { return Finding::Undecided };
+        let mut asked = Vec::from_iter(members.iter().filter(|member| !self.peers.is_dead(member)));
+        // A broker of 0.7.0 can only extend a proof, so none may lapse.
+        let is_sample = asked.len() > at_most && asked.iter().all(|member| member.offer(&peers::VOUCHING).is_some());
+        if is_sample {
+            asked.sort_by_cached_key(|_| random::value::<u32>());
+            asked.truncate(at_most);
+        }
+        let answers = join_all(asked.into_iter().map(|member| self.peers.ask_standing(member, self.proof()))).await;
+        match Finding::of(&answers) {
+            Finding::Proven if is_sample => Finding::Undecided,
+            finding => finding,
+        }
+    }
+}
+
+impl Finding {
+    /// `None` stands for a broker that has not answered. It may have the store, even if its port refuses connections.
+    fn of(answers: &[Option<Standing>]) -> Finding {
+        let reached = 1 + answers.iter().flatten().count();
+        if answers.contains(&Some(Standing::Unregistered)) {
+            Finding::Unregistered
+        } else if answers.iter().all(|answer| *answer == Some(Standing::Vouched)) {
+            Finding::Proven
+        } else if 2 * reached <= 1 + answers.len() {
+            Finding::Isolated
+        } else {
+            Finding::Undecided
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One letter for each other broker: `v`ouched, `r`egistered, `u`nregistered, or `-` for no answer.
+    fn check(answers: &str, expected: Finding) {
+        let known = [('v', Standing::Vouched), ('r', Standing::Registered), ('u', Standing::Unregistered)];
+        let standing = |letter| known.iter().find(|(one, _)| *one == letter).map(|(_, standing)| *standing);
+        assert_eq!(Finding::of(&Vec::from_iter(answers.chars().map(standing))), expected, "{answers}");
+    }
+
+    #[test]
+    fn a_proof_takes_all_brokers_and_staying_takes_a_majority() {
+        for (answers, expected) in [
+            ("", Finding::Proven),
+            ("vv", Finding::Proven),
+            ("vr", Finding::Undecided),
+            ("v-", Finding::Undecided),
+            ("vv--", Finding::Undecided),
+            ("-", Finding::Isolated),
+            ("v--", Finding::Isolated),
+            ("v---", Finding::Isolated),
+            ("vu-", Finding::Unregistered),
+        ] {
+            check(answers, expected);
         }
     }
 }

@@ -75,6 +75,7 @@ pub struct Listener {
     /// The name of the service for other brokers, if that is what it serves.
     pub(crate) service: Option<&'static str>,
     local_addresses: Vec<SocketAddr>,
+    /// The tasks that accept connections, and the one that refuses them while the broker is left behind.
     acceptors: Vec<JoinHandle<()>>,
 }
 
@@ -86,6 +87,7 @@ pub struct LocalPort(Arc<ListenerState>);
 pub(crate) struct ListenerState {
     pub(crate) network: Network,
     pub(crate) counters: Counters,
+    /// Also set while the broker is left behind, which its clients take for a stop.
     stopping: AtomicBool,
     /// The waker of each open connection's task, keyed by the id of its outbox.
     connections: Mutex<FxHashMap<u64, Arc<AtomicWaker>>>,
@@ -112,6 +114,12 @@ impl Listener {
             started
                 .acceptors
                 .push(runtime::spawn(TaskKind::Duty("accepting connections"), accept(listener.attach()?, acceptor)));
+        }
+        if network.brokers().is_some() {
+            let closing = state.close_while_left_behind();
+            started
+                .acceptors
+                .push(runtime::spawn(TaskKind::Duty("closing the clients of a broker that is left behind"), closing));
         }
         Ok(started)
     }
@@ -159,16 +167,7 @@ impl Listener {
             let _ = acceptor.await;
         }
         self.state.stopping.store(true, SeqCst);
-        loop {
-            // A connection that registers after this check sees `stopping` when it first waits.
-            let open = {
-                let connections = self.state.connections.lock();
-                connections.values().for_each(|connection| connection.wake());
-                connections.len()
-            };
-            if open == 0 {
-                break;
-            }
+        while self.state.wake_connections() > 0 {
             self.state.all_closed.notified().await;
         }
     }
@@ -207,6 +206,22 @@ impl ListenerState {
     #[inline]
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(SeqCst)
+    }
+
+    /// Returns the number of connections. One that registers later sees `stopping` when it first waits.
+    fn wake_connections(&self) -> usize {
+        let connections = self.connections.lock();
+        connections.values().for_each(|connection| connection.wake());
+        connections.len()
+    }
+
+    /// Never returns, because it holds the broker.
+    async fn close_while_left_behind(self: Arc<Self>) {
+        let mut changes = self.network.broker().proof().watch_left_behind();
+        while changes.changed().await.is_ok() {
+            self.stopping.store(*changes.borrow_and_update(), SeqCst);
+            self.wake_connections();
+        }
     }
 
     /// Registers a connection, and returns what wakes it when the listener stops.

@@ -62,6 +62,7 @@ pub enum Closed {
     ByPeer,
     #[error("connection lost")]
     Lost(#[source] io::Error),
+    /// This is also the reason while the broker is [left behind](broker::Proof).
     #[error("the broker is stopping")]
     Stopping,
     /// The peer's unread messages hold memory that a smaller tenant needs. They are redelivered when it reconnects.

@@ -1,0 +1,129 @@
+//! How brokers vouch for each other while the metadata store is silent, which gives them a [`Proof`] without it.
+//!
+//! A broker vouches for a caller if the store is away here too, and it has not gone on without the caller. That is also a
+//! promise: for [`Proof::LEASE`], it completes no change of which the caller has not heard ([`Peers::go_on_without`]).
+//!
+//! The request is the time since the store has last answered the caller, in milliseconds as a big-endian 64-bit integer,
+//! and the URL of the caller's admin REST API. The answer is one byte, a [`Standing`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broker::Proof;
+use broker::api::{BrokerError, BrokerErrorKind};
+use bytes::Bytes;
+use metadata::REJOIN_TIME;
+use parking_lot::Mutex;
+use runtime::clock::session_time;
+use tokio::time::{sleep, timeout};
+
+use crate::calling::CONNECT_TIMEOUT;
+use crate::{Member, Owner, PULSAR, Peers, Problem, Service};
+
+pub const VOUCHING: Service = Service { name: "vouching", ..PULSAR };
+
+/// Brokers get the store back one after the other. Those that have it vouch for this long, in which they also leave all
+/// bundles to their last owners.
+const RETURN_TIME: Duration = REJOIN_TIME.saturating_sub(Proof::LEASE.saturating_mul(2));
+
+/// What another broker says about this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It is no longer registered, so its bundles are given to others.
+    Unregistered = 0,
+    /// It is registered, but may have missed changes.
+    Registered = 1,
+    Vouched = 2,
+}
+
+/// What this broker has promised to the others, and what they have missed, by their names.
+#[derive(Default)]
+pub(crate) struct Vouchers(Mutex<BTreeMap<String, Voucher>>);
+
+/// The times are those of [`session_time`].
+#[derive(Default)]
+struct Voucher {
+    expires_at: Duration,
+    /// When this broker last completed a change without an answer of that one.
+    missed_at: Option<Duration>,
+}
+
+impl Peers {
+    /// Asks another broker about this one. Returns `None` if it does not answer.
+    pub async fn ask_standing(&self, member: &Member, proof: &Proof) -> Option<Standing> {
+        let asking = async {
+            if member.offer(&VOUCHING).is_none() {
+                // A broker of 0.7.0 tells only whether this one is registered. It announces its changes for as long as it
+                // is reached, so it can extend a proof, but cannot give one back.
+                self.connect(&PULSAR, member, &[]).await?;
+                return Ok(if proof.holds() { Standing::Vouched } else { Standing::Registered });
+            }
+            let silence_ms = session_time().saturating_sub(proof.answered_at()).as_millis() as u64;
+            let request = [&silence_ms.to_be_bytes(), self.own_name().as_bytes()].concat();
+            let answer = self.call_member(&VOUCHING, member, &request).await?;
+            let known = [Standing::Unregistered, Standing::Registered, Standing::Vouched];
+            known.into_iter().find(|one| answer.first() == Some(&(*one as u8))).ok_or(Problem::Malformed)
+        };
+        match timeout(CONNECT_TIMEOUT, Box::pin(asking)).await.ok()? {
+            Ok(standing) => Some(standing),
+            Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string() => Some(Standing::Unregistered),
+            Err(_) => None,
+        }
+    }
+
+    /// Answers [`Self::ask_standing`].
+    pub async fn answer_standing(&self, proof: &Proof, request: &[u8]) -> Result<Bytes, BrokerError> {
+        let malformed = || BrokerError::new(BrokerErrorKind::InvalidArgument, Problem::Malformed.to_string());
+        let (silence_ms, caller) = request.split_first_chunk().ok_or_else(malformed)?;
+        let answered_at = session_time().saturating_sub(Duration::from_millis(u64::from_be_bytes(*silence_ms)));
+        let caller = str::from_utf8(caller).map_err(|_| malformed())?;
+        let is_away = proof.was_store_silent_within(RETURN_TIME) || !self.0.registry.store().is_answering().await;
+        let unreadable = |error| BrokerError::new(BrokerErrorKind::Metadata, Problem::Registry(error).to_string());
+        let members = self.members().await.map_err(unreadable)?;
+        let standing = match members.iter().any(|member| member.is_serving && member.name() == caller) {
+            false => Standing::Unregistered,
+            true if is_away && self.0.vouchers.issue(caller, answered_at, &members) => Standing::Vouched,
+            true => Standing::Registered,
+        };
+        Ok(Bytes::copy_from_slice(&[standing as u8]))
+    }
+
+    /// Call this before a change is confirmed that the `told` brokers have, and the `silent` ones may lack. The latter are
+    /// not vouched for until they have reached the store. It returns when only the former can still rely on this broker.
+    pub async fn go_on_without(&self, silent: &[&Owner], told: &[&Owner]) {
+        let now = session_time();
+        let is_among = |brokers: &[&Owner], name: &str| brokers.iter().any(|broker| broker.name() == name);
+        let last_expiry = {
+            let mut vouchers = self.0.vouchers.0.lock();
+            // Any other broker is not registered, and needs the store to change that.
+            vouchers.retain(|name, voucher| voucher.expires_at > now || is_among(told, name));
+            for broker in silent {
+                vouchers.entry(broker.name().to_owned()).or_default().missed_at = Some(now);
+            }
+            vouchers.iter().filter(|(name, _)| !is_among(told, name)).map(|(_, voucher)| voucher.expires_at).max()
+        };
+        if let Some(left) = last_expiry.and_then(|expiry| expiry.checked_sub(now)) {
+            sleep(left).await;
+        }
+    }
+
+    fn own_name(&self) -> String {
+        self.0.own.lock().name().to_owned()
+    }
+}
+
+impl Vouchers {
+    /// Returns false if the broker has missed a change since the store has answered it.
+    fn issue(&self, name: &str, answered_at: Duration, members: &[Member]) -> bool {
+        let (mut vouchers, now) = (self.0.lock(), session_time());
+        if vouchers.len() > 2 * members.len() {
+            vouchers.retain(|name, voucher| voucher.expires_at > now || members.iter().any(|one| one.name() == name));
+        }
+        let voucher = vouchers.entry(name.to_owned()).or_default();
+        let is_current = voucher.missed_at.is_none_or(|missed_at| missed_at < answered_at);
+        if is_current {
+            voucher.expires_at = now + Proof::LEASE;
+        }
+        is_current
+    }
+}
