@@ -579,7 +579,7 @@ impl Connection {
     }
 
     /// What the client has published or rejected still takes effect, also if it has gone.
-    async fn close(&mut self, stop: Stop) {
+    async fn close(&mut self, mut stop: Stop) {
         let is_stopping = matches!(stop, Stop::Transport(Closed::Stopping));
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         numbers.iter().for_each(|number| self.cancel_consumers_of(*number));
@@ -609,6 +609,9 @@ impl Connection {
         if !is_stopping {
             self.delete_exclusive_queues().await;
             self.delete_abandoned_queues().await;
+        } else if self.vhost().broker().proof().is_left_behind() {
+            self.delete_exclusive_queues_later();
+            stop = Code::ConnectionForced.because("the broker is cut off from its cluster").into();
         } else if !self.vhost().broker().is_closing_clients() {
             // The client is about to declare them on another broker. What is left here is deleted by the other brokers,
             // or when this one starts again.
@@ -651,6 +654,21 @@ impl Connection {
                 info!(topic = %queue.topic, %error, "cannot delete an exclusive queue");
             }
         }
+    }
+
+    /// The other brokers delete them only if this one stays away for long.
+    fn delete_exclusive_queues_later(&mut self) {
+        let (vhost, queues) = (self.vhost().clone(), std::mem::take(&mut self.exclusive_queues));
+        if queues.is_empty() {
+            return;
+        }
+        runtime::spawn(TaskKind::Job("deleting exclusive AMQP queues"), async move {
+            let mut job = runtime::BackgroundJob::new("delete an exclusive AMQP queue").about(&vhost.namespace);
+            for queue in queues {
+                vhost.until_current().await;
+                job.retry(|| vhost.delete_queue(&queue)).await;
+            }
+        });
     }
 
     fn vhost(&self) -> &Arc<VirtualHost> {

@@ -170,6 +170,7 @@ pub(crate) async fn route_dead_letter(
     source: &Queue,
     letter: &DeadLetter,
 ) -> Result<Vec<Copies>, BrokerError> {
+    vhost.require_current().await?;
     let mut copies = copies_of(vhost, letter);
     let session = &session.through(covering(vhost, &Routed::of(&letter.content, &letter.headers)));
     for queue in &copies.queues {

@@ -23,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
-use self::announcing::Lease;
+use self::announcing::CaughtUp;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use self::bindings::BindingNode;
 pub(crate) use self::registry::OpenHosts;
@@ -45,7 +45,7 @@ pub(crate) struct VirtualHost {
     pub(crate) network: Network,
     pub(crate) delays: Delays,
     store: Arc<dyn MetadataStore>,
-    lease: Lease,
+    caught_up: CaughtUp,
     /// When this broker last changed a record, in Unix milliseconds.
     changed_ms: AtomicU64,
     path: String,
@@ -101,7 +101,7 @@ impl VirtualHost {
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
-            lease: Lease::default(),
+            caught_up: CaughtUp::default(),
             changed_ms: AtomicU64::new(0),
             network: network.clone(),
             path,

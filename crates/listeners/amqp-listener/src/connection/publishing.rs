@@ -1,15 +1,18 @@
 //! Publishes: their content, their checks, their way to the queues, and their confirms. Dead letters go the same way.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
-use network::{Closed, LONG_MESSAGE};
+use network::{Closed, Intake, LONG_MESSAGE};
 use runtime::HashMap;
+use tokio::time::timeout;
 
 use super::channels::{Mode, precondition};
 use super::consuming::{REPLY_TO, reply_topic};
@@ -38,6 +41,9 @@ const VALUE_OVERHEAD_BYTES: usize = 192;
 
 /// Above this many producers, or checked exchanges, the idle ones are closed without waiting for the tick.
 const MAX_OPEN: usize = 4096;
+
+/// A publish that waits longer than this for current bindings lets its connection confirm and deliver meanwhile.
+const SHORT_WAIT: Duration = Duration::from_millis(500);
 
 /// A publish whose content is arriving.
 pub(super) struct Incoming {
@@ -104,10 +110,12 @@ pub(super) struct Origin {
     pub(super) lacks_body: bool,
 }
 
-/// A dead letter that waits for its body, for the check of the queues that its producer has chosen, or for a topic to be
-/// prepared for it.
+/// A dead letter that waits for current bindings, for its body, for the check of the queues that its producer has chosen,
+/// or for a topic to be prepared for it.
 pub(super) struct Unchecked {
     number: u64,
+    /// Its queue, if it must be routed again.
+    outdated: Option<Arc<Queue>>,
     steering: Option<Steering>,
     body: Option<StoredBody>,
     letter: DeadLetter,
@@ -285,8 +293,8 @@ impl Connection {
             if self.vhost().broker().is_closing_clients() {
                 return Err(Closed::Stopping.into());
             }
-            if !self.vhost().has_lease() {
-                Box::pin(self.vhost().catch_up_briefly()).await;
+            if !self.vhost().is_current() {
+                Box::pin(self.await_current_routes()).await?;
             }
         }
         if !content.exchange.is_empty() && self.exchange_rights.is_stale() {
@@ -296,6 +304,7 @@ impl Connection {
         let mut copies = Copies { message, queues: self.vhost().route(&routed) };
         if copies.queues.is_empty() && self.vhost().is_clustered() {
             Box::pin(self.vhost().catch_up_briefly()).await;
+            Box::pin(self.await_current_routes()).await?;
             copies.queues = self.vhost().route(&routed);
         }
         let exchange = self.exchange_rights.covering(self.vhost(), &routed).map(Arc::<str>::from);
@@ -333,6 +342,25 @@ impl Connection {
         self.fan_out(copies, exchange, Purpose::Publish { channel, number });
         delayed.into_iter().for_each(|copies| self.fan_out(copies, None, Purpose::Publish { channel, number }));
         Ok(())
+    }
+
+    /// Waits for [`VirtualHost::until_current`](crate::vhost::VirtualHost::until_current), or until the connection ends.
+    async fn await_current_routes(&mut self) -> Result<(), Stop> {
+        let vhost = self.vhost().clone();
+        let mut current = pin!(vhost.until_current());
+        // The usual short wait must not notice that a client has gone, whose last messages still count.
+        if timeout(SHORT_WAIT, &mut current).await.is_ok() {
+            return Ok(());
+        }
+        loop {
+            self.advance();
+            // Both branches are cancel-safe.
+            runtime::select! {
+                biased;
+                () = &mut current => return Ok(()),
+                waited = self.wait(Intake::Paused, None) => waited?,
+            }
+        }
     }
 
     fn fan_out(&mut self, Copies { message, queues }: Copies, exchange: Option<Arc<str>>, purpose: Purpose) {
@@ -385,7 +413,7 @@ impl Connection {
     pub(super) fn dead_letter(
         &mut self,
         channel: u16,
-        queue: &Queue,
+        queue: &Arc<Queue>,
         message: Message,
         reason: Reason,
         source: Option<Origin>,
@@ -393,9 +421,10 @@ impl Connection {
         let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.current().arguments, reason, now_ms()) else {
             return false;
         };
+        let outdated = (!self.vhost().is_current()).then(|| queue.clone());
         let copies = copies_of(self.vhost(), &letter);
         let is_delayed = delaying::is_delayed(self.vhost(), &letter.content, &letter.headers);
-        if copies.queues.is_empty() && !is_delayed {
+        if copies.queues.is_empty() && !is_delayed && outdated.is_none() {
             return false;
         }
         let is_plain =
@@ -407,12 +436,12 @@ impl Connection {
         let source = source.map(|origin| (origin.consumer, origin.id, message));
         self.dying.insert(number, Dying { channel, unanswered: 1, failure: None, source });
         match Steering::of(self.vhost(), queue, &letter) {
-            None if is_plain && body.is_none() && self.unchecked.is_empty() => {
+            None if is_plain && outdated.is_none() && body.is_none() && self.unchecked.is_empty() => {
                 drop(queue::prepare(&copies.queues, self.vhost().broker(), &copies.message));
                 self.store_dead_letter(number, &letter, copies);
                 self.on_dead_letter_answered(number, None);
             }
-            steering => self.unchecked.push_back(Unchecked { number, steering, body, letter, copies }),
+            steering => self.unchecked.push_back(Unchecked { number, outdated, steering, body, letter, copies }),
         }
         true
     }
@@ -429,12 +458,23 @@ impl Connection {
         if self.exchange_rights.is_stale() {
             Box::pin(self.exchange_rights.refresh(&vhost, self.links.session())).await;
         }
+        let is_any_outdated = self.unchecked.iter().any(|one| one.outdated.is_some());
+        let current = if is_any_outdated { vhost.require_current().await } else { Ok(()) };
+        for one in self.unchecked.iter_mut().filter(|_| is_any_outdated && current.is_ok()) {
+            if let Some(queue) = one.outdated.take() {
+                one.copies = copies_of(&vhost, &one.letter);
+                one.steering = Steering::of(&vhost, &queue, &one.letter);
+            }
+        }
         while let Some(first) = self.unchecked.front() {
             // Bodies are read only as fast as they are stored. The next confirmation leads here again.
             if !self.fanouts.is_empty() {
                 return;
             }
             let checked = async {
+                if first.outdated.is_some() {
+                    current.clone()?;
+                }
                 if let Some(steering) = &first.steering {
                     steering.check(&vhost).await?;
                 }

@@ -136,8 +136,8 @@ async fn take_messages(
     releaser: &mut Releaser<Queues>,
     batched: &mut BTreeMap<MessageId, Message>,
 ) {
-    if vhost.is_clustered() && !vhost.has_lease() {
-        vhost.catch_up_briefly().await;
+    if !vhost.is_current() {
+        Box::pin(vhost.until_current()).await;
     }
     let mut is_current = None;
     while releaser.has_room()

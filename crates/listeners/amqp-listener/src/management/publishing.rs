@@ -82,6 +82,7 @@ impl Call {
         let (headers, message) = content.accept(now_ms())?;
         delaying::check_header(&vhost, &content, &headers)?;
         vhost.catch_up_briefly().await;
+        vhost.require_current().await?;
         let mut copies = Copies { message, queues: vhost.route(&Routed::of(&content, &headers)) };
         let publisher = self.session.through(covering(&vhost, &Routed::of(&content, &headers)));
         let is_routed = !copies.queues.is_empty();

@@ -108,6 +108,9 @@ impl Call {
         };
         let failure = match check {
             ["alarms" | "local-alarms"] | ["metadata-store", "initialized"] => self.storage_failure().await,
+            ["is-in-service" | "ready-to-serve-clients"] if self.session.broker().proof().is_left_behind() => {
+                Some("the broker is cut off from its cluster".to_owned())
+            }
             ["is-in-service" | "ready-to-serve-clients"] => {
                 self.session.broker().is_closing_clients().then(|| "the broker is stopping".to_owned())
             }

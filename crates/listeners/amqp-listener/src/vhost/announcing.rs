@@ -4,20 +4,22 @@
 //! that has changed a record calls the others, which read it at once. The request is the path of the record,
 //! or that of a binding which has its own node.
 //!
-//! A broker that does not answer is waited for only as long as its *lease* lasts: it follows the bindings of a copy that
-//! it has compared with the store within that time, unless the store does not answer either.
+//! A broker that does not answer is waited for only as long as a [`Proof`] lasts. It routes only while it has one, and has
+//! read the changes that its watch had reported by then.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use broker::api::{BrokerError, BrokerErrorKind, NamespaceName};
+use broker::{Proof, Proven};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use peers::{Owner, Peers, Problem, Service};
 use pulsar_proto::topic_name::decode_form;
+use runtime::clock::session_time;
 use runtime::{Backoff, TaskKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -29,26 +31,42 @@ use crate::routing::Name;
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
 
-/// This is shorter than the silence after which a broker is taken for dead, and is no longer called.
-const LEASE: Duration = Duration::from_secs(2);
-
 /// How long a declaration waits for a broker that answers, but cannot read the record.
 const PATIENCE: Duration = Duration::from_secs(45);
 
 /// For this long after a change, it is announced even if the store does not answer.
 const RECENTLY: Duration = Duration::from_secs(5);
 
-/// How long a publish waits for the metadata store.
+/// How long a message without a route waits for the metadata store.
 const STORE_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Tells for how long a broker may route by its copy of the records.
+/// How long anything but a publish waits for a proof.
+const PROOF_PATIENCE: Duration = Duration::from_secs(5);
+
+/// While changes are being read, the proof is looked at this often, because the store may have gone for all brokers.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Tells which [`Proof`] the copy of the records has caught up with.
 #[derive(Default)]
-pub(super) struct Lease {
-    /// The end of the lease, in milliseconds since the start of the process.
+pub(super) struct CaughtUp {
+    /// The end of that proof, in milliseconds.
     until_ms: AtomicU64,
-    is_renewing: AtomicBool,
-    /// Once the store has been slow, no publish waits for it until it has answered.
-    is_store_slow: AtomicBool,
+    /// Held while catching up, so that all messages that wait cause one reading.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl CaughtUp {
+    fn covers(&self, time: Duration) -> bool {
+        (time.as_millis() as u64) < self.until_ms.load(Relaxed)
+    }
+
+    fn includes(&self, proven: &Proven) -> bool {
+        proven.until.as_millis() as u64 <= self.until_ms.load(Relaxed)
+    }
+
+    fn extend(&self, proven: &Proven) {
+        self.until_ms.fetch_max(proven.until.as_millis() as u64, Relaxed);
+    }
 }
 
 impl VirtualHost {
@@ -66,60 +84,92 @@ impl VirtualHost {
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
-            return Ok(());
+            return Ok(self.broker().proof().require(PROOF_PATIENCE).await.map(drop)?);
         }
         let brokers = peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?;
         let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, path)).collect();
-        let Some(why) = join_all(calls).await.into_iter().find_map(Result::err) else { return Ok(()) };
-        Err(Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe())))
+        let answers = join_all(calls).await.into_iter().collect::<Result<Vec<bool>, String>>().map_err(|why| {
+            Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
+        })?;
+        let with_answer = |wanted: bool| -> Vec<&Owner> {
+            brokers
+                .iter()
+                .zip(&answers)
+                .filter(|(_, has_answered)| **has_answered == wanted)
+                .map(|(one, _)| one)
+                .collect()
+        };
+        let (silent, told) = (with_answer(false), with_answer(true));
+        peers.go_on_without(&silent, &told).await;
+        Ok(())
     }
 
-    /// Whether a message may follow the bindings without [`Self::catch_up_briefly`]. It renews a lease that ends soon.
-    pub(crate) fn has_lease(self: &Arc<Self>) -> bool {
-        let until = Duration::from_millis(self.lease.until_ms.load(Relaxed));
-        let left = until.saturating_sub(runtime::clock::since_start());
-        if left < LEASE / 2 {
-            self.renew_in_background();
-        }
-        !left.is_zero() || self.lease.is_store_slow.load(Relaxed)
+    /// Whether a message may be routed without [`Self::until_current`].
+    #[inline]
+    pub(crate) fn is_current(&self) -> bool {
+        !self.is_clustered() || self.caught_up.covers(session_time())
     }
 
-    /// Like [`Self::catch_up`], for a publish, which goes on if the store does not answer.
-    pub(crate) async fn catch_up_briefly(self: &Arc<Self>) {
-        if self.lease.is_store_slow.load(Relaxed) {
-            return self.renew_in_background();
-        }
-        let vhost = self.clone();
-        // The reading must not be cancelled, because it has taken the changes that it applies.
-        let reading =
-            runtime::spawn(TaskKind::Job("reading AMQP declarations"), async move { _ = vhost.renew().await });
-        if timeout(STORE_PATIENCE, reading).await.is_err() {
-            self.lease.is_store_slow.store(true, Relaxed);
-            self.renew_in_background();
-        }
-    }
-
-    fn renew_in_background(self: &Arc<Self>) {
-        if !self.lease.is_renewing.swap(true, Relaxed) {
-            let vhost = self.clone();
-            runtime::spawn(TaskKind::Job("renewing the lease of AMQP declarations"), async move {
-                while !vhost.renew().await {
-                    sleep(LEASE / 2).await;
-                }
-                vhost.lease.is_renewing.store(false, Relaxed);
+    /// Returns when the copy has every change that was confirmed before this call. That may take as long as the broker is
+    /// cut off. This is cancel-safe.
+    pub(crate) async fn until_current(self: &Arc<Self>) {
+        let mut reading = None;
+        while !self.is_current() {
+            let proven = self.broker().proof().wait().await;
+            // What was left unread when the store fell silent is not confirmed, or the others would not vouch for this broker.
+            if proven.store_silent_since.is_some_and(|since| self.caught_up.covers(since)) {
+                return self.caught_up.extend(&proven);
+            }
+            // The reading must not be cancelled, because it has taken the changes that it applies.
+            let (job, aim) = reading.get_or_insert_with(|| {
+                (runtime::spawn(TaskKind::Job("reading AMQP declarations"), self.clone().catch_up_with(proven)), proven)
             });
+            if timeout(LOOK_INTERVAL, job).await.is_ok() {
+                if self.caught_up.includes(aim) {
+                    return;
+                }
+                reading = None;
+                sleep(LOOK_INTERVAL).await;
+            }
         }
     }
 
-    /// Returns whether the store has answered. The task that follows the records reports a failure.
-    async fn renew(self: &Arc<Self>) -> bool {
-        let until = runtime::clock::since_start() + LEASE;
-        let is_current = self.catch_up().await.is_ok();
-        if is_current {
-            self.lease.until_ms.fetch_max(until.as_millis() as u64, Relaxed);
+    /// Like [`Self::until_current`], but fails with `ServiceNotReady` after some seconds.
+    pub(crate) async fn require_current(self: &Arc<Self>) -> Result<(), BrokerError> {
+        if self.is_current() {
+            return Ok(());
         }
-        self.lease.is_store_slow.store(!is_current, Relaxed);
-        is_current
+        timeout(PROOF_PATIENCE, Box::pin(self.until_current())).await.map_err(|_| Proof::refusal())
+    }
+
+    /// The task that follows the records reports a failure.
+    async fn catch_up_with(self: Arc<Self>, proven: Proven) {
+        let _turn = self.caught_up.turn.lock().await;
+        if self.caught_up.includes(&proven) {
+            return;
+        }
+        if proven.returned_at.is_some_and(|returned_at| !self.caught_up.covers(returned_at)) {
+            // Records are read as they were last known until the store is found to answer.
+            if !self.store.is_answering().await {
+                return;
+            }
+            self.changes.lock().is_everything = true;
+        }
+        if self.apply_changes().await.is_ok() {
+            self.caught_up.extend(&proven);
+        }
+    }
+
+    /// Like [`Self::catch_up`], for a message without a route, whose queue may not be announced yet. It goes on if the store
+    /// does not answer.
+    pub(crate) async fn catch_up_briefly(self: &Arc<Self>) {
+        if self.is_clustered() && !self.broker().proof().is_store_silent() {
+            let vhost = self.clone();
+            // As above, the reading must not be cancelled.
+            let reading =
+                runtime::spawn(TaskKind::Job("reading AMQP declarations"), async move { _ = vhost.catch_up().await });
+            let _ = timeout(STORE_PATIENCE, reading).await;
+        }
     }
 }
 
@@ -131,7 +181,7 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
     if shared.knows(&namespace) {
         let reloaded = async {
             let vhost = shared.vhost(namespace).await?;
-            // Silence would make the caller rely on the lease, which this broker ignores without the store.
+            // A refusal makes the caller try again, whereas silence would make it go on without this broker.
             if !vhost.store.is_answering().await {
                 return Err(Code::InternalError.because("it cannot reach the metadata store"));
             }
@@ -148,23 +198,24 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
     Ok(Bytes::new())
 }
 
-/// Returns when a broker has the record, or will read it before it routes again.
-async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<(), String> {
-    let (mut lease_end, deadline) = (Instant::now() + LEASE, Instant::now() + PATIENCE);
+/// Returns true when a broker has the record, and false when it needs a new proof before it routes again.
+async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<bool, String> {
+    let (mut lease_end, deadline) = (Instant::now() + Proof::LEASE, Instant::now() + PATIENCE);
     let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
     while Instant::now() < lease_end
-        && let Ok(Err(error)) = timeout_at(lease_end, peers.call(&ANNOUNCEMENTS, broker, path.as_bytes())).await
+        && let Ok(answer) = timeout_at(lease_end, peers.call(&ANNOUNCEMENTS, broker, path.as_bytes())).await
     {
+        let Err(error) = answer else { return Ok(true) };
         match &error.problem {
             // A broker stops routing before it closes its ports, and its next process reads all records.
             Problem::Connect { error, .. } if error.kind() == ErrorKind::ConnectionRefused => break,
             Problem::Refused(_) if Instant::now() >= deadline => return Err(error.to_string()),
-            Problem::Refused(_) => lease_end = Instant::now() + LEASE,
+            Problem::Refused(_) => lease_end = Instant::now() + Proof::LEASE,
             _ => {}
         }
         backoff.wait().await;
     }
-    Ok(())
+    Ok(false)
 }
 
 /// A record, and perhaps one of its bindings. `None` stands for the settings.
