@@ -544,6 +544,7 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
         Request::Scan(Scan { scope, filter, after }) => {
             let scope = scope_of(scope)?;
             let partition = shared.partitions.of_scope(&scope).open(shared).await?;
+            shared.broker.owners().prove_ownership(&shared.partitions.of_scope(&scope).topic).await?;
             if shared.peers.is_some() && after.is_empty() {
                 partition.deletions.lock().await.catch_up().await?;
             }

@@ -157,7 +157,10 @@ async fn read_queue(
     reader.seek(pull.offset);
     let response = loop {
         let response = match pull.read(client, &mut reader).await {
-            Err(FetchError::OutOfRange(offsets)) => break pull.moved(offsets),
+            Err(FetchError::OutOfRange(offsets)) => {
+                Box::pin(client.shared.broker.owners().prove_ownership(partition)).await?;
+                break pull.moved(offsets);
+            }
             read => read?,
         };
         if response.code != code::PULL_NOT_FOUND {
@@ -182,6 +185,7 @@ pub(crate) async fn describe_queue(client: &Client, request: &Command) -> Result
     if let Some(owner) = client.other_owner(&partition).await? {
         return client.forward(&owner, request).await;
     }
+    client.shared.broker.owners().prove_ownership(&partition).await?;
     let _reading = client.reading.acquire().await;
     if [request::GET_MAX_OFFSET, request::GET_MIN_OFFSET].contains(&request.code) {
         client.session.authorize(&Access::Consume { topic: partition.clone(), subscription: None }).await?;
@@ -221,6 +225,7 @@ pub(crate) async fn view(client: &Client, request: &Command) -> Result<Command, 
     if let Some(owner) = client.other_owner(&partition).await? {
         return client.forward(&owner, request).await;
     }
+    client.shared.broker.owners().prove_ownership(&partition).await?;
     let _reading = client.reading.acquire().await;
     let stored = read_one(client, &partition, at.offset).await?;
     Ok(Command { body: encode(client, topic, at.queue_id, stored).into(), ..Command::success() })

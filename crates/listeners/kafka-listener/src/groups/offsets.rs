@@ -310,6 +310,8 @@ impl Group<'_> {
         asked: Option<&ByTopic<i32>>,
         requires_stable: bool,
     ) -> Result<ByTopic<Fetched>, Refusal> {
+        let proven = self.cx.broker().owners().prove_ownership(&self.log).await;
+        proven.map_err(|doubt| Refusal::new(Code::NotCoordinator, doubt.message))?;
         let Some(asked) = asked else { return self.fetch_all(member, requires_stable).await };
         let mut merged = BTreeMap::<&messages::TopicName, BTreeSet<i32>>::new();
         asked.iter().for_each(|(name, indexes)| merged.entry(name).or_default().extend(indexes));

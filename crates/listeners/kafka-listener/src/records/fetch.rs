@@ -611,7 +611,7 @@ impl Reader {
             slot.fail(Failure::new(Code::FencedLeaderEpoch, "the log may have been truncated"), request);
             return (ReaderState::Idle(open), Poll::Ready(()));
         }
-        let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| open.log.is_in_range(*at, offsets)) else {
+        let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| offsets.start <= *at) else {
             slot.fail(open.refusal(&FetchError::OutOfRange(offsets)).into(), request);
             return (ReaderState::Idle(open), Poll::Ready(()));
         };
@@ -629,8 +629,10 @@ impl Reader {
         if request.bytes >= request.max_bytes || (slot.bytes > 0 && request.has_enough()) {
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        // This also waits while a dispatch rate is exceeded.
-        if open.log.poll_beyond(offset, request.isolation, &mut Context::from_waker(&self.waker)).is_pending() {
+        // This also waits while a dispatch rate is exceeded. An offset beyond the end is refused by its read.
+        if open.log.is_in_range(offset, offsets)
+            && open.log.poll_beyond(offset, request.isolation, &mut Context::from_waker(&self.waker)).is_pending()
+        {
             slot.is_resting = true;
             return (ReaderState::Idle(open), Poll::Pending);
         }

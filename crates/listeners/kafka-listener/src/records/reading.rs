@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
+use broker::api::{Broker, Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
 use bytes::Bytes;
 use kafka_records::{
     ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks, to_batch,
@@ -40,6 +40,7 @@ pub(super) struct OpenLog {
     pub(super) joining_bytes: usize,
     /// The client, if the partition is one of `__consumer_offsets`.
     monitor: Option<Arc<Client>>,
+    broker: Broker,
     _listed: Arc<super::readers::Reader>,
 }
 
@@ -85,6 +86,7 @@ impl OpenLog {
             log,
             partition,
             monitor,
+            broker: cx.broker().clone(),
             joining_bytes: 0,
         }
     }
@@ -121,7 +123,14 @@ impl OpenLog {
         reserved_bytes: usize,
     ) -> Result<Read, FetchError> {
         let started = since_start();
-        let fetched = self.log.fetch(fetch).await?;
+        let fetched = match self.log.fetch(fetch).await {
+            Err(out_of_range @ FetchError::OutOfRange(_)) => {
+                // A later owner may have confirmed this offset.
+                let proven = Box::pin(self.broker.owners().prove_ownership(&self.partition.name)).await;
+                return Err(proven.map_or_else(|doubt| FetchError::Storage(doubt.message), |()| out_of_range));
+            }
+            fetched => fetched?,
+        };
         metrics::record_read(since_start() - started);
         let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
         let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);

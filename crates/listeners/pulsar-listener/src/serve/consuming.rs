@@ -27,6 +27,9 @@ use super::{properties, unix_ms};
 const LAST_MESSAGE_ATTEMPTS: u32 = 100;
 const LAST_MESSAGE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a request for the last message waits for the proof that this broker is not cut off. Clients do not repeat it.
+const LAST_MESSAGE_PATIENCE: Duration = Duration::from_secs(30);
+
 impl Connection {
     pub(super) fn subscribe(&mut self, mut request: proto::CommandSubscribe) -> Result<(), CloseReason> {
         use proto::command_subscribe::SubType;
@@ -289,7 +292,12 @@ impl Connection {
             return self.answer(no_consumer(request_id));
         };
         let search = request.published.map(|times| (self.broker_session.clone(), times));
+        let broker = self.broker_session.broker().clone();
         self.start(async move {
+            // A reader takes the answer for the end of the topic.
+            if let Err(doubt) = broker.proof().require(LAST_MESSAGE_PATIENCE).await {
+                return RequestOutcome::Answer(replies::last_message_id(request_id, Err(doubt), None));
+            }
             let mut last = consumer.last_message_id().await;
             let (consumer, mut attempts) = (Arc::downgrade(&{ consumer }), 1..LAST_MESSAGE_ATTEMPTS);
             // A sealed segment waits for its transactions. After an error, the client would ask again without a pause.
