@@ -6,6 +6,7 @@ mod audit;
 mod caps;
 mod closed_topics;
 mod conditions;
+mod cut_off;
 mod due_messages;
 mod full_disks;
 mod homes;

@@ -1,35 +1,52 @@
 //! A process's connection to the simulated metadata store: requests take time, and an outage loses them or their
-//! answers. Watches report changes at once, also during an outage.
+//! answers. Watches report changes at once, also during an outage, unless [`delay_watches`] was called.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use metadata::backend::Watchers;
 use metadata::{
     CreateMode, Created, Expected, MemoryStore, MetadataError, MetadataStore, Node, SessionState, SessionWatch, Stat,
     Watch,
 };
 use parking_lot::Mutex;
-use runtime::random;
+use runtime::{TaskKind, random};
 use tokio::time::sleep;
 
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A session, the number of its reads of each path, the number of its writes, and the prefixes whose writes are stalled.
+/// With [`delay_watches`], watches work again this much later than requests.
+const WATCH_DELAY: Duration = Duration::from_millis(500);
+
+thread_local! {
+    static ARE_WATCHES_LATE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes the watches of this history report nothing during an outage. Call it before any process starts.
+pub(super) fn delay_watches() {
+    ARE_WATCHES_LATE.set(true);
+}
+
+/// A session, the number of its reads of each path, the number of its writes, the prefixes whose writes are stalled, and
+/// the watches that are delayed.
 pub(super) struct StoreConnection(
     pub(super) MemoryStore,
     Mutex<BTreeMap<String, u32>>,
     AtomicU64,
     Mutex<&'static [&'static str]>,
+    OnceLock<Arc<Watchers>>,
 );
 
 type Answer<T> = Result<T, MetadataError>;
 
 impl StoreConnection {
     pub(super) fn new(session: MemoryStore) -> Self {
-        StoreConnection(session, Mutex::default(), AtomicU64::default(), Mutex::default())
+        StoreConnection(session, Mutex::default(), AtomicU64::default(), Mutex::default(), OnceLock::new())
     }
 
     /// Makes the writes to paths with these prefixes wait until the next call.
@@ -48,6 +65,24 @@ impl StoreConnection {
 
     pub(super) fn writes(&self) -> u64 {
         self.2.load(Ordering::Relaxed)
+    }
+
+    fn start_delayed_watches(&self) -> Arc<Watchers> {
+        let (watchers, mut all, session) = (Arc::new(Watchers::default()), self.0.watch("/"), self.0.session());
+        let fed = watchers.clone();
+        runtime::spawn(TaskKind::Job("delayed watches"), async move {
+            while let Some(event) = all.next().await {
+                if session.current().state != SessionState::Alive {
+                    while session.current().state != SessionState::Alive {
+                        sleep(Duration::from_millis(10)).await;
+                    }
+                    sleep(WATCH_DELAY).await;
+                }
+                fed.publish(&[event]);
+            }
+            fed.close();
+        });
+        watchers
     }
 
     /// Waits for one trip over the network and for the end of an outage. Returns whether there was one.
@@ -119,7 +154,10 @@ impl MetadataStore for StoreConnection {
     }
 
     fn watch(&self, prefix: &str) -> Watch {
-        self.0.watch(prefix)
+        match ARE_WATCHES_LATE.get() {
+            true => self.4.get_or_init(|| self.start_delayed_watches()).watch(prefix),
+            false => self.0.watch(prefix),
+        }
     }
 
     fn session(&self) -> SessionWatch {
@@ -128,5 +166,6 @@ impl MetadataStore for StoreConnection {
 
     async fn close(&self) {
         self.0.close().await;
+        self.4.get().inspect(|watchers| watchers.close());
     }
 }
