@@ -71,6 +71,8 @@ fn an_mqtt_client_returns_while_its_wills_cannot_be_stored_and_its_messages_foll
         // This makes the last will overdue too.
         drop(site.first().mqtt(Login { will: None, ..absent_with_will("") }).await);
         wait(SECOND).await;
+        // The space must be free before a topic gives up waiting for a ledger, which it does after 30 seconds.
+        site.servers.iter().for_each(|server| server.set("gcWaitTime=5000"));
         site.restart(restart).await;
 
         let mut returned = site.last().mqtt(Login::lasting("absent")).await;
