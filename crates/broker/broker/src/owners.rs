@@ -42,7 +42,7 @@ use crate::topic_policies::FollowedNamespaces;
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an answer about a topic waits for a proof, and then for the node of its bundle. Its client tries again.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
+const PROOF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pauses of a request whose bundle has changed its owner at the wrong moment, before each further attempt.
 const RETRY_DELAYS_MS: [u64; 8] = [0, 5, 10, 20, 50, 100, 200, 500];
