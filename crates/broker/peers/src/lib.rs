@@ -142,6 +142,11 @@ impl Peers {
         self.0.registry.members().await
     }
 
+    /// Returns the last result of [`Self::members`], even if a change has been reported since, which cannot be read.
+    pub fn outdated_members(&self) -> Option<Arc<[Member]>> {
+        self.0.registry.last_read.lock().clone()
+    }
+
     /// Returns the other brokers that offer a service, if they are [serving](Member::is_serving).
     pub async fn offering(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
         let members = self.members().await?;

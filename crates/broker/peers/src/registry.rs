@@ -33,6 +33,8 @@ pub(crate) struct Registry {
     /// Alive as long as the [`Registration`].
     registration: Mutex<Weak<()>>,
     cache: Mutex<Option<Cache>>,
+    /// The result of the last reading that has succeeded.
+    pub(crate) last_read: Mutex<Option<Arc<[Member]>>>,
     /// Held while the nodes are read, so that any number of callers causes one read at a time.
     loading: tokio::sync::Mutex<()>,
 }
@@ -62,6 +64,7 @@ impl Registry {
             own_id: own_id.to_owned(),
             registration: Mutex::default(),
             cache: Mutex::new(None),
+            last_read: Mutex::new(None),
             loading: tokio::sync::Mutex::new(()),
         }
     }
@@ -139,6 +142,7 @@ impl Registry {
         }
         let records = members.iter().map(|member| (member.id.clone(), member.record.clone())).collect();
         let members: Arc<[Member]> = members.into();
+        *self.last_read.lock() = Some(Arc::clone(&members));
         *self.cache.lock() = Some(Cache { members: Some(Arc::clone(&members)), records, nodes, pulsar_nodes });
         Ok(members)
     }

@@ -197,7 +197,10 @@ impl ProofCollector {
     }
 
     async fn ask_brokers(&self, at_most: usize) -> Finding {
-        let Ok(Ok(members)) = timeout(READ_TIMEOUT, self.peers.members()).await else { return Finding::Undecided };
+        // The last thing that a broker hears from the store may be a change of the registry, such as its own removal.
+        let known = timeout(READ_INTERVAL, self.peers.members()).await.ok().and_then(Result::ok);
+        let is_outdated = known.is_none();
+        let Some(members) = known.or_else(|| self.peers.outdated_members()) else { return Finding::Undecided };
         let mut asked = Vec::from_iter(members.iter().filter(|member| !self.peers.is_dead(member)));
         // A broker of 0.7.0 can only extend a proof, so none may lapse.
         let is_sample = asked.len() > at_most && asked.iter().all(|member| member.offer(&peers::VOUCHING).is_some());
@@ -207,7 +210,7 @@ impl ProofCollector {
         }
         let answers = join_all(asked.into_iter().map(|member| self.peers.ask_standing(member, self.proof()))).await;
         match Finding::of(&answers) {
-            Finding::Proven if is_sample => Finding::Undecided,
+            Finding::Proven if is_sample || is_outdated => Finding::Undecided,
             finding => finding,
         }
     }

@@ -33,6 +33,9 @@ const WARNINGS: &[&str] = &[
     "cannot re-replicate a ledger",
     "cannot create the next ledger",
     "cannot finish a garbage collection pass",
+    "cannot open topic",
+    "cannot read entries for the subscription",
+    "cannot write the managed ledger",
     "write failed, recovering",
     "taken over",
     "fenced",
@@ -302,6 +305,20 @@ fn a_node_that_is_left_behind_is_not_ready_and_closes_its_clients_until_it_is_ba
         assert_eq!(readiness(&all).await, [200; 3]);
         other.amqp().await.publish("q", ["m"]).await;
         assert_eq!(owner.amqp().await.get("q").await.unwrap().content.body, "m");
+    });
+}
+
+#[test]
+fn a_node_is_left_behind_although_it_cannot_read_the_last_change_of_the_registry() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        let registration = format!("/loadbalance/brokers/{}:8080", all[0].host());
+        all[0].store().delete(&registration, metadata::Expected::Any).await.unwrap();
+        // The node hears of that, and has no time to read or restore it.
+        wait(MILLISECOND).await;
+        cut_off(&all[0], &all).await;
+        wait(30 * SECOND).await;
+        assert_eq!(readiness(&all).await, [503, 200, 200]);
     });
 }
 
