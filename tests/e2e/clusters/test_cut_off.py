@@ -1,0 +1,82 @@
+"""Brokers that are cut off from a real metadata store. The simulation has the other requests, and the times."""
+
+import concurrent.futures
+import contextlib
+
+import amqp_support as amqp
+import cluster
+import pika
+import pytest
+from cluster_faults import frozen
+from hulse import until
+from machines import STORES, running_site
+from nodes import AFTER_A_FAULT
+from test_nodes import FEW_PARTITIONS
+from test_store_outage import WITHOUT_STORE
+
+pytestmark = pytest.mark.long
+
+SECONDS = 120
+
+
+def connect(node):
+    return pika.BlockingConnection(pika.ConnectionParameters(node.machine.address, heartbeat=0))
+
+
+def readiness(node):
+    return node.call("GET", "/status.html?state=serving")[0]
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_a_node_that_is_cut_off_confirms_nothing_and_lets_its_clients_go(tmp_path, store):
+    with concurrent.futures.ThreadPoolExecutor() as pool, running_site(tmp_path, STORES[store]) as site:
+        victim, other, third = site.start(3, "--amqp", journalPrefillSegments=False, **FEW_PARTITIONS)
+        site.run("status", "--wait")
+        site.announce(AFTER_A_FAULT)
+        publisher, channel = (amqp.confirming(connect(node)) for node in (victim, other))
+        amqp.publish(publisher, "", b"without a route", exchange="amq.fanout")
+
+        site.part([victim], [other, third])
+        chain = "add table inet faults; add chain inet faults output { type filter hook output priority 0; }"
+        victim.machine.run("nft", f"{chain}; add rule inet faults output tcp dport {site.server.port} drop")
+        # The events of its watches still arrive for a while, also that of its own removal.
+        until(lambda: len(other.get("/admin/v2/brokers")) == 2, SECONDS, "the failover")
+        channel.queue_declare("q", durable=True)
+        channel.queue_bind("q", "amq.fanout")
+        # A connection that has been closed already fails in the same way.
+        publishing = pool.submit(amqp.publish, publisher, "", b"refused", exchange="amq.fanout")
+        with amqp.closed_with(320, pika.exceptions.ConnectionClosedByBroker):
+            publishing.result(SECONDS)
+        assert [readiness(node) for node in (victim, other, third)] == [503, 200, 200]
+
+        site.heal()
+        victim.machine.run("nft", "delete table inet faults")
+        until(lambda: readiness(victim) == 200, SECONDS, "the return")
+        with contextlib.closing(connect(victim)) as connection:
+            amqp.publish(amqp.confirming(connection), "", b"confirmed", exchange="amq.fanout")
+        assert amqp.drain(channel, "q") == [b"confirmed"]
+
+
+@pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
+def test_brokers_vouch_for_each_other_while_the_store_is_away_for_all(start_cluster, store):
+    running = start_cluster(store=store)
+    brokers = [running.broker(**amqp.listening()) for _ in range(2)]
+    for server in (*brokers, *running.bookies):
+        server.announce(WITHOUT_STORE + "|connection lost")
+    with contextlib.ExitStack() as cleanup:
+        channels = [amqp.confirming(cleanup.enter_context(amqp.connect(one, heartbeat=0))) for one in brokers]
+        channels[0].queue_declare("q", durable=True)
+        channels[0].queue_bind("q", "amq.fanout")
+
+        def publish(body):
+            for channel in channels:
+                amqp.publish(channel, "", body, exchange="amq.fanout")
+
+        publish(b"before")
+        with frozen(running.server.process):
+            until(lambda: all("metadata session lost" in one.log_text() for one in brokers), SECONDS)
+            publish(b"without")
+            assert [readiness(one) for one in brokers] == [200, 200]
+        until(lambda: all(one.healthy() for one in brokers), SECONDS)
+        publish(b"after")
+        assert amqp.drain(channels[1], "q") == [body for body in (b"before", b"without", b"after") for _ in brokers]
