@@ -1,5 +1,19 @@
 //! The broker's typed API: everything that listeners (Pulsar's binary protocol, admin REST, …) may call, and the types
 //! of the results. It contains no command frames and no HTTP.
+//!
+//! A protocol is known only to its listener, with these exceptions:
+//!
+//! - Pulsar's entry is the stored form of all messages, and brokers speak Pulsar's protocol to each other.
+//! - A compressed Kafka batch is stored as it was produced; see `docs/internals/kafka.md`. Code that reads the messages
+//!   of an entry uses `kafka_records::PlainEntry` or `gateway`. `pulsar-listener` and replicators send it through
+//!   `to_pulsar`.
+//! - Retention and the translation of schemas read stored Kafka records.
+//! - The broker stores Kafka's topic ids, configs and ACLs. It carries the offsets of groups between clusters without
+//!   interpreting them.
+//! - A session can count the ACLs of an AMQP exchange for the queues that it produces to.
+//! - The topic of AMQP's delayed messages has its own rule for who may publish, and is not replicated.
+//! - `topics::formats` recognises the subscriptions of MQTT sessions that an older release has created, because they
+//!   have no flag.
 
 pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
@@ -8,6 +22,7 @@ pub use crate::closed_topics::ClosedTopics;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep};
 pub use crate::fetching::{read_chunks, search_from};
+pub use crate::finding::{Finder, Found, FoundSubscription, Partitioned, Scalable, Tenant};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
 pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManager, LoadManagerStats, Rebalancer};
 pub use crate::migration::{MigratingTopic, Migration};
@@ -43,11 +58,12 @@ pub use broker_types::{
     iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
-pub use cluster_version::{ClusterVersion, FinalizeError, NotInForce};
+pub use cluster_version::{ClusterVersion, Feature, FinalizeError, NotInForce};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
 pub use managed_ledger::{OffloadStatus, Position, Scanned, leader_epoch, node_created_ms, node_property};
+pub use metadata::{Guard, Incarnation};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::acls;
 pub use policies::avro::AvroJson;

@@ -16,6 +16,7 @@ use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequ
 use transactions::TxnId;
 
 use crate::catalog::Creation;
+use crate::finding::{Found, FoundSubscription};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 use crate::stored_message::StoredMessage;
@@ -158,30 +159,29 @@ impl Broker {
 
     /// Fails with `SubscriptionNotFound` if no partition has the subscription, or with `PreconditionFailed` if it has
     /// consumers and `force` is not set.
-    pub async fn delete_subscription(
-        &self,
-        topic: &TopicName,
-        subscription: &str,
-        force: bool,
-    ) -> Result<(), BrokerError> {
-        self.discard_subscription(topic, subscription, force, Reason::Requested).await
+    pub async fn delete_subscription(&self, subscription: &FoundSubscription, force: bool) -> Result<(), BrokerError> {
+        self.discard_subscription(subscription, force, Reason::Requested).await
     }
 
     /// Like [`Self::delete_subscription`], for a reason that the topic may refuse.
     pub async fn discard_subscription(
         &self,
-        topic: &TopicName,
-        subscription: &str,
+        subscription: &FoundSubscription,
         force: bool,
         reason: Reason,
     ) -> Result<(), BrokerError> {
         let (mut has_deleted, mut missing) = (false, None);
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Delete { force, reason, reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
-            let request =
-                || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force, reason: reason.kind() };
-            match self.at_owner(&part, here, request).await {
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            let request = || ForwardedRequest::DeleteSubscription {
+                name: name.to_owned(),
+                incarnation,
+                force,
+                reason: reason.kind(),
+            };
+            match self.at_owner(part, here, request).await {
                 Ok(()) => has_deleted = true,
                 // An earlier attempt may have got this far. Another broker's answer does not tell the two kinds apart.
                 Err(error)
@@ -201,10 +201,12 @@ impl Broker {
     }
 
     /// Acknowledges the whole backlog of a subscription.
-    pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = || self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply });
-            self.at_owner(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
+    pub async fn skip_all(&self, subscription: &FoundSubscription) -> Result<(), BrokerError> {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
+            let ask = |reply| SubscriptionRequest::SkipAll { reply };
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            self.at_owner(part, here, || ForwardedRequest::SkipAll { name: name.to_owned(), incarnation }).await?;
         }
         Ok(())
     }
@@ -219,15 +221,15 @@ impl Broker {
     /// to reconnect. Fails with `ConsumerBusy` while another reset is in progress.
     pub async fn reset_cursor_to_time(
         &self,
-        topic: &TopicName,
-        subscription: &str,
+        subscription: &FoundSubscription,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        let name = subscription.name();
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Seek { to: SeekTo::PublishTime(time_ms), reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
-            self.at_owner(&part, here, || ForwardedRequest::ResetToTime { name: subscription.to_owned(), time_ms })
-                .await?;
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
+            let request = || ForwardedRequest::ResetToTime { name: name.to_owned(), incarnation, time_ms };
+            self.at_owner(part, here, request).await?;
         }
         Ok(())
     }
@@ -268,26 +270,25 @@ impl Broker {
     /// # Errors
     /// `AlreadyExists` if there is nothing to expire or an expiry is in progress; `SubscriptionNotFound`; `NotAllowed`
     /// for an expiry by position on a partitioned topic.
-    pub async fn expire_messages(
-        &self,
-        topic: &TopicName,
-        subscription: &str,
-        expiry: Expiry,
-    ) -> Result<(), BrokerError> {
+    pub async fn expire_messages(&self, subscription: &FoundSubscription, expiry: Expiry) -> Result<(), BrokerError> {
+        let name = subscription.name();
         if matches!(expiry, Expiry::Through(_)) {
-            self.check_not_partitioned(topic, "Expire message at position is not supported for partitioned-topic")
-                .await?;
+            self.check_not_partitioned(
+                subscription.topic(),
+                "Expire message at position is not supported for partitioned-topic",
+            )
+            .await?;
         }
         let mut error = None;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
+        for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reason: Reason::Requested, reply };
-            let here = || self.ask_subscription(&part, subscription, ask);
+            let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
             // forwarded.
             let Expiry::OlderThan(age) = expiry else { return here().await };
             let request =
-                || ForwardedRequest::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
-            match self.at_owner(&part, here, request).await {
+                || ForwardedRequest::Expire { name: name.to_owned(), incarnation, older_than_seconds: age.as_secs() };
+            match self.at_owner(part, here, request).await {
                 // A partition with nothing to expire, as after an earlier attempt, must not keep the others from it.
                 Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => error = error.or(Some(refused)),
                 expired => expired?,
@@ -310,9 +311,10 @@ impl Broker {
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            for name in self.subscriptions(&part).await? {
-                error = error.or(self.expire_messages(&part, &name, expiry).await.err());
+        for part in self.find().partitions_or_topic(topic).await? {
+            for name in self.subscriptions(part.name()).await? {
+                let subscription = self.find().within(part.guard()).subscription(part.name(), &name).await?;
+                error = error.or(self.expire_messages(&subscription, expiry).await.err());
             }
         }
         error.map_or(Ok(()), Err)
@@ -466,49 +468,53 @@ impl Broker {
 
     /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
     /// ledger that is being written is kept with its contents. A compacted ledger is deleted.
-    pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        check_not_system_topic(topic, "Truncation")?;
-        for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = || self.truncate_here(&part);
-            self.at_owner(&part, here, || ForwardedRequest::Truncate).await?;
-        }
-        Ok(())
+    pub async fn truncate_topic(&self, topic: &Found<TopicName>) -> Result<(), BrokerError> {
+        check_not_system_topic(topic.name(), "Truncation")?;
+        let request = || ForwardedRequest::Truncate { incarnation: topic.incarnation() };
+        self.at_owner(topic.name(), || self.truncate_here(topic), request).await
     }
 
-    async fn truncate_here(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let names = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await?;
-        for name in names {
-            match self.ask_subscription(topic, &name, |reply| SubscriptionRequest::SkipAll { reply }).await {
+    async fn truncate_here(&self, topic: &Found<TopicName>) -> Result<(), BrokerError> {
+        let router = &self.inner().router;
+        for name in router.ask_found_topic(topic, |reply| TopicRequest::Subscriptions { reply }).await? {
+            let request = |reply| SubscriptionRequest::SkipAll { reply };
+            let ask = |reply| TopicRequest::Subscription { name, incarnation: None, request: request(reply) };
+            match router.ask_found_topic(topic, ask).await {
                 // The subscription was deleted in the meantime, so it retains nothing.
                 Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {}
                 result => result?,
             }
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::DiscardCompacted { reply }).await?;
-        let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Unconsumed, reply };
-        self.ask_topic(topic, Creation::Never, ask).await
+        router.ask_found_topic(topic, |reply| TopicRequest::DiscardCompacted { reply }).await?;
+        router.ask_found_topic(topic, |reply| TopicRequest::Trim { kept: TrimKeeps::Unconsumed, reply }).await
     }
 
     /// Terminates the topic permanently, and returns its last position (entry -1 if it has none). Durable on return,
     /// and idempotent. Fails with `NotAllowed` for a partitioned topic.
-    pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
+    pub async fn terminate_topic(&self, found: &Found<TopicName>) -> Result<Position, BrokerError> {
+        let topic = found.name();
         check_not_system_topic(topic, "Termination")?;
         self.check_not_partitioned(topic, "Termination of a partitioned topic is not allowed").await?;
         self.scalable().mark_if_migrated(topic).await?;
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
+        self.inner().router.ask_found_topic(found, |reply| TopicRequest::Terminate { reply }).await
     }
 
     /// Terminates each partition in order. Fails with `TopicNotFound` if the topic is not partitioned.
     pub async fn terminate_partitions(&self, topic: &TopicName) -> Result<Vec<Position>, BrokerError> {
-        let Some(metadata) = self.partitioned_metadata(topic).await? else {
+        if self.partitioned_metadata(topic).await?.is_none() {
             return Err(topic_not_found(topic));
-        };
+        }
+        // A partition without a node would stay open for later messages.
+        self.create_missed_partitions(topic).await?;
         let mut ends = Vec::new();
-        for partition in self.partition_names(topic, metadata.partitions)? {
+        for partition in self.find().partitions_or_topic(topic).await? {
             let in_rest_form = |end: Position| RestPosition { ledger_id: end.ledger.0, entry_id: end.entry.0 };
             let here = || async { self.terminate_topic(&partition).await.map(in_rest_form) };
-            let RestPosition { ledger_id, entry_id } =
-                self.at_owner(&partition, here, || ForwardedRequest::Terminate).await?;
+            let RestPosition { ledger_id, entry_id } = self
+                .at_owner(partition.name(), here, || ForwardedRequest::Terminate {
+                    incarnation: partition.incarnation(),
+                })
+                .await?;
             ends.push(Position::new(ledger_id, entry_id));
         }
         Ok(ends)

@@ -22,7 +22,7 @@ use crate::audit::Unaudited;
 use crate::path::{ServedTopic, Subscription, Topic};
 use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::{Body, DeletionReason};
+use crate::request::{Body, DeletionReason, Meant};
 use crate::scalable::classic::{self, IsScalable};
 use crate::{Admin, producing, stored_message};
 
@@ -210,11 +210,12 @@ async fn remove(
     Subscription { topic, name }: Subscription,
     DeletionReason(reason): DeletionReason,
     Query(query): Query<ForceQuery>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     if is_scalable {
         return classic::unsubscribe(&admin, &topic, &name, query.force()).await;
     }
-    admin.broker.discard_subscription(&topic, &name, query.force(), reason).await?;
+    admin.broker.discard_subscription(&meant.subscription(&admin, &topic, &name).await?, query.force(), reason).await?;
     reply::no_content()
 }
 
@@ -252,12 +253,13 @@ async fn skip_all(
     State(admin): State<Admin>,
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     if is_scalable {
         admin.broker.scalable().skip_backlog(&topic, &name).await?;
         return reply::no_content();
     }
-    admin.broker.skip_all(&topic, &name).await?;
+    admin.broker.skip_all(&meant.subscription(&admin, &topic, &name).await?).await?;
     reply::no_content()
 }
 
@@ -276,13 +278,18 @@ async fn reset_to_time(
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Path(Number { number: time_ms }): Path<Number<i64>>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     let time_ms = u64::try_from(time_ms).unwrap_or(0);
     if is_scalable {
         admin.broker.scalable().seek_subscription(&topic, &name, time_ms).await.map_err(busy)?;
         return reply::no_content();
     }
-    admin.broker.reset_cursor_to_time(&topic, &name, time_ms).await.map_err(busy)?;
+    admin
+        .broker
+        .reset_cursor_to_time(&meant.subscription(&admin, &topic, &name).await?, time_ms)
+        .await
+        .map_err(busy)?;
     reply::no_content()
 }
 
@@ -306,12 +313,13 @@ async fn expire(
     IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Path(Number { number: seconds }): Path<Number<u32>>,
+    Query(meant): Query<Meant>,
 ) -> Answer {
     let expiry = Expiry::OlderThan(Duration::from_secs(u64::from(seconds)));
     if is_scalable {
         return classic::expire(&admin, &topic, &name, expiry).await;
     }
-    admin.broker.expire_messages(&topic, &name, expiry).await?;
+    admin.broker.expire_messages(&meant.subscription(&admin, &topic, &name).await?, expiry).await?;
     reply::no_content()
 }
 
@@ -324,7 +332,10 @@ async fn expire_through(State(admin): State<Admin>, Subscription { topic, name }
     }
     let position = Position::new(id.ledger_id, id.entry_id);
     let position = if id.excluded { position.next_entry() } else { position };
-    admin.broker.expire_messages(&topic, &name, Expiry::Through(position)).await?;
+    admin
+        .broker
+        .expire_messages(&admin.broker.find().subscription(&topic, &name).await?, Expiry::Through(position))
+        .await?;
     reply::no_content()
 }
 
@@ -636,12 +647,21 @@ async fn trim(
     reply::empty_ok()
 }
 
-async fn truncate(State(admin): State<Admin>, is_scalable: IsScalable, ServedTopic(topic): ServedTopic) -> Answer {
+async fn truncate(
+    State(admin): State<Admin>,
+    is_scalable: IsScalable,
+    ServedTopic(topic): ServedTopic,
+    Query(meant): Query<Meant>,
+) -> Answer {
     if !topic.is_persistent() {
         return Err(Refusal::precondition("unsupport truncate"));
     }
+    let mut found = Vec::new();
     for part in is_scalable.parts(&admin, &topic).await? {
-        admin.broker.truncate_topic(&part).await?;
+        found.extend(meant.partitions(&admin, &part).await?);
+    }
+    for part in &found {
+        admin.broker.truncate_topic(part).await?;
     }
     reply::no_content()
 }
@@ -652,14 +672,14 @@ async fn set_properties(State(admin): State<Admin>, Subscription { topic, name }
     reply::no_content()
 }
 
-async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, Query(meant): Query<Meant>) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
     if !topic.is_persistent() {
         let reason = "Termination of a non-persistent topic is not allowed";
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
     }
     classic::check_may_terminate(&admin, &topic).await?;
-    let end = admin.broker.terminate_topic(&topic).await?;
+    let end = admin.broker.terminate_topic(&meant.topic(&admin, &topic).await?).await?;
     reply::json(message_id(&topic, end, -1))
 }
 

@@ -6,6 +6,7 @@
 mod announcing;
 mod bindings;
 mod declaring;
+mod deleting;
 mod registry;
 mod settings;
 mod upkeep;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Broker, ClusterVersion, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
+use broker::api::{Broker, Deleted, DeletingNodes, Domain, Feature, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
 use network::Network;
@@ -126,8 +127,8 @@ impl VirtualHost {
     }
 
     /// Refuses a feature until its cluster version is in force.
-    pub(crate) fn require(&self, needed: ClusterVersion, feature: &str) -> Result<(), Exception> {
-        let checked = self.broker().cluster_version().require(needed, feature);
+    pub(crate) fn require(&self, feature: Feature, attempt: &str) -> Result<(), Exception> {
+        let checked = self.broker().cluster_version().require(feature, attempt);
         checked.map_err(|error| Code::PreconditionFailed.because(error.to_string()))
     }
 
@@ -268,12 +269,13 @@ impl VirtualHost {
         name: &Name,
         change: impl Fn(&mut Option<Record>) -> Result<T, Exception>,
     ) -> Result<T, Exception> {
-        self.update_with_version(name, |record, _| change(record)).await
+        self.update_in(&*self.store, name, |record, _| change(record)).await
     }
 
-    /// Like [`Self::update`], and also passes the version of the record.
-    async fn update_with_version<T>(
+    /// Like [`Self::update`], but writes to `store`, which may be a guard, and also passes the revision of the record.
+    async fn update_in<T>(
         self: &Arc<Self>,
+        store: &dyn MetadataStore,
         name: &Name,
         change: impl Fn(&mut Option<Record>, Expected) -> Result<T, Exception>,
     ) -> Result<T, Exception> {
@@ -289,8 +291,8 @@ impl VirtualHost {
                     let text = format!("the bindings of {what} would take more than {MAX_RECORD_BYTES} bytes");
                     return Err(Code::PreconditionFailed.because(text));
                 }
-                Some(after) => self.store.put(&path, after, expected).await.map(drop),
-                None => self.store.delete(&path, expected).await,
+                Some(after) => store.put(&path, after, expected).await.map(drop),
+                None => store.delete(&path, expected).await,
             };
             self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
             match written {
@@ -318,10 +320,7 @@ impl VirtualHost {
         let Some(node) = node else {
             return Ok((None, Expected::Absent));
         };
-        Ok((
-            Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?),
-            Expected::Version(node.stat.version),
-        ))
+        Ok((Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?), node.stat.unchanged()))
     }
 
     /// Takes a record into the copy, together with its bindings. The caller holds `reloading`.

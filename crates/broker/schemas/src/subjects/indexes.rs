@@ -9,14 +9,15 @@ use std::task::{Context, Wake, Waker};
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore, Watch};
+use cluster_version::Feature;
+use metadata::{Expected, Guard, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use runtime::HashMap;
 use tenancy::metadata_error;
-use tenancy::pages::{self, Chain, MAX_HEAD_BYTES, NewPages, Pages};
+use tenancy::pages::{Chain, MAX_HEAD_BYTES, NewPages, Pages};
 
 use super::changes::{Changes, PAGED, WHOLE};
 use super::{Index, SubjectError};
@@ -139,7 +140,10 @@ impl Indexes {
     pub(super) async fn format_for(&self, before: &Snapshot, index: &Index) -> Result<u32, SubjectError> {
         let is_paged = before.page != 0
             || index.bytes > MAX_UNPAGED_BYTES
-                && cluster_version::in_force(&*self.store).await.map_err(tenancy::version_error)? >= pages::SINCE;
+                && cluster_version::in_force(&*self.store)
+                    .await
+                    .map_err(tenancy::version_error)?
+                    .allows(Feature::PagedCollections);
         let format = if is_paged { PAGED } else { WHOLE };
         check_size(&before.index, index, format).map(|()| format)
     }
@@ -181,11 +185,11 @@ impl Indexes {
         Ok(is_written)
     }
 
-    pub(super) async fn delete(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+    pub(super) async fn delete(&self, guard: &Guard, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let path = index_path(namespace);
-        match self.store.delete(&path, Expected::Any).await {
+        match guard.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() && !error.is_invalid_path() => Err(metadata_error(&path, error)),
-            _ => Pages::new(&*self.store, SUBJECT_PAGES, namespace).delete_all().await.map_err(failed),
+            _ => Pages::new(guard, SUBJECT_PAGES, namespace).delete_all().await.map_err(failed),
         }
     }
 
@@ -232,7 +236,7 @@ impl Indexes {
             Freshness::LastKnown => self.store.get_or_last_known(&path).await,
         };
         let (encoded, expected) = match node {
-            Ok(Some(node)) => (node.value, Expected::Version(node.stat.version)),
+            Ok(Some(node)) => (node.value, node.stat.unchanged()),
             Err(error) if !error.is_invalid_path() => return Err(metadata_error(&path, error)),
             _ => (Bytes::new(), Expected::Absent),
         };

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use disk::simulated::{SimDisk, Speed};
-use metadata::MemoryStore;
+use metadata::{MemoryStore, MetadataStore as _};
 use runtime::simulation::{self, Device};
 use runtime::{TaskKind, clock, random};
 use serde::Serialize;
@@ -221,6 +221,11 @@ impl Server {
             store.0.regain_session();
         }
         self.0.node.process().resume();
+    }
+
+    /// Reads a path in the metadata store of a node. It takes no time, and the node does not notice.
+    pub(crate) async fn record(&self, path: &str) -> Option<metadata::Node> {
+        self.0.node.machine().store.0.get(path).await.unwrap()
     }
 
     /// Holds back all that the two servers send to each other, until [`heal`](super::heal).

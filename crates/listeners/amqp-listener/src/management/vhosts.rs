@@ -1,7 +1,7 @@
 //! Creates, changes and deletes virtual hosts. That is for the admins of their tenants.
 
 use authorization::{Permission, TenantOperation};
-use broker::api::{BrokerErrorKind, Domain, NamespaceName, Resource, TopicName, TopicsMode, is_system};
+use broker::api::{BrokerErrorKind, Domain, Feature, NamespaceName, Resource, TopicName, TopicsMode, is_system};
 use bytes::Bytes;
 use runtime::HashSet;
 use serde_json::{Value, json};
@@ -40,6 +40,7 @@ impl Call {
         let (broker, namespace) = (vhost.broker(), &vhost.namespace);
         let permission = Permission::Tenant(TenantOperation::DeleteNamespace);
         self.session.check(permission, Resource::Tenant(namespace.tenant()), "delete a vhost").await?;
+        let found = broker.find().namespace(namespace).await?;
         vhost.catch_up().await?;
         let shown = self.shared.name_of(namespace);
         if shown == "/" {
@@ -48,7 +49,7 @@ impl Call {
         if name != shown && name != namespace.as_str() {
             return Err(Code::NotFound.because(format!("there is only the vhost '{shown}'")));
         }
-        self.require_0_7("deleting a vhost")?;
+        self.require(Feature::AmqpVhostDeletion, "deleting a vhost")?;
         if broker.namespace(namespace).await?.is_some_and(|policies| policies.replication_clusters.len() > 1) {
             return Err(bad_request(format!("nothing was deleted: {namespace} is replicated to other clusters")));
         }
@@ -56,25 +57,32 @@ impl Call {
             return Err(bad_request(format!("nothing was deleted: others than its queues use the topic {topic}")));
         }
         self.shared.close_connections_to(&self.caller, namespace).await?;
-        for queue in vhost.queues() {
+        let queues = vhost.queues();
+        found.confirm().await?;
+        for queue in queues {
             vhost.delete_queue(&queue).await?;
         }
         for topic in broker.topics(namespace, TopicsMode::All, false).await? {
             if let Some(topic) = TopicName::parse(&topic).ok().filter(is_of_listener) {
+                let topic = broker.find().within(found.guard()).topic(&topic).await?;
                 match patiently(|| broker.delete_topic(&topic, true)).await {
                     Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {}
                     deleted => deleted?,
                 }
             }
         }
-        broker.delete_namespace(namespace).await?;
+        broker.delete_namespace(&found).await?;
         // Clients may have connected again until now.
         self.shared.close_connections_to(&self.caller, namespace).await.map(|()| Answer::NoContent)
     }
 
     /// Refuses a name that the cluster version does not allow.
     pub(super) fn check_name(&self, name: &str, namespace: &NamespaceName) -> Result<(), Exception> {
-        if is_escaped(name, namespace) { self.require_0_7(&format!("the name of vhost '{name}'")) } else { Ok(()) }
+        if is_escaped(name, namespace) {
+            self.require(Feature::AmqpEscapedVhostNames, &format!("the name of vhost '{name}'"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Stores the name by which the caller knows a virtual host, unless that has one, or changes are not dated yet.
