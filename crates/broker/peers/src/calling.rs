@@ -31,6 +31,10 @@ const MAX_IDLE: usize = 1024;
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<Callee, Vec<Idle>>>);
 
+/// The addresses that refuse connections, each with the public key of its process and the time of the first refusal.
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<HashMap<String, (String, Instant)>>);
+
 /// A service, and the public key of its broker. A broker that has restarted has another key.
 type Callee = (&'static str, String);
 
@@ -64,6 +68,11 @@ impl Peers {
             Err(_) => drop(self.0.idle.0.lock().remove(&callee)),
         }
         answer
+    }
+
+    /// Returns since when the process at this address has refused all connections, if it has refused the last one.
+    pub fn refusing_since(&self, address: &str) -> Option<Instant> {
+        self.0.refusals.0.lock().get(address).map(|(_, since)| *since)
     }
 
     /// Opens a stream to a service. It returns when the service has accepted the `opening` request.
@@ -121,13 +130,27 @@ impl Peers {
         let port = member.port(service, self.0.tls.is_some())?;
         let connect = async {
             let failed = |error| Problem::Connect { address: port.address.clone(), error };
-            let mut socket = self.open_socket(port, cutoff).await.map_err(failed)?;
+            let opened = self.open_socket(port, cutoff).await;
+            match opened.as_ref().map_err(io::Error::kind) {
+                Ok(_) => _ = self.0.refusals.0.lock().remove(&port.address),
+                Err(io::ErrorKind::ConnectionRefused) => self.note_refusal(member, port),
+                Err(_) => {}
+            }
+            let mut socket = opened.map_err(failed)?;
             self.0.identity.introduce(&mut *socket, service, &member.public_key(), random::value()).await?;
             Ok::<_, Problem>(socket)
         };
         let mut socket = timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Problem::TimedOut(CONNECT_TIMEOUT))??;
         self.exchange(&mut *socket, opening).await?;
         Ok(socket)
+    }
+
+    fn note_refusal(&self, member: &Member, port: &PeerPort) {
+        let members = self.outdated_members().unwrap_or_default();
+        let mut refusals = self.0.refusals.0.lock();
+        // This also forgets an earlier process at the same address.
+        refusals.retain(|_, (key, _)| members.iter().any(|one| one.record.public_key == *key));
+        refusals.entry(port.address.clone()).or_insert_with(|| (member.record.public_key.clone(), Instant::now()));
     }
 
     async fn open_socket(&self, port: &PeerPort, cutoff: &Cutoff) -> io::Result<Box<dyn Socket>> {

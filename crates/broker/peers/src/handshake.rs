@@ -13,8 +13,9 @@ use runtime::random;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
+use crate::vouching::REGISTRY_PATIENCE;
 use crate::wire::{self, Hello, MAGIC, VERSION};
-use crate::{Member, Peers, Problem, Service, Socket};
+use crate::{Member, Peers, Problem, Service, Socket, VOUCHING};
 
 /// The limit for a frame of a peer that is not authenticated yet.
 const MAX_HANDSHAKE_BYTES: usize = 2 << 10;
@@ -99,7 +100,18 @@ impl Peers {
         let signed = |role| transcript(role, identity.public_key(), &challenge, &encoded);
         let is_caller =
             |member: &Member| member.id == hello.broker && verifies(&member.public_key(), &signed(CALLER), &signature);
-        self.0.registry.find(is_caller).await?.ok_or(Problem::WrongKey)?;
+        let finding = self.0.registry.find(is_caller);
+        if hello.service == VOUCHING.name {
+            // An outage may hide the last change of the registry. This service gives a former member nothing.
+            match timeout(REGISTRY_PATIENCE, finding).await {
+                Ok(Ok(found)) => _ = found.ok_or(Problem::WrongKey)?,
+                _ if self.outdated_members().is_some_and(|members| members.iter().any(is_caller)) => {}
+                Ok(Err(error)) => return Err(error.into()),
+                Err(_) => return Err(Problem::TimedOut(REGISTRY_PATIENCE)),
+            }
+        } else {
+            finding.await?.ok_or(Problem::WrongKey)?;
+        }
         let Hello { service, service_version: caller, .. } = hello;
         match self.offered_version(&service).ok_or(Problem::UnknownService)? {
             callee if callee == caller => {}

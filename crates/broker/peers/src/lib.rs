@@ -37,8 +37,8 @@ use parking_lot::Mutex;
 use tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use self::calling::IdleConnections;
 pub use self::calling::{CALL_TIMEOUT, IDLE_TIMEOUT};
+use self::calling::{IdleConnections, Refusals};
 pub use self::error::{PeerError, Problem};
 pub use self::handshake::Accepted;
 use self::handshake::Identity;
@@ -83,6 +83,7 @@ struct Inner {
     tls: Option<ClientTls>,
     liveness: PeerLiveness,
     idle: IdleConnections,
+    refusals: Refusals,
     vouchers: Vouchers,
     max_answer_bytes: usize,
 }
@@ -111,6 +112,7 @@ impl Peers {
             tls,
             liveness,
             idle: IdleConnections::default(),
+            refusals: Refusals::default(),
             vouchers: Vouchers::default(),
             // An answer may hold the largest message, also that of a broker with a higher limit.
             max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),

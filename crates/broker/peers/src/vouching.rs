@@ -26,12 +26,15 @@ pub const VOUCHING: Service = Service { name: "vouching", ..PULSAR };
 /// bundles to their last owners.
 const RETURN_TIME: Duration = REJOIN_TIME.saturating_sub(Proof::LEASE.saturating_mul(2));
 
+/// How long a question waits for the registry. The caller must get an answer, or it would take itself for isolated.
+pub(crate) const REGISTRY_PATIENCE: Duration = Duration::from_secs(1);
+
 /// What another broker says about this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// It is no longer registered, so its bundles are given to others.
     Unregistered = 0,
-    /// It is registered, but may have missed changes.
+    /// It is not known to be unregistered, but may have missed changes.
     Registered = 1,
     Vouched = 2,
 }
@@ -67,6 +70,8 @@ impl Peers {
         match timeout(CONNECT_TIMEOUT, Box::pin(asking)).await.ok()? {
             Ok(standing) => Some(standing),
             Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string() => Some(Standing::Unregistered),
+            // A broker that refuses has been reached, and a mismatch of the settings says nothing about the network.
+            Err(Problem::Refused(_) | Problem::NeedsTls | Problem::NoTlsPort) => Some(Standing::Registered),
             Err(_) => None,
         }
     }
@@ -78,8 +83,10 @@ impl Peers {
         let answered_at = session_time().saturating_sub(Duration::from_millis(u64::from_be_bytes(*silence_ms)));
         let caller = str::from_utf8(caller).map_err(|_| malformed())?;
         let is_away = proof.was_store_silent_within(RETURN_TIME) || !self.0.registry.store().is_answering().await;
-        let unreadable = |error| BrokerError::new(BrokerErrorKind::Metadata, Problem::Registry(error).to_string());
-        let members = self.members().await.map_err(unreadable)?;
+        let Ok(Ok(members)) = timeout(REGISTRY_PATIENCE, self.members()).await else {
+            // The change that cannot be read may be the caller's removal or its return, so outdated members decide nothing.
+            return Ok(Bytes::copy_from_slice(&[Standing::Registered as u8]));
+        };
         let standing = match members.iter().any(|member| member.is_serving && member.name() == caller) {
             false => Standing::Unregistered,
             true if is_away && self.0.vouchers.issue(caller, answered_at, &members) => Standing::Vouched,
