@@ -40,8 +40,8 @@ pub struct Proven {
     pub until: Duration,
     /// When the store has answered last, if the proof is the word of the other brokers. No read would succeed now.
     pub store_silent_since: Option<Duration>,
-    /// When the store has answered again after a time without any proof, if that was so recently that watches may still
-    /// lack what has happened meanwhile. Whoever relies on a watch must then read the store.
+    /// When the store has answered again after an interruption without any proof, if that was so recently that watches may
+    /// still lack what has happened meanwhile. Whoever relies on a watch must then read the store.
     pub returned_at: Option<Duration>,
 }
 
@@ -52,6 +52,10 @@ struct State {
     proven_at: Option<Duration>,
     /// When the last read was sent that the store has answered.
     answered_at: Duration,
+    /// When that answer has arrived.
+    heard_at: Duration,
+    /// Whether a read has failed or the session has changed since then.
+    is_interrupted: bool,
     returned_at: Option<Duration>,
     store: Store,
     needed_at: Option<Duration>,
@@ -133,6 +137,11 @@ impl Proof {
         self.is_left_behind.send_if_modified(std::mem::take);
     }
 
+    /// Records that a read has failed or that the session has changed, after which watches may be late.
+    pub fn note_interruption(&self) {
+        self.note_quietly(|state| state.is_interrupted = true);
+    }
+
     pub fn note_silence(&self) {
         self.state.send_if_modified(|state| std::mem::replace(&mut state.store, Store::Silent) != Store::Silent);
     }
@@ -191,9 +200,14 @@ impl State {
     }
 
     fn on_answer(&mut self, asked_at: Duration, now: Duration) {
-        if self.proven_at.is_some_and(|last| now > last + Proof::LEASE) {
+        // A store that is merely slow lets proofs end too, but its watches keep up. A whole lease between two answers is more
+        // than that: the process or its connection has stood still for as long as other brokers wait for it.
+        let has_stood_still = now > self.heard_at + Proof::LEASE;
+        if (self.is_interrupted || has_stood_still) && self.proven_at.is_some_and(|last| now > last + Proof::LEASE) {
             self.returned_at = Some(now);
         }
+        self.is_interrupted = false;
+        self.heard_at = now;
         if self.store == Store::Silent {
             self.store = Store::AnsweringAgainSince(now);
         }
@@ -228,5 +242,16 @@ mod tests {
     fn a_time_without_proof_is_remembered_until_watches_have_caught_up() {
         check(&[5, 9], (9, 9), Some((11, Some(9))));
         check(&[5, 9, 11, 13, 15, 17, 19, 21, 23], (24, 24), Some((25, None)));
+    }
+
+    #[test]
+    fn a_late_answer_is_a_return_only_after_an_interruption() {
+        let time = Duration::from_millis;
+        for (answer_ms, is_interrupted, expected) in [(2500, false, false), (2500, true, true), (3500, false, true)] {
+            let mut state = State { proven_at: Some(Duration::ZERO), is_interrupted, ..State::default() };
+            state.heard_at = time(1000);
+            state.on_answer(time(1100), time(answer_ms));
+            assert_eq!(state.returned_at.is_some(), expected, "{answer_ms} {is_interrupted}");
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use broker::Proof;
 use broker::api::Broker;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use hulse_config::SessionExpiredPolicy;
 use ledger::Ledgers;
@@ -131,6 +132,7 @@ impl ProofCollector {
     }
 
     async fn read_store(&self) {
+        let mut session = self.store.session();
         loop {
             let asked_at = session_time();
             let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, self.store.exists("/")).await, Ok(Ok(_))) });
@@ -142,6 +144,9 @@ impl ProofCollector {
                 Ok(is_answered) => is_answered,
                 Err(_) => read.await,
             };
+            if session.changed().now_or_never().is_some() || !is_answered {
+                self.proof().note_interruption();
+            }
             if is_answered {
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
