@@ -72,6 +72,7 @@ pub struct Consumer {
     /// Declared first so that it is dropped first: the connection is then not told of a revocation any more.
     grant: Grant,
     handle: ConsumerHandle,
+    local_topic: Option<TopicName>,
 }
 
 impl Broker {
@@ -199,10 +200,11 @@ impl Session {
         if crate::streams::reads_in_order(&request) {
             Box::pin(self.broker().streams().subscribe_descendants(&request)).await?;
         }
+        let local_topic = Some(request.topic.clone());
         let handle = grant.unless_revoked(self.broker().subscribe(request)).await?;
         // Nothing receives the closer if the session is not checked.
         let _ = closer.send(Closer::of_consumer(&handle));
-        Ok(Consumer { grant, handle })
+        Ok(Consumer { grant, handle, local_topic })
     }
 
     /// Returns a producer that posts to the caller's own mailbox instead of a shard's. It grants nothing: the caller
@@ -216,7 +218,7 @@ impl Session {
     pub fn relayed_consumer(&self, mailbox: Arc<Mailbox>, request: &NewConsumer) -> Consumer {
         let (consumer_id, outbox) = (request.consumer_id, Arc::clone(&request.outbox));
         let handle = ConsumerHandle { mailbox, topic: 0, consumer: 0, consumer_id, outbox, closed: false };
-        Consumer { grant: Grant::default(), handle }
+        Consumer { grant: Grant::default(), handle, local_topic: None }
     }
 
     /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.
@@ -378,6 +380,11 @@ impl Grant {
 }
 
 impl Consumer {
+    /// Returns the topic of this broker that it is attached to. A [relayed](Session::relayed_consumer) consumer has none.
+    pub fn local_topic(&self) -> Option<&TopicName> {
+        self.local_topic.as_ref()
+    }
+
     /// Returns when the consumer has left its subscription. Its unacknowledged messages go to other consumers.
     pub async fn close(self) {
         drop(self.grant);

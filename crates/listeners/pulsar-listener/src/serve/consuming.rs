@@ -295,7 +295,12 @@ impl Connection {
         let broker = self.broker_session.broker().clone();
         self.start(async move {
             // A reader takes the answer for the end of the topic.
-            if let Err(doubt) = broker.proof().require(LAST_MESSAGE_PATIENCE).await {
+            let proving = async {
+                broker.proof().require(LAST_MESSAGE_PATIENCE).await?;
+                let Some(topic) = consumer.local_topic() else { return Ok(()) };
+                broker.owners().prove_ownership(topic).await
+            };
+            if let Err(doubt) = Box::pin(proving).await {
                 return RequestOutcome::Answer(replies::last_message_id(request_id, Err(doubt), None));
             }
             let mut last = consumer.last_message_id().await;
