@@ -1,7 +1,7 @@
 //! A virtual host: the queues and exchanges of one namespace, as this broker's copy of their records.
 //!
 //! The records are the nodes `/amqp/NAMESPACE/q-NAME` and `/amqp/NAMESPACE/x-NAME`, with URL-encoded names. The copy is
-//! changed only by reading a record again, one at a time, so it never goes back to an older state.
+//! changed only by reading records again, under one lock, so it never goes back to an older state.
 
 mod announcing;
 mod bindings;
@@ -17,6 +17,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, Feature, NamespaceName, TopicName};
+use futures_util::future::try_join_all;
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
 use network::Network;
@@ -26,7 +27,7 @@ use runtime::{HashMap, TaskKind};
 
 use self::announcing::CaughtUp;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
-use self::bindings::BindingNode;
+use self::bindings::{BindingNode, CONCURRENCY};
 pub(crate) use self::registry::OpenHosts;
 use crate::delaying::Delays;
 use crate::exception::{Code, Exception};
@@ -251,8 +252,19 @@ impl VirtualHost {
                 names.extend(topology.queues.keys().chain(&topology.deleting).cloned().map(Name::Queue));
                 names.extend(topology.routes.exchanges.keys().cloned().map(Name::Exchange));
             }
-            for name in &names {
-                self.load(name, self.read(name).await?).await?;
+            let names = Vec::from_iter(names);
+            for some in names.chunks(CONCURRENCY) {
+                let records = if is_everything {
+                    // What was last known may lack the same changes as the copy.
+                    let reads = Vec::from_iter(some.iter().map(|name| self.read_from_store(name)));
+                    try_join_all(reads).await?
+                } else {
+                    let reads = Vec::from_iter(some.iter().map(|name| self.read(name)));
+                    try_join_all(reads).await?
+                };
+                for (name, record) in some.iter().zip(records) {
+                    self.load(name, record).await?;
+                }
             }
             for node in &bindings {
                 self.load_binding(node).await?;
@@ -314,6 +326,12 @@ impl VirtualHost {
     async fn read(&self, name: &Name) -> Result<(Option<Record>, Expected), Exception> {
         let path = self.path_of(name);
         Self::decode(&path, self.store.get_or_last_known(&path).await.map_err(store_failed)?)
+    }
+
+    /// Like [`Self::read`], but waits for a store that is slow or away.
+    async fn read_from_store(&self, name: &Name) -> Result<(Option<Record>, Expected), Exception> {
+        let path = self.path_of(name);
+        Self::decode(&path, self.store.get(&path).await.map_err(store_failed)?)
     }
 
     fn decode(path: &str, node: Option<metadata::Node>) -> Result<(Option<Record>, Expected), Exception> {

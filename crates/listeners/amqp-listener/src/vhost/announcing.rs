@@ -84,7 +84,9 @@ impl VirtualHost {
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
-            return Ok(self.broker().proof().require(PROOF_PATIENCE).await.map(drop)?);
+            let proven = self.broker().proof().require(PROOF_PATIENCE).await?;
+            // The declaration was compared with a copy from before the store's return, and may have been undone since.
+            return if proven.returned_at.is_some() { Err(Proof::refusal().into()) } else { Ok(()) };
         }
         let brokers = peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?;
         let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, path)).collect();
@@ -149,10 +151,6 @@ impl VirtualHost {
             return;
         }
         if proven.returned_at.is_some_and(|returned_at| !self.caught_up.covers(returned_at)) {
-            // Records are read as they were last known until the store is found to answer.
-            if !self.store.is_answering().await {
-                return;
-            }
             self.changes.lock().is_everything = true;
         }
         if self.apply_changes().await.is_ok() {
@@ -187,9 +185,8 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
             }
             let Some((name, binding)) = record else { return vhost.reload_settings().await };
             // The last known record may be older than the announcement.
-            let (path, _reloading) = (vhost.path_of(&name), vhost.reloading.lock().await);
-            let node = vhost.store.get(&path).await.map_err(store_failed)?;
-            vhost.load(&name, VirtualHost::decode(&path, node)?).await?;
+            let _reloading = vhost.reloading.lock().await;
+            vhost.load(&name, vhost.read_from_store(&name).await?).await?;
             let Some(binding) = &binding else { return Ok(()) };
             vhost.load_binding(binding).await
         };
@@ -207,13 +204,18 @@ async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<bool, String>
     {
         let Err(error) = answer else { return Ok(true) };
         match &error.problem {
-            // A broker stops routing before it closes its ports, and its next process reads all records.
-            Problem::Connect { error, .. } if error.kind() == ErrorKind::ConnectionRefused => break,
+            // The process has probably ended. But a firewall may reject for one that routes until its proof ends.
+            Problem::Connect { address, error } if error.kind() == ErrorKind::ConnectionRefused => {
+                lease_end =
+                    peers.refusing_since(address).map_or(lease_end, |since| lease_end.min(since + Proof::LEASE));
+            }
+            // It has stopped, or its session has expired, which takes longer than a proof lasts.
+            Problem::NotRegistered => break,
             Problem::Refused(_) if Instant::now() >= deadline => return Err(error.to_string()),
             Problem::Refused(_) => lease_end = Instant::now() + Proof::LEASE,
             _ => {}
         }
-        backoff.wait().await;
+        let _ = timeout_at(lease_end, backoff.wait()).await;
     }
     Ok(false)
 }

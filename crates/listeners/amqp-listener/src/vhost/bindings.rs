@@ -28,7 +28,7 @@ const MAX_SET_BYTES: usize = 32 << 20;
 const GROUPS: u128 = 16;
 
 /// The number of nodes that are read or written at a time.
-const CONCURRENCY: usize = 64;
+pub(super) const CONCURRENCY: usize = 64;
 
 const PREFIX: &str = "b-";
 
