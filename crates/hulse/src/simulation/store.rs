@@ -34,21 +34,34 @@ pub(super) fn delay_watches() {
     ARE_WATCHES_LATE.set(true);
 }
 
-/// A session, the number of its reads of each path, the number of its writes, the prefixes whose writes are stalled, and
-/// the watches that are delayed.
+/// A session, the number of its reads of each path, the number of its writes, the prefixes whose writes are stalled, the
+/// watches that are delayed, and the time that is added to each trip.
 pub(super) struct StoreConnection(
     pub(super) MemoryStore,
     Mutex<BTreeMap<String, u32>>,
     AtomicU64,
     Mutex<&'static [&'static str]>,
     OnceLock<Arc<Watchers>>,
+    Mutex<Duration>,
 );
 
 type Answer<T> = Result<T, MetadataError>;
 
 impl StoreConnection {
     pub(super) fn new(session: MemoryStore) -> Self {
-        StoreConnection(session, Mutex::default(), AtomicU64::default(), Mutex::default(), OnceLock::new())
+        StoreConnection(
+            session,
+            Mutex::default(),
+            AtomicU64::default(),
+            Mutex::default(),
+            OnceLock::new(),
+            Mutex::default(),
+        )
+    }
+
+    /// Makes each read take this much longer.
+    pub(super) fn slow_down(&self, delay: Duration) {
+        *self.5.lock() = delay / 2;
     }
 
     /// Makes the writes to paths with these prefixes wait until the next call.
@@ -89,7 +102,8 @@ impl StoreConnection {
 
     /// Waits for one trip over the network and for the end of an outage. Returns whether there was one.
     async fn travel(&self) -> bool {
-        sleep(Duration::from_millis(1 + random::value::<u64>() % 4)).await;
+        let delay = *self.5.lock();
+        sleep(delay + Duration::from_millis(1 + random::value::<u64>() % 4)).await;
         let is_cut = || self.0.session().current().state == SessionState::Suspended;
         let was_cut = is_cut();
         while is_cut() {

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use disk::simulated::{SimDisk, Speed};
 use metadata::{MemoryStore, MetadataStore as _};
@@ -207,6 +208,11 @@ impl Server {
             store.0.expire_session();
         });
         assert!(self.0.store_outage.replace(Some((Instant::now(), expiry))).is_none(), "the store is away already");
+    }
+
+    /// Makes the metadata store answer this node so much later, until the next call.
+    pub(crate) fn slow_down_store(&self, delay: Duration) {
+        self.0.node.machine().store.slow_down(delay);
     }
 
     /// Ends a freeze, and gives the metadata store back.

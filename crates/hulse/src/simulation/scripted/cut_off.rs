@@ -323,6 +323,40 @@ fn a_node_is_left_behind_although_it_cannot_read_the_last_change_of_the_registry
 }
 
 #[test]
+fn nodes_that_reach_each_other_stay_although_none_can_read_the_last_change_of_the_registry() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        let registration = format!("/loadbalance/brokers/{}:8080", all[0].host());
+        all[0].store().delete(&registration, metadata::Expected::Any).await.unwrap();
+        wait(MILLISECOND).await;
+        all.iter().for_each(Server::cut_from_store);
+        wait(MINUTE).await;
+        assert_eq!(readiness(&all).await, [200; 3]);
+    });
+}
+
+#[test]
+fn amqp_routes_when_the_store_is_back_but_slow() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
+        publisher.declare("q", Value::Null).await;
+        publisher.bind("q", "amq.fanout", "").await;
+        publisher.try_publish("amq.fanout", "", &content).await.unwrap();
+        all[0].cut_from_store();
+        wait(WAITING).await;
+        all[0].slow_down_store(400 * MILLISECOND);
+        all[0].resume();
+        for _ in 0..10 {
+            assert_eq!(timeout(2 * WAITING, publisher.try_publish("amq.fanout", "", &content)).await, Ok(Ok(())));
+            wait(SECOND).await;
+        }
+        all[0].slow_down_store(Duration::ZERO);
+        assert_eq!(publisher.ready("q").await, 11);
+    });
+}
+
+#[test]
 fn an_exclusive_queue_ends_with_the_connection_that_a_node_has_closed_for_being_left_behind() {
     script(async || {
         let all: [Server; 3] = cluster().await;
