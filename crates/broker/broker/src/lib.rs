@@ -32,6 +32,7 @@
 //! | how a bundle goes to another broker, also when this one stops | `moves::handover` |
 //! | failover from a broker that is frozen, or has no bookies | `liveness`; `moves::evacuation` |
 //! | where producers and consumers are sent when their topic moves | `moves` |
+//! | when a final answer may be given without the metadata store | `proof` |
 //! | what happens when a permission is revoked | `session` |
 //! | the home namespaces of roles | `roles` |
 //! | the checks on every published message | `publishing` |
@@ -103,6 +104,7 @@ mod peer_client;
 mod permission_checks;
 mod placement;
 mod probing;
+mod proof;
 mod publishing;
 mod registration;
 mod replication;
@@ -132,6 +134,7 @@ pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrid
 pub use self::lifecycle::{Lifecycle, Stage, StopCheck};
 pub use self::liveness::PeerLiveness;
 pub use self::load_manager::locality::NODE_BROKERS;
+pub use self::proof::{Proof, Proven};
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

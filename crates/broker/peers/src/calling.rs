@@ -31,6 +31,10 @@ const MAX_IDLE: usize = 1024;
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<Callee, Vec<Idle>>>);
 
+/// The addresses that refuse connections, each with the public key of its process and the time of the first refusal.
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<HashMap<String, (String, Instant)>>);
+
 /// A service, and the public key of its broker. A broker that has restarted has another key.
 type Callee = (&'static str, String);
 
@@ -42,22 +46,33 @@ struct Idle {
 impl Peers {
     /// Sends a request to a service that answers calls, and returns the answer.
     pub async fn call(&self, service: &Service, owner: &Owner, request: &[u8]) -> Result<Bytes, PeerError> {
-        let call = async {
-            let member = self.member(owner).await?;
-            let callee = (service.name, member.record.public_key.clone());
-            let mut socket = match self.0.idle.take(&callee) {
-                Some(socket) => socket,
-                None => self.connect(service, &member, &[]).await?,
-            };
-            let answer = self.exchange(&mut *socket, request).await;
-            match answer {
-                Ok(_) | Err(Problem::Refused(_)) => self.0.idle.keep(callee, socket),
-                // The others are probably broken too.
-                Err(_) => drop(self.0.idle.0.lock().remove(&callee)),
-            }
-            answer
-        };
+        let call = async { self.call_member(service, &self.member(owner).await?, request).await };
         in_time(service, owner.name(), Box::pin(call)).await
+    }
+
+    pub(crate) async fn call_member(
+        &self,
+        service: &Service,
+        member: &Member,
+        request: &[u8],
+    ) -> Result<Bytes, Problem> {
+        let callee = (service.name, member.record.public_key.clone());
+        let mut socket = match self.0.idle.take(&callee) {
+            Some(socket) => socket,
+            None => self.connect(service, member, &[]).await?,
+        };
+        let answer = self.exchange(&mut *socket, request).await;
+        match answer {
+            Ok(_) | Err(Problem::Refused(_)) => self.0.idle.keep(callee, socket),
+            // The others are probably broken too.
+            Err(_) => drop(self.0.idle.0.lock().remove(&callee)),
+        }
+        answer
+    }
+
+    /// Returns since when the process at this address has refused all connections, if it has refused the last one.
+    pub fn refusing_since(&self, address: &str) -> Option<Instant> {
+        self.0.refusals.0.lock().get(address).map(|(_, since)| *since)
     }
 
     /// Opens a stream to a service. It returns when the service has accepted the `opening` request.
@@ -79,15 +94,6 @@ impl Peers {
         })
     }
 
-    /// Asks one of the other brokers, and returns whether it finds this broker missing from the registry. A broker that
-    /// cannot reach the metadata store goes by the registry that it knew last.
-    pub async fn is_unknown_to_others(&self) -> bool {
-        let members = self.members().await.unwrap_or_default();
-        let Some(index) = (random::value::<u32>() as usize).checked_rem(members.len()) else { return false };
-        let answer = self.connect(&PULSAR, &members[index], &[]).await;
-        matches!(answer, Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string())
-    }
-
     async fn open_at(&self, address: &str) -> Result<Option<Box<dyn Socket>>, Problem> {
         if !self.0.registry.is_registered() {
             return Ok(None);
@@ -103,7 +109,12 @@ impl Peers {
         self.0.registry.find(|member| member.is(owner)).await?.ok_or(Problem::NotRegistered)
     }
 
-    async fn connect(&self, service: &Service, member: &Member, opening: &[u8]) -> Result<Box<dyn Socket>, Problem> {
+    pub(crate) async fn connect(
+        &self,
+        service: &Service,
+        member: &Member,
+        opening: &[u8],
+    ) -> Result<Box<dyn Socket>, Problem> {
         let cutoff =
             self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
         self.connect_unless(&cutoff, service, member, opening).await
@@ -119,13 +130,27 @@ impl Peers {
         let port = member.port(service, self.0.tls.is_some())?;
         let connect = async {
             let failed = |error| Problem::Connect { address: port.address.clone(), error };
-            let mut socket = self.open_socket(port, cutoff).await.map_err(failed)?;
+            let opened = self.open_socket(port, cutoff).await;
+            match opened.as_ref().map_err(io::Error::kind) {
+                Ok(_) => _ = self.0.refusals.0.lock().remove(&port.address),
+                Err(io::ErrorKind::ConnectionRefused) => self.note_refusal(member, port),
+                Err(_) => {}
+            }
+            let mut socket = opened.map_err(failed)?;
             self.0.identity.introduce(&mut *socket, service, &member.public_key(), random::value()).await?;
             Ok::<_, Problem>(socket)
         };
         let mut socket = timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Problem::TimedOut(CONNECT_TIMEOUT))??;
         self.exchange(&mut *socket, opening).await?;
         Ok(socket)
+    }
+
+    fn note_refusal(&self, member: &Member, port: &PeerPort) {
+        let members = self.outdated_members().unwrap_or_default();
+        let mut refusals = self.0.refusals.0.lock();
+        // This also forgets an earlier process at the same address.
+        refusals.retain(|_, (key, _)| members.iter().any(|one| one.record.public_key == *key));
+        refusals.entry(port.address.clone()).or_insert_with(|| (member.record.public_key.clone(), Instant::now()));
     }
 
     async fn open_socket(&self, port: &PeerPort, cutoff: &Cutoff) -> io::Result<Box<dyn Socket>> {
