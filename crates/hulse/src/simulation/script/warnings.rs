@@ -15,6 +15,7 @@ pub(crate) const ABSENT_NODE: &[&str] = &[
     "topic closed without storing its final state",
     // A simulated node that stops closes its one session before the last jobs of its broker and bookie have ended.
     "the metadata session is lost",
+    "it demands the cluster's key, which cannot be read from the metadata",
 ];
 
 /// So many nodes are away that ledgers can be neither read nor recovered, and whatever needs them is repeated.

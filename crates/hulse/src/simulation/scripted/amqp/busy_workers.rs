@@ -96,8 +96,6 @@ fn a_stop_loses_no_job_in_the_tls_buffer_of_a_busy_worker() {
             assert!(jobs.len() <= SMALL_JOBS + 2, "{jobs:?}");
             jobs.dedup();
             assert_eq!(jobs, Vec::from_iter(0..SMALL_JOBS));
-            // At the final stop, the last node may connect to its own bookie after it has closed its one session.
-            announce_fault(&["it demands the cluster's key, which cannot be read from the metadata"]);
         });
     }
 }
