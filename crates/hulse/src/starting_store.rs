@@ -127,6 +127,10 @@ impl MetadataStore for StartingStore {
         self.repeat(|| self.inner.children(path)).await.0
     }
 
+    async fn grandchildren(&self, path: &str) -> Answer<Vec<String>> {
+        self.repeat(|| self.inner.grandchildren(path)).await.0
+    }
+
     async fn exists(&self, path: &str) -> Answer<bool> {
         self.repeat(|| self.inner.exists(path)).await.0
     }

@@ -177,6 +177,10 @@ impl MetadataStore for StoreConnection {
         self.read("children", path, self.0.children(path)).await
     }
 
+    async fn grandchildren(&self, path: &str) -> Answer<Vec<String>> {
+        self.read("grandchildren", path, self.0.grandchildren(path)).await
+    }
+
     async fn exists(&self, path: &str) -> Answer<bool> {
         self.read("exists", path, self.0.exists(path)).await
     }

@@ -73,6 +73,8 @@ fn listings_of_many_pages_are_whole_and_in_order() {
             }
         }
         assert_eq!(store.children("/a").await.unwrap(), names);
+        let below = Vec::from_iter(names.iter().map(|name| format!("{name}/below")));
+        assert_eq!(store.grandchildren("/a").await.unwrap(), below);
         store.delete_recursive("/a").await.unwrap();
         assert!(store.children("/a").await.unwrap().is_empty());
         store.close().await;

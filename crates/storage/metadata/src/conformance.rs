@@ -58,6 +58,7 @@ rules![
     delete_refuses_a_node_with_children,
     recursive_delete_takes_exactly_the_subtree,
     children_are_names_in_order,
+    grandchildren_are_relative_paths_in_order,
     the_root_can_only_be_read,
     wrong_paths_are_refused,
     a_value_of_a_megabyte_is_kept,
@@ -317,6 +318,20 @@ pub async fn children_are_names_in_order(subject: &dyn Subject) {
     assert!(top.contains(&"a".to_owned()) && top.contains(&"ab".to_owned()), "{top:?}");
 }
 
+/// `grandchildren` lists only the nodes two levels below, with the names of their parents and in byte order.
+pub async fn grandchildren_are_relative_paths_in_order(subject: &dyn Subject) {
+    let store = subject.store();
+    for path in ["/a/c", "/a/b/x/y", "/a/b/w", "/a/b-d/%2F+é", "/ab/c/d", "/a/b0/x"] {
+        store.put(path, value("x"), Expected::Any).await.unwrap();
+    }
+    assert_eq!(store.grandchildren("/a").await.unwrap(), ["b-d/%2F+é", "b/w", "b/x", "b0/x"]);
+    for path in ["/a/b0", "/a/c", "/missing"] {
+        assert_eq!(store.grandchildren(path).await.unwrap(), Vec::<String>::new(), "{path}");
+    }
+    let top = store.grandchildren("/").await.unwrap();
+    assert!(top.contains(&"a/c".to_owned()) && top.contains(&"ab/c".to_owned()), "{top:?}");
+}
+
 /// The root always exists, and every write to it fails with `InvalidPath`.
 pub async fn the_root_can_only_be_read(subject: &dyn Subject) {
     let store = subject.store();
@@ -344,6 +359,7 @@ pub async fn wrong_paths_are_refused(subject: &dyn Subject) {
             store.delete(path, Expected::Any).await,
             store.delete_recursive(path).await,
             store.children(path).await.map(drop),
+            store.grandchildren(path).await.map(drop),
             store.exists(path).await.map(drop),
         ];
         for refusal in refusals {

@@ -84,6 +84,9 @@ pub mod backend {
 /// this constant.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 
+/// The number of children that [`MetadataStore::grandchildren`] lists at once. ZooKeeper gets them in a few batches.
+const LISTINGS_IN_FLIGHT: usize = 256;
+
 /// Returns milliseconds since the Unix epoch. Stores use it only for the creation and modification times of nodes.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
@@ -135,6 +138,25 @@ pub trait MetadataStore: Send + Sync {
     /// Returns the names (not paths) of the direct children of `path` in byte order, or an empty list if the node does
     /// not exist.
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError>;
+
+    /// Returns the nodes two levels below `path` as `child/grandchild`, in byte order. A node that is created or deleted
+    /// during the call may be listed or not.
+    ///
+    /// The default implementation lists each child. etcd needs one request for thousands of them, so a wrapper around
+    /// another store should forward this call.
+    async fn grandchildren(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        let parent = path.trim_end_matches('/');
+        let mut found = Vec::new();
+        for batch in self.children(path).await?.chunks(LISTINGS_IN_FLIGHT) {
+            let paths = Vec::from_iter(batch.iter().map(|child| format!("{parent}/{child}")));
+            let lists = try_join_all(Vec::from_iter(paths.iter().map(|path| self.children(path)))).await?;
+            for (child, names) in batch.iter().zip(lists) {
+                found.extend(names.iter().map(|name| format!("{child}/{name}")));
+            }
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
 
     /// Returns whether a node exists at `path`.
     async fn exists(&self, path: &str) -> Result<bool, MetadataError>;

@@ -266,6 +266,10 @@ impl MetadataStore for CheckedStore {
         self.checked().await?.children(path).await
     }
 
+    async fn grandchildren(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.checked().await?.grandchildren(path).await
+    }
+
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         self.checked().await?.exists(path).await
     }

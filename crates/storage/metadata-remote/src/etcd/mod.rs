@@ -134,6 +134,11 @@ impl MetadataStore for EtcdStore {
         Request::begin(&self.session, 0).await?.children(path).await
     }
 
+    async fn grandchildren(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        path::check(path)?;
+        Request::begin(&self.session, 0).await?.grandchildren(path).await
+    }
+
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         path::check(path)?;
         Request::begin(&self.session, 0).await?.exists(path).await

@@ -104,8 +104,18 @@ impl<'a> Request<'a> {
         Ok(answer.count > 0 || path == "/")
     }
 
-    /// Lists the children in pages that all read the same revision, skipping the descendants of each child.
     pub(super) async fn children(self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.list(path, 1, page_keys).await
+    }
+
+    /// Nearly every key below `path` is a child or a grandchild, so small pages would skip nothing.
+    pub(super) async fn grandchildren(self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.list(path, 2, |_| MAX_PAGE_KEYS as i64).await
+    }
+
+    /// Lists the nodes `depth` levels below `path` in pages that all read the same revision, skipping the descendants of
+    /// each. `page_keys` gives the size of the next page for the number of nodes that have been found.
+    async fn list(self, path: &str, depth: usize, page_keys: fn(usize) -> i64) -> Result<Vec<String>, MetadataError> {
         self.session.lease()?;
         let (start, range_end) = wire::below(path);
         let skip = start.len();
@@ -128,8 +138,7 @@ impl<'a> Request<'a> {
                 other => other.map_err(|fault| read_error(path, fault))?,
             };
             let keys = answer.kvs.iter().filter_map(|kv| std::str::from_utf8(kv.key.get(skip..)?).ok());
-            let name_of = |rest: &str| rest.split('/').next().unwrap_or_default().to_owned();
-            names.extend(keys.map(name_of).filter(|name| !name.is_empty()));
+            names.extend(keys.filter_map(|rest| first_names(rest, depth)).map(str::to_owned));
             let Some(last) = answer.kvs.last().filter(|_| answer.more) else {
                 return Ok(names.into_iter().collect());
             };
@@ -137,7 +146,7 @@ impl<'a> Request<'a> {
             if request.revision == 0 {
                 request.revision = answer.header.map_or(0, |header| header.revision);
             }
-            (request.key, request.limit) = (after(&last.key, skip), page_keys(names.len()));
+            (request.key, request.limit) = (after(&last.key, skip, depth), page_keys(names.len()));
         }
     }
 
@@ -555,12 +564,18 @@ fn page_keys(children: usize) -> i64 {
     children.clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS) as i64
 }
 
-/// Returns the key at which a listing continues after key `last`, past the subtree of a child if `last` is inside it.
-/// Child names begin at byte `skip`.
-fn after(last: &Bytes, skip: usize) -> Bytes {
-    match last[skip..].iter().position(|byte| *byte == b'/') {
+/// Returns the first `depth` names of a relative path, or `None` if it has fewer.
+fn first_names(path: &str, depth: usize) -> Option<&str> {
+    let end = path.match_indices('/').map(|(at, _)| at).chain([path.len()]).nth(depth - 1)?;
+    Some(&path[..end]).filter(|names| !names.is_empty() && !names.ends_with('/'))
+}
+
+/// Returns the key at which a listing continues after key `last`, past the subtree of a listed node if `last` is inside
+/// it. Child names begin at byte `skip`, and the listed nodes are `depth` levels deep.
+fn after(last: &Bytes, skip: usize, depth: usize) -> Bytes {
+    match (skip..last.len()).filter(|at| last[*at] == b'/').nth(depth - 1) {
         // `0` comes right after `/`.
-        Some(end) => [&last[..skip + end], b"0"].concat().into(),
+        Some(end) => [&last[..end], b"0"].concat().into(),
         None => [last, &b"\0"[..]].concat().into(),
     }
 }
@@ -626,7 +641,14 @@ mod tests {
     fn a_listing_skips_the_descendants_of_a_child() {
         for (last, expected) in [("/a/b", "/a/b\0"), ("/a/b/c", "/a/b0"), ("/a/b/c/d", "/a/b0"), ("/a/b-c", "/a/b-c\0")]
         {
-            assert_eq!(after(&key(last), "/a/".len()), expected, "{last}");
+            assert_eq!(after(&key(last), "/a/".len(), 1), expected, "{last}");
+        }
+    }
+
+    #[test]
+    fn a_listing_of_grandchildren_skips_only_their_descendants() {
+        for (last, expected) in [("/a/b", "/a/b\0"), ("/a/b/c", "/a/b/c\0"), ("/a/b/c/d", "/a/b/c0")] {
+            assert_eq!(after(&key(last), "/a/".len(), 2), expected, "{last}");
         }
     }
 
