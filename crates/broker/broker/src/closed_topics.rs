@@ -1,6 +1,7 @@
 //! Answers questions about the closed topics of this broker from their [records](topics::evicted), and makes those records
 //! from what is stored. It opens no topic and writes nothing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_types::{BrokerConfig, BrokerError, is_system};
@@ -8,9 +9,10 @@ use ledger::ErrorChain;
 use managed_ledger::unloaded::UnloadedLog;
 use managed_ledger::{Context, OpenError};
 use policies::Effective;
-use pulsar_proto::TopicName;
+use pulsar_proto::topic_name::decode_form;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::clock::{since_start, unix_ms};
-use tenancy::{Owner, OwnershipDriver};
+use tenancy::{Owner, OwnershipDriver, metadata_error};
 use tokio::task::coop::consume_budget;
 use topics::closed::{ClosedBacklog, ClosedOffsets, LogEnds};
 use topics::evicted::{EvictedTopic, Figures};
@@ -23,6 +25,7 @@ use crate::log_rules::LogRecords;
 use crate::owners::Owners;
 use crate::parts::Resources;
 use crate::routing::TopicRouter;
+use crate::topic_list::stored_path;
 use crate::topic_policies::FollowedNamespaces;
 
 /// The metrics have the closed topics with the largest backlogs, up to this many.
@@ -135,6 +138,21 @@ impl ClosedTopics {
             consume_budget().await;
         }
         all
+    }
+
+    /// Returns the topics and partitions of a namespace that have a durable subscription, whichever broker owns them. No
+    /// other topic has a backlog while it is closed. The caller checks the permission.
+    pub async fn subscribed_in(&self, namespace: &NamespaceName) -> Result<BTreeSet<TopicName>, BrokerError> {
+        let path = stored_path(namespace);
+        let cursors = self.storage.metadata.grandchildren(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let subscribed = |cursor: &String| {
+            let (topic, name) = cursor.split_once('/')?;
+            if decode_form(name).is_some_and(|name| is_reserved(&name)) {
+                return None;
+            }
+            TopicName::of(Domain::Persistent, namespace, &decode_form(topic)?).ok()
+        };
+        Ok(cursors.iter().filter_map(subscribed).collect())
     }
 
     /// Returns the tenure in which this broker owns the topic, without acquiring its bundle.

@@ -13,6 +13,7 @@ mod homes;
 mod inactivity;
 mod jobs;
 mod kafka;
+mod lag;
 mod late_steps;
 mod lifecycle;
 mod machines;

@@ -71,10 +71,10 @@ struct LoadedTopics {
 /// What a broker tells the others: its loaded topics, and their conditions. Only earlier releases use the latter.
 pub(crate) type Figures = (Vec<(String, TopicSummary)>, Findings);
 
-/// All topics of some namespaces, loaded or not.
+/// The topics of some namespaces, loaded or not.
 struct NamespaceTopics {
     loaded: Arc<LoadedTopics>,
-    /// The number of topics, with each partition as one.
+    /// The number of topics before any is left out, with each partition as one.
     count: usize,
     /// The topics that are not partitions, each with its index in `loaded`.
     plain: Vec<(TopicName, Option<usize>)>,
@@ -143,6 +143,9 @@ struct PageQuery {
     cluster: bool,
     /// Whether the list of loaded topics has one row for all partitions of a topic.
     grouped: bool,
+    /// Whether a list of namespaces has only the topics that may have a backlog: those whose figures show one, and those
+    /// with a subscription on a partition whose figures are missing.
+    behind: bool,
 }
 
 /// Returns this broker's [`Figures`], unless it is the one that asks.
@@ -220,7 +223,8 @@ async fn of_namespace(
 }
 
 async fn of_namespaces(admin: &Admin, namespaces: &[NamespaceName], query: &PageQuery) -> Answer {
-    let name = format!("{} {}", query.cluster, Vec::from_iter(namespaces.iter().map(NamespaceName::as_str)).join(" "));
+    let listed = Vec::from_iter(namespaces.iter().map(NamespaceName::as_str)).join(" ");
+    let name = format!("{} {} {listed}", query.cluster, query.behind);
     let collect = NamespaceTopics::collect(admin, namespaces, query);
     let topics = Console::of(admin).topic_snapshots.namespaces.get(&name, query.time, collect).await?;
     let not_loaded = TopicSummary::default();
@@ -335,6 +339,7 @@ impl Snapshot for LoadedTopics {
 impl NamespaceTopics {
     async fn collect(admin: &Admin, namespaces: &[NamespaceName], query: &PageQuery) -> Result<Self, Refusal> {
         let (mut names, mut bases) = (Vec::new(), Vec::new());
+        let mut subscribed = BTreeSet::new();
         for namespace in namespaces {
             match admin.broker.unsorted_topics(namespace, TopicsMode::All).await {
                 // One of many may have been deleted since it was listed.
@@ -343,6 +348,9 @@ impl NamespaceTopics {
             }
             for domain in [Domain::Persistent, Domain::NonPersistent] {
                 bases.extend(admin.broker.partitioned_topics(domain, namespace).await?);
+            }
+            if query.behind {
+                subscribed.extend(admin.broker.closed_topics().subscribed_in(namespace).await?);
             }
         }
         names.retain(|topic| !is_system(topic));
@@ -367,13 +375,18 @@ impl NamespaceTopics {
         let (count, mut plain) = (names.len(), Vec::with_capacity(names.len()));
         for name in names {
             let index = indexes.get(name.as_str()).copied();
-            let base = name.as_str().rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
-            let base = base.and_then(|(rest, _)| rest.strip_suffix("-partition"));
-            match (base.and_then(|base| partitioned.get_mut(base)), index) {
+            match (base_name(&name).and_then(|base| partitioned.get_mut(base)), index) {
                 (Some(sum), Some(index)) => sum.add_partition(&loaded.topics[index].1),
                 (Some(_), None) => {}
                 (None, _) => plain.push((name, index)),
             }
+        }
+        if query.behind {
+            subscribed.retain(|name| !indexes.contains_key(name.as_str()));
+            let has_backlog = |index: usize| loaded.topics[index].1.msg_backlog > 0;
+            plain.retain(|(name, index)| index.is_some_and(has_backlog) || subscribed.contains(name));
+            let subscribed_bases = BTreeSet::from_iter(subscribed.iter().filter_map(base_name));
+            partitioned.retain(|name, sum| sum.msg_backlog > 0 || subscribed_bases.contains(name.as_str()));
         }
         Ok(Self { loaded, count, plain, partitioned })
     }
@@ -387,6 +400,12 @@ impl Snapshot for NamespaceTopics {
     fn is_worth_keeping(&self) -> bool {
         self.count > MAX_UNSHARED_TOPICS
     }
+}
+
+/// Returns the name of a partition without its suffix, or `None` for another topic.
+fn base_name(topic: &TopicName) -> Option<&str> {
+    let (rest, _) = topic.as_str().rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok())?;
+    rest.strip_suffix("-partition")
 }
 
 /// The batches come shard by shard. This takes them in turn from equal parts of the list, so that the shards work at
