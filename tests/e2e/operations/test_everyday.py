@@ -233,6 +233,21 @@ def test_a_name_with_one_slash_is_explained(server, user):
     assert user.values("shop%2Fplaced") == ["a", "b"]
 
 
+def test_lag_examines_no_topic_without_a_subscription(server, user):
+    for name in ("unread", "t"):
+        user.run("admin", "topics", "create-partitioned-topic", name, "-p", 3)
+    user.run("admin", "topics", "create", "plain")
+    assert "Nobody is behind" in user.run("lag", "--max-topics", 0)
+    user.run("admin", "namespaces", "unload", "public/default")
+    assert "Nobody is behind" in user.run("lag", "--max-topics", 0)
+    assert server.get("/admin/v2/topic-list/all")["totals"]["loaded"] == 0
+
+    user.run("admin", "topics", "create-subscription", "t-partition-1", "-s", "s")
+    user.run("publish", "t-partition-1", given=numbers(5))
+    user.run("admin", "namespaces", "unload", "public/default")
+    assert user.lag("--max-topics", 1) == {("subscription", "s"): 5}
+
+
 def test_lag_counts_the_messages_of_batches_also_on_closed_topics(server, user):
     user.run("admin", "topics", "create-partitioned-topic", "t", "-p", 3)
     user.run("admin", "topics", "create-subscription", "t", "-s", "slow one")

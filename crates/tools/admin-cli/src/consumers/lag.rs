@@ -29,7 +29,7 @@ pub struct LagArguments {
     /// Only the topics of this namespace
     #[arg(short, long, value_name = "TENANT/NAMESPACE", conflicts_with = "topic", value_parser = NamespaceName::parse)]
     namespace: Option<NamespaceName>,
-    /// The most topics to examine, those with the largest backlog first. A topic that is closed is opened for that
+    /// The most topics to examine, those with the largest backlog first. A closed topic with a subscription is opened for that
     #[arg(long, value_name = "COUNT", default_value_t = 500, conflicts_with = "topic")]
     max_topics: usize,
     /// Output format
@@ -110,9 +110,8 @@ async fn topics_to_examine(
     let mut topics = Vec::new();
     let mut continuation = String::new();
     loop {
-        let page = match get(server, format!("/admin/v2/topic-list/{scope}?cluster=true&sort=msgBacklog{continuation}"))
-            .await
-        {
+        let path = format!("/admin/v2/topic-list/{scope}?cluster=true&behind=true&sort=msgBacklog{continuation}");
+        let page = match get(server, path).await {
             Err(failure) if is_missing(&failure) && arguments.namespace.is_none() => {
                 return Err(Failure::Usage("this server cannot list all topics: name a topic".to_owned()));
             }
@@ -123,7 +122,7 @@ async fn topics_to_examine(
         }
         for row in items(&page["topics"]) {
             let is_partitioned = row["partitioned"] == true;
-            // The list has only the figures of open topics and partitions.
+            // A server of 0.7.0 ignores `behind`, and lists all topics with the figures of those partitions that are open.
             let has_caught_up = row["msgBacklog"] == 0 && row["loaded"] == 1 && !is_partitioned;
             let name = TopicName::parse(text(&row["name"])).map_err(|error| Failure::Answer(error.to_string()))?;
             // A topic whose backlog changes can be on two pages.
