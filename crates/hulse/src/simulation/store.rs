@@ -1,5 +1,6 @@
 //! A process's connection to the simulated metadata store: requests take time, and an outage loses them or their
 //! answers. Watches report changes at once, also during an outage, unless [`delay_watches`] was called.
+//! After that call, [`StoreConnection::set_watch_lag`] also makes them late while requests work.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use metadata::{
 };
 use parking_lot::Mutex;
 use runtime::{TaskKind, random};
-use tokio::time::sleep;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::steps::{self, Step};
 
@@ -41,9 +43,22 @@ pub(super) struct StoreConnection(
     Mutex<BTreeMap<String, u32>>,
     AtomicU64,
     Mutex<&'static [&'static str]>,
-    OnceLock<Arc<Watchers>>,
+    OnceLock<LateWatches>,
     Mutex<Duration>,
 );
+
+/// The watches of a connection after [`delay_watches`]. One task feeds them all, in the order of the store's events.
+#[derive(Clone, Default)]
+struct LateWatches {
+    watchers: Arc<Watchers>,
+    /// How long an event that arrives now stays in the queue at least.
+    lag: Arc<Mutex<Duration>>,
+    /// The number of events that have been taken from the store into the queue. That happens at once, unless the process
+    /// is frozen.
+    received: Arc<AtomicU64>,
+    /// The number of events that have been published to the watches.
+    delivered: Arc<AtomicU64>,
+}
 
 type Answer<T> = Result<T, MetadataError>;
 
@@ -82,22 +97,19 @@ impl StoreConnection {
         self.2.load(Ordering::Relaxed)
     }
 
-    fn start_delayed_watches(&self) -> Arc<Watchers> {
-        let (watchers, mut all, session) = (Arc::new(Watchers::default()), self.0.watch("/"), self.0.session());
-        let fed = watchers.clone();
-        runtime::spawn(TaskKind::Job("delayed watches"), async move {
-            while let Some(event) = all.next().await {
-                if session.current().state != SessionState::Alive {
-                    while session.current().state != SessionState::Alive {
-                        sleep(Duration::from_millis(10)).await;
-                    }
-                    sleep(WATCH_DELAY).await;
-                }
-                fed.publish(&[event]);
-            }
-            fed.close();
-        });
-        watchers
+    /// Makes the watches report each change from now on this much later. No event overtakes an earlier one.
+    pub(super) fn set_watch_lag(&self, lag: Duration) {
+        *self.late_watches().lag.lock() = lag;
+    }
+
+    /// Returns the number of events that the watches have yet to report.
+    pub(super) fn late_events(&self) -> u64 {
+        let late = self.late_watches();
+        late.received.load(Ordering::Relaxed) - late.delivered.load(Ordering::Relaxed)
+    }
+
+    fn late_watches(&self) -> &LateWatches {
+        self.4.get().expect("the history has called `delay_watches`, and the process has started")
     }
 
     /// Waits for one trip over the network and for the end of an outage. Returns whether there was one.
@@ -151,6 +163,43 @@ impl StoreConnection {
     }
 }
 
+impl LateWatches {
+    fn start(store: &MemoryStore) -> LateWatches {
+        let late = LateWatches::default();
+        runtime::spawn(TaskKind::Job("delayed watches"), late.clone().feed(store.watch("/"), store.session()));
+        late
+    }
+
+    async fn feed(self, mut all: Watch, session: SessionWatch) {
+        let (sender, mut queue) = mpsc::unbounded_channel();
+        let receiving = async {
+            while let Some(event) = all.next().await {
+                let due = Instant::now() + *self.lag.lock();
+                sender.send((due, event)).expect("the queue is read until the sender is dropped");
+                self.received.fetch_add(1, Ordering::Relaxed);
+            }
+            drop(sender);
+        };
+        let delivering = async {
+            while let Some((due, event)) = queue.recv().await {
+                if due > Instant::now() {
+                    sleep_until(due).await;
+                }
+                if session.current().state != SessionState::Alive {
+                    while session.current().state != SessionState::Alive {
+                        sleep(Duration::from_millis(10)).await;
+                    }
+                    sleep(WATCH_DELAY).await;
+                }
+                self.watchers.publish(&[event]);
+                self.delivered.fetch_add(1, Ordering::Relaxed);
+            }
+        };
+        tokio::join!(biased; receiving, delivering);
+        self.watchers.close();
+    }
+}
+
 #[async_trait]
 impl MetadataStore for StoreConnection {
     async fn get(&self, path: &str) -> Answer<Option<Node>> {
@@ -187,7 +236,7 @@ impl MetadataStore for StoreConnection {
 
     fn watch(&self, prefix: &str) -> Watch {
         match ARE_WATCHES_LATE.get() {
-            true => self.4.get_or_init(|| self.start_delayed_watches()).watch(prefix),
+            true => self.4.get_or_init(|| LateWatches::start(&self.0)).watchers.watch(prefix),
             false => self.0.watch(prefix),
         }
     }
@@ -198,6 +247,6 @@ impl MetadataStore for StoreConnection {
 
     async fn close(&self) {
         self.0.close().await;
-        self.4.get().inspect(|watchers| watchers.close());
+        self.4.get().inspect(|late| late.watchers.close());
     }
 }
