@@ -2,6 +2,7 @@
 //! be simulated.
 //!
 //! Each protocol has a [`Client`] that outlasts faults, and a connection for scripts, which share their encoding.
+//! The `fallible` connections are for histories that judge single answers: they return an error where those panic.
 
 pub(super) mod amqp;
 pub(super) mod kafka;
@@ -43,9 +44,9 @@ pub(super) enum Protocol {
 /// An answer that no fault can excuse. After every other error, a client tries again.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Violation(String);
+pub(super) struct Violation(String);
 
-type Attempt<T> = Result<T, AnyError>;
+pub(super) type Attempt<T> = Result<T, AnyError>;
 
 /// The client of one topic. A call takes the connections that it uses out of the client and puts them back when it
 /// succeeds, so the call after a failure or a timeout connects again, through `broker`.
@@ -123,10 +124,10 @@ async fn read_long(socket: &mut Socket) -> std::io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-fn expect(is_success: bool, answer: impl std::fmt::Debug) -> Attempt<()> {
+pub(super) fn expect(is_success: bool, answer: impl std::fmt::Debug) -> Attempt<()> {
     if is_success { Ok(()) } else { Err(format!("{answer:?}").into()) }
 }
 
-fn require(holds: bool, otherwise: impl ToString) -> Attempt<()> {
+pub(super) fn require(holds: bool, otherwise: impl ToString) -> Attempt<()> {
     if holds { Ok(()) } else { Err(Violation(otherwise.to_string()).into()) }
 }

@@ -1,6 +1,7 @@
 //! A publisher with confirms, and a consumer with acknowledgements, of a durable queue.
 
 mod channel;
+mod fallible;
 
 use std::net::IpAddr;
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) use self::channel::*;
+pub(crate) use self::fallible::FallibleChannel;
 use super::{Access, Attempt, Client, Socket, connect, expect, long, poll_byte, read_long};
 use crate::simulation::cluster::{NAMESPACE, TENANT};
 

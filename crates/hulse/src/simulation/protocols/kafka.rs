@@ -2,6 +2,7 @@
 
 pub(super) mod changelog;
 mod connection;
+mod fallible;
 pub(super) mod group;
 pub(super) mod membership;
 mod routed;
@@ -28,6 +29,7 @@ use runtime::clock;
 use tokio::io::AsyncWriteExt as _;
 
 pub(crate) use self::connection::{Connection, NULL};
+pub(crate) use self::fallible::FallibleConnection;
 pub(crate) use self::routed::Routed;
 use super::{Attempt, Client, POLL_TIME, Socket, attempt, connect, expect, long, read_long, require, take_or_connect};
 use crate::simulation::checker::Fate;

@@ -1,6 +1,7 @@
 //! MQTT 3.1.1: a publisher of retained messages at QoS 1, and a subscriber with a persistent session.
 
 mod device;
+mod fallible;
 
 use std::net::IpAddr;
 
@@ -9,6 +10,7 @@ use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) use self::device::*;
+pub(crate) use self::fallible::FallibleDevice;
 use super::{Attempt, Client, Socket, connect, expect, poll_byte, require};
 use crate::simulation::cluster::NAMESPACE;
 

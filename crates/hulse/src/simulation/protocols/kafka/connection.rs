@@ -217,7 +217,7 @@ pub(super) fn take_batch(batches: &mut Bytes, offset: i64) -> Attempt<(Vec<Recor
     Ok((records.filter(|record| !record.control && record.offset >= offset).collect(), end))
 }
 
-fn name(topic: &str) -> TopicName {
+pub(super) fn name(topic: &str) -> TopicName {
     TopicName(topic.to_owned().into())
 }
 
@@ -226,6 +226,6 @@ fn pairs(configs: &str) -> impl Iterator<Item = (StrBytes, StrBytes)> {
     pairs.map(|(name, value)| (name.to_owned().into(), value.to_owned().into()))
 }
 
-fn answer<T>(code: i16, value: T) -> Answer<T> {
+pub(super) fn answer<T>(code: i16, value: T) -> Answer<T> {
     ResponseError::try_from_code(code).map_or(Ok(value), Err)
 }
