@@ -137,7 +137,11 @@ async fn remove(
         let finder = admin.broker.find().within(found.guard());
         for name in admin.broker.namespaces(&tenant).await? {
             let name = NamespaceName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?;
-            admin.broker.delete_namespace_with_topics(&finder.namespace(&name).await?).await?;
+            match async { admin.broker.delete_namespace_with_topics(&finder.namespace(&name).await?).await }.await {
+                // Another request has deleted the namespace first. Its status would say that the tenant is gone.
+                Err(error) if error.kind == Kind::NotFound => found.confirm().await?,
+                deleted => deleted?,
+            }
         }
     }
     if admin.broker.namespaces(&tenant).await?.is_empty() {

@@ -36,10 +36,14 @@ impl Call {
     /// Nothing is deleted if the namespace has a topic that deleting the queues would leave, because the caller may not
     /// know that other protocols use it.
     pub(super) async fn delete_vhost(&self, name: &str) -> Result<Answer, Exception> {
-        let vhost = self.enter_as_admin(name).await?;
-        let (broker, namespace) = (vhost.broker(), &vhost.namespace);
+        let (broker, namespace) = (self.shared.gateway.broker(), &self.administered(name).await?);
         let permission = Permission::Tenant(TenantOperation::DeleteNamespace);
         self.session.check(permission, Resource::Tenant(namespace.tenant()), "delete a vhost").await?;
+        // Nobody can enter a virtual host whose deletion has come as far as its namespace.
+        let vhost = match broker.namespace(namespace).await? {
+            Some(policies) if policies.deleted => self.shared.vhost(namespace.clone()).await?,
+            Some(_) | None => self.enter(name).await?,
+        };
         let found = broker.find().namespace(namespace).await?;
         vhost.catch_up().await?;
         let shown = self.shared.name_of(namespace);
@@ -101,8 +105,14 @@ impl Call {
     /// Returns whether it is new.
     pub(super) async fn create_namespace(&self, namespace: &NamespaceName) -> Result<bool, Exception> {
         let broker = self.shared.gateway.broker();
-        if broker.namespace(namespace).await?.is_some() {
-            return Ok(false);
+        match broker.namespace(namespace).await? {
+            Some(policies) if policies.deleted => {
+                return Err(bad_request(format!(
+                    "{namespace} is being deleted: wait for that, or repeat its deletion"
+                )));
+            }
+            Some(_) => return Ok(false),
+            None => {}
         }
         match broker.create_namespace(namespace, None).await {
             Err(error) if error.kind != BrokerErrorKind::AlreadyExists => Err(error.into()),

@@ -32,6 +32,7 @@ const EXPECTED_WARNINGS: &[&str] = &[
     "connection lost",
     "cannot compact the topic",
     "changed policies are stored, but not yet in effect",
+    "cannot delete the policies of a deleted topic",
 ];
 
 /// The contents of the two things of one name.
