@@ -41,7 +41,7 @@ A node also serves these metrics of its bookie on the broker's port: `auditor_�
 
 An *entry* is a message or a whole batch. The *window* is the last period of `statsUpdateFrequencyInSecs`, and a `…_le_…` *bucket* counts in that window without the smaller buckets.
 As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
-It adds the metrics of [load balancing](../clusters/load-balancing.md#seeing-what-the-balancer-does).
+It adds the metrics of [load balancing](../clusters/load-balancing.md#seeing-what-the-balancer-does), and the size of its [view of the metadata](../internals/metadata-store.md#the-view).
 """
 
 

@@ -82,6 +82,8 @@ pub struct Budget {
     pub clients: usize,
     /// Open topics, and the records of evicted ones. It comes from the remainder, and any excess from the entry cache.
     pub topics: usize,
+    /// A broker's copy of the metadata of its cluster. It comes from the remainder.
+    pub metadata_view: usize,
     /// What sessions and retained messages may take on top of the limit; see [`default_sessions`].
     pub sessions: Option<usize>,
 }
@@ -140,6 +142,7 @@ impl Budget {
             tiered_storage: 0,
             clients: counted / 4 / 3 * 4,
             topics: limit.0 as usize / 8,
+            metadata_view: (limit.0 as usize / 16).max(8 << 20),
             sessions: None,
         }
     }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use auto_recovery::Stats;
 use bookie::{DiskUseConfig, Storage, StorageConfig};
 use bookie_server::cluster::{self, Cluster};
-use bookie_server::continuity::{CheckedStore, Mark, Reconnect, Vacancy};
+use bookie_server::continuity::{CheckedStore, Mark, Vacancy};
 use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
@@ -40,7 +40,7 @@ use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
 use conditions::{Monitor, list};
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
-use metadata::{Address, ConnectOptions, Expected, MetadataStore};
+use metadata::{Address, Expected, MetadataStore};
 use runtime::net::ReservedPort;
 use runtime::random;
 use telemetry::Page;
@@ -307,12 +307,7 @@ pub(crate) async fn serve(
     if repairs.accept_older_store {
         mark.accept_older(&*store).await?;
     }
-    let reconnect: Reconnect = Box::new(move |within| {
-        let url = url.clone();
-        let options = ConnectOptions { connect_deadline: within, operation_timeout: within, ..options.clone() };
-        Box::pin(async move { metadata_remote::connect(&url, &options).await.ok() })
-    });
-    let checked = CheckedStore::for_bookie(store, mark, reconnect).await?;
+    let checked = CheckedStore::for_bookie(store, mark, machine.reconnect(url, options)).await?;
     drop(checking);
     let starting_up = Starting::default();
     let store = starting_up.wrap(checked.clone());

@@ -1,13 +1,14 @@
 //! `hulse broker`: a broker of a cluster, which shares its metadata store and bookies with other brokers.
 //!
 //! The startup order is: ports, metadata store, cluster, bookies, and last the broker, which registers itself.
-//! [`settings`] converts the keys into typed settings, [`stores`] connects to the metadata stores, and [`bookies`] sets
-//! up the ledger client. The client-facing part is in the `frontend` module.
+//! [`settings`] converts the keys into typed settings, [`stores`] connects to the metadata stores, [`view`] says what is
+//! kept of them in memory, and [`bookies`] sets up the ledger client. The client-facing part is in the `frontend` module.
 
 mod bookies;
 mod outages;
 mod settings;
 mod stores;
+mod view;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -214,7 +215,8 @@ pub(crate) async fn serve(
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let starting = Starting::default();
     let access = crate::metadata_command::Access { cluster: keys, serving, bookie_tls, offload: offload_keys };
-    let stores = Stores::connect(&cluster_settings, access, machine, &starting, node.is_some()).await?;
+    let stores =
+        Stores::connect(&cluster_settings, access, machine, &starting, node.is_some(), budget.metadata_view).await?;
     cluster_version::stored(&*stores.all).await?;
     stores.check_cluster(&cluster_settings).await?;
 
@@ -254,6 +256,7 @@ pub(crate) async fn serve(
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
         data_dir: node.map(|node| node.data_dir.clone()),
         replicas: node.map(|node| node.replicas.clone()),
+        view: Some(stores.view.clone()),
         monitor: node.map(|node| node.monitor.clone()),
         bookie_settings: node.map(|node| node.bookie_settings.clone()).unwrap_or_default(),
         bookie_metrics: node.map(|node| node.bookie_metrics.clone()),
@@ -264,15 +267,22 @@ pub(crate) async fn serve(
     }
     let of_node = node.map(|node| node.samples.clone());
     let forecasts = Vec::from_iter(stores.forecasts.iter().chain(node.map(|node| &node.etcd)).cloned());
-    let samples = move || of_node.iter().flat_map(|samples| samples()).chain(etcd::samples(&forecasts)).collect();
+    let view = stores.view.clone();
+    let samples = move || {
+        let of_view = Sample::gauge("hulse_metadata_view_bytes", view.bytes() as u64);
+        of_node.iter().flat_map(|samples| samples()).chain(etcd::samples(&forecasts)).chain([of_view]).collect()
+    };
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, samples).await?;
     let collector = ProofCollector {
         broker: running.broker.clone(),
-        store: stores.all.clone(),
+        store: stores.view.clone(),
         peers: running.peers.clone().expect("a broker of a cluster has peers"),
         ledgers: bookies.ledgers.clone(),
     };
-    let proofs = runtime::spawn(TaskKind::Critical("proofs that the metadata is current"), collector.run());
+    let announcing = view::announce_changes(stores.view.clone(), collector.peers.clone());
+    let proofs = runtime::spawn(TaskKind::Critical("proofs that the metadata is current"), async move {
+        tokio::join!(collector.run(), Box::pin(announcing));
+    });
     monitoring::check_store(&running.monitor, &*stores.all);
     monitoring::check_store(&running.monitor, &*stores.bookkeeper);
     monitoring::check_way_to_bookies(&running.monitor, &running.broker.config().broker_id, &bookies.ledgers);

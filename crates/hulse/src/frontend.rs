@@ -122,6 +122,8 @@ pub(crate) struct Deployment {
     pub(crate) data_dir: Option<PathBuf>,
     /// Only a node has them.
     pub(crate) replicas: Option<Replicas>,
+    /// `None` for a standalone broker, whose store is local.
+    pub(crate) view: Option<Arc<metadata::View>>,
     /// The monitor of a node, which its bookie has started.
     pub(crate) monitor: Option<Arc<Monitor>>,
     pub(crate) bookie_metrics: Option<BookieMetrics>,
@@ -412,8 +414,9 @@ impl Frontend {
         let protocols = ports.protocols.serve(&services).await?;
         let protocol_samples = protocols.samples_source();
         let stage = lifecycle::serve(&network, deployment.replicas.clone());
+        let of_view = [lifecycle::vouch(&network), lifecycle::take_announcements(&network, deployment.view.clone())];
         let inspections =
-            network.serve_inspections().into_iter().chain(stage).chain(lifecycle::vouch(&network)).collect();
+            network.serve_inspections().into_iter().chain(stage).chain(of_view.into_iter().flatten()).collect();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,

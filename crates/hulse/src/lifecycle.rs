@@ -54,6 +54,15 @@ pub(crate) fn vouch(network: &Network) -> Option<Listener> {
     })
 }
 
+/// Answers the brokers that have changed the metadata. Returns `None` on a standalone.
+pub(crate) fn take_announcements(network: &Network, view: Option<Arc<metadata::View>>) -> Option<Listener> {
+    let view = view?;
+    Listener::serve_calls(network, &peers::CHANGES, Offer::default(), move |paths| {
+        String::from_utf8_lossy(&paths).split('\0').for_each(|path| view.note_announcement(path));
+        ready(Ok(Bytes::new()))
+    })
+}
+
 fn why_no_substitute(lifecycle: &Lifecycle, replicas: Option<&Replicas>) -> Option<String> {
     if let Some(why) = lifecycle.why_not_ready() {
         return Some(why);

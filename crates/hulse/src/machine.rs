@@ -25,6 +25,10 @@ pub(crate) trait Machine: Sync {
         options: &ConnectOptions,
     ) -> Result<Arc<dyn MetadataStore>, ConnectError>;
 
+    /// Returns what opens a further connection to a bookie's store.
+    #[cfg(feature = "cli")]
+    fn reconnect(&self, address: Address, options: ConnectOptions) -> bookie_server::continuity::Reconnect;
+
     /// Locks a directory for this process.
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError>;
 
@@ -66,6 +70,15 @@ impl Machine for RealMachine {
         options: &ConnectOptions,
     ) -> Result<Arc<dyn MetadataStore>, ConnectError> {
         metadata_remote::connect_server(address, options).await
+    }
+
+    #[cfg(feature = "cli")]
+    fn reconnect(&self, address: Address, options: ConnectOptions) -> bookie_server::continuity::Reconnect {
+        Box::new(move |within| {
+            let address = address.clone();
+            let options = ConnectOptions { connect_deadline: within, operation_timeout: within, ..options.clone() };
+            Box::pin(async move { metadata_remote::connect(&address, &options).await.ok() })
+        })
     }
 
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError> {

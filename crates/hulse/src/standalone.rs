@@ -199,6 +199,7 @@ impl Running {
             own_bookie: Some(BOOKIE.to_owned()),
             data_dir: Some(args.data_dir.clone()),
             replicas: None,
+            view: None,
             monitor: None,
             bookie_metrics: None,
             bookie_settings: Vec::new(),

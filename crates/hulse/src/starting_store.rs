@@ -135,6 +135,10 @@ impl MetadataStore for StartingStore {
         self.repeat(|| self.inner.exists(path)).await.0
     }
 
+    async fn sync_watches(&self) -> Answer<()> {
+        self.repeat(|| self.inner.sync_watches()).await.0
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         self.inner.watch(prefix)
     }

@@ -177,8 +177,13 @@ impl Bundles {
 
     /// The bundle of a topic hash: lower bound inclusive, upper exclusive, but the last bundle holds 0xffffffff.
     pub fn of(&self, namespace: &str, hash: u32) -> Bundle {
-        let upper = self.boundaries.partition_point(|boundary| *boundary <= hash).min(self.boundaries.len() - 1);
-        Bundle { namespace: namespace.into(), low: self.boundaries[upper - 1], high: self.boundaries[upper] }
+        let index = self.index_of(hash);
+        Bundle { namespace: namespace.into(), low: self.boundaries[index], high: self.boundaries[index + 1] }
+    }
+
+    /// Returns the number of bundles before the one that contains a hash.
+    pub fn index_of(&self, hash: u32) -> usize {
+        self.boundaries.partition_point(|boundary| *boundary <= hash).min(self.boundaries.len() - 1) - 1
     }
 }
 

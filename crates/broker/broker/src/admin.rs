@@ -207,6 +207,11 @@ impl Broker {
         self.inner().catalog.unsorted_topics(namespace, mode).await
     }
 
+    /// Lists a namespace's persistent topics in order, also during an outage. A partitioned one stands for its partitions.
+    pub async fn whole_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        self.inner().tenancy.whole_topics(namespace).await
+    }
+
     /// Lists the full base names of a namespace's partitioned topics, sorted.
     pub async fn partitioned_topics(
         &self,

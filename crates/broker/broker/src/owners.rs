@@ -19,7 +19,7 @@ use managed_ledger::Context;
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::{HashMap, TaskKind};
-use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy};
+use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, UNRESPONSIVE_GRACE};
 use tokio::time::{sleep, timeout};
 
 use self::pauses::Pauses;
@@ -34,6 +34,7 @@ use crate::peer_brokers::peer_url;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
 use crate::probing::TcpProber;
+use crate::proof::Proof;
 use crate::shards::Shards;
 use crate::topic_policies::FollowedNamespaces;
 
@@ -79,7 +80,7 @@ impl BundleOwners<'_> {
         } else {
             // A broker's id is the host and port of its admin REST API.
             let id = |url: &str| url.split_once("://").map_or(url, |(_, id)| id).to_owned();
-            ownership.other_owner(&bundle).await?.map(|other| id(other.name()))
+            ownership.last_known_other_owner(&bundle).await?.map(|other| id(other.name()))
         };
         self.known.insert(bundle, owner.clone());
         Ok(owner)
@@ -168,7 +169,12 @@ impl Owners {
         {
             return Err(not_ready(format!("this broker has paused, and may no longer own {topic}")));
         }
-        if self.ownership.may_open_topics(&bundle) || self.catalog.is_open(topic).await {
+        let may_open = self.ownership.may_open_topics(&bundle);
+        if may_open && self.lifecycle.proof.is_ownership_in_doubt() && !self.catalog.is_open(topic).await {
+            // Opening the topic would fence its rightful owner, which would go on giving answers without the next messages.
+            return Box::pin(self.prove_ownership(topic)).await;
+        }
+        if may_open || self.catalog.is_open(topic).await {
             return Ok(());
         }
         Err(not_ready(format!("{topic} cannot be loaded until this broker has its metadata session back")))
@@ -177,7 +183,9 @@ impl Owners {
     /// Fails with `ServiceNotReady` if another broker may have taken a topic that is open here. Call it before a final
     /// answer about what the topic does not have, such as its end. A write needs no such check, because it is fenced.
     pub async fn prove_ownership(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        if self.lifecycle.proof.require(PROOF_TIMEOUT).await?.returned_at.is_none() {
+        // The bundles of a broker that does not answer may be taken this soon after its registration has been deleted.
+        let proven = timeout(PROOF_TIMEOUT, self.lifecycle.proof.wait_for_younger(UNRESPONSIVE_GRACE)).await;
+        if !proven.map_err(|_| Proof::refusal())?.has_returned {
             return Ok(());
         }
         let reading = async {
@@ -206,6 +214,17 @@ impl Owners {
     /// Begins to look up owners. The result does not notice later changes, so it is for one request.
     pub fn bundle_owners(&self) -> BundleOwners<'_> {
         BundleOwners { owners: self, known: HashMap::default() }
+    }
+
+    /// Returns for each of these topics of one namespace the index of the first one in its bundle. One lookup serves those
+    /// with the same index.
+    pub async fn first_in_bundle(&self, topics: &[TopicName]) -> Result<Vec<usize>, BrokerError> {
+        let Some(first) = topics.first() else { return Ok(Vec::new()) };
+        let (namespace, mut firsts) = (self.catalog.namespace_of(first).await?, HashMap::<usize, usize>::default());
+        let first_of = |(index, topic): (usize, &TopicName)| {
+            *firsts.entry(namespace.bundles.index_of(topic.bundle_hash())).or_insert(index)
+        };
+        Ok(topics.iter().enumerate().map(first_of).collect())
     }
 
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.

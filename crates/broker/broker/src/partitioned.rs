@@ -210,7 +210,7 @@ impl Broker {
             Ok(all) => all,
             // A topic with too many partitions to go through must not stay for ever. Few of them will exist.
             Err(_) => {
-                let existing = self.matching_topics(&topic.namespace(), TopicsMode::All, None).await?;
+                let existing = self.topics(&topic.namespace(), TopicsMode::All, true).await?;
                 let is_own = |other: &TopicName| other.is_partition() && other.partitioned_topic() == *topic;
                 existing.iter().filter_map(|name| TopicName::parse(name).ok()).filter(is_own).collect()
             }

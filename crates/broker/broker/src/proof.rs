@@ -5,7 +5,7 @@
 //!
 //! | Proof | Holds for |
 //! |---|---|
-//! | The metadata store has answered a read. | [`Proof::LEASE`] from when the read was sent |
+//! | The metadata store has answered a read, and the watches have caught up with it. | [`Proof::LEASE`] from when the read was sent |
 //! | The store is silent, and every other broker has vouched for this one (`peers::Standing`). | The same from when they were asked |
 //!
 //! A standalone needs none. In a cluster, a task of the binary (`broker/outages.rs`) collects the proofs, and decides when
@@ -40,9 +40,9 @@ pub struct Proven {
     pub until: Duration,
     /// When the store has answered last, if the proof is the word of the other brokers. No read would succeed now.
     pub store_silent_since: Option<Duration>,
-    /// When the store has answered again after an interruption without any proof, if that was so recently that watches may
-    /// still lack what has happened meanwhile. Whoever relies on a watch must then read the store.
-    pub returned_at: Option<Duration>,
+    /// Whether the broker has lately been without any proof or without its registration. Others may then have taken bundles
+    /// that it has not given up yet.
+    pub has_returned: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -71,16 +71,20 @@ enum Store {
 
 /// For requests.
 impl Proof {
-    /// This is shorter than the silence after which a broker is taken for dead.
-    pub const LEASE: Duration = Duration::from_secs(2);
+    pub const LEASE: Duration = metadata::LEASE;
 
     /// Returns a proof that holds now, or that was asked for after this call. It may wait for as long as an outage lasts.
     pub async fn wait(&self) -> Proven {
+        self.wait_for_younger(Proof::LEASE).await
+    }
+
+    /// Like [`Self::wait`], for an answer that may be outdated after this `age` already.
+    pub(crate) async fn wait_for_younger(&self, age: Duration) -> Proven {
         let began = session_time();
         self.note_quietly(|state| state.needed_at = Some(began));
         let mut changes = self.state.subscribe();
         loop {
-            let proven = changes.borrow_and_update().proven(began, session_time());
+            let proven = changes.borrow_and_update().proven(began, session_time(), age);
             if let Some(proven) = proven {
                 return proven;
             }
@@ -137,7 +141,7 @@ impl Proof {
         self.is_left_behind.send_if_modified(std::mem::take);
     }
 
-    /// Records that a read has failed or that the session has changed, after which watches may be late.
+    /// Records that a read has failed or that the session has changed.
     pub fn note_interruption(&self) {
         self.note_quietly(|state| state.is_interrupted = true);
     }
@@ -169,7 +173,18 @@ impl Proof {
     /// Whether a proof holds now.
     pub fn holds(&self) -> bool {
         let now = session_time();
-        self.state.borrow().proven(now, now).is_some()
+        self.state.borrow().proven(now, now, Proof::LEASE).is_some()
+    }
+
+    /// Whether others may have taken this broker's bundles without its knowledge.
+    pub(crate) fn is_ownership_in_doubt(&self) -> bool {
+        let (state, now) = (*self.state.borrow(), session_time());
+        state.proven_at.is_some() && state.proven(now, now, Proof::LEASE).is_none_or(|proven| proven.has_returned)
+    }
+
+    /// Records that this broker's registration may have been deleted, as is done before its bundles are taken.
+    pub(crate) fn note_unregistered(&self) {
+        self.note_quietly(|state| state.returned_at = Some(session_time()));
     }
 
     /// Whether a request has recently needed a proof.
@@ -188,19 +203,19 @@ impl Proof {
 
 impl State {
     /// Returns the proof for a request that has arrived at `began`.
-    fn proven(&self, began: Duration, now: Duration) -> Option<Proven> {
+    fn proven(&self, began: Duration, now: Duration, age: Duration) -> Option<Proven> {
         let proven_at = if self.is_required { self.proven_at? } else { now };
         let until = proven_at + Proof::LEASE;
         let is_vouched = self.is_required && proven_at > self.answered_at;
-        (now < until || began <= proven_at).then(|| Proven {
+        (now < proven_at + age || began <= proven_at).then(|| Proven {
             until,
             store_silent_since: is_vouched.then_some(self.answered_at),
-            returned_at: self.returned_at.filter(|at| !is_vouched && now < *at + REJOIN_TIME),
+            has_returned: self.returned_at.is_some_and(|at| !is_vouched && now < at + REJOIN_TIME),
         })
     }
 
     fn on_answer(&mut self, asked_at: Duration, now: Duration) {
-        // A store that is merely slow lets proofs end too, but its watches keep up. A whole lease between two answers is more
+        // A store that is merely slow lets proofs end too, but nobody takes this broker for dead. A whole lease between two answers is more
         // than that: the process or its connection has stood still for as long as other brokers wait for it.
         let has_stood_still = now > self.heard_at + Proof::LEASE;
         if (self.is_interrupted || has_stood_still) && self.proven_at.is_some_and(|last| now > last + Proof::LEASE) {
@@ -220,28 +235,28 @@ impl State {
 mod tests {
     use super::*;
 
-    /// The store answers the reads that were sent at the seconds `answers`. The result is the end of the proof, and the
-    /// time of a return, for a request that has waited from `began` until `now`.
-    fn check(answers: &[u64], (began, now): (u64, u64), expected: Option<(u64, Option<u64>)>) {
+    /// The store answers the reads that were sent at the seconds `answers`. The result is the end of the proof, and
+    /// whether it follows a return, for a request that has waited from `began` until `now`.
+    fn check(answers: &[u64], (began, now): (u64, u64), expected: Option<(u64, bool)>) {
         let (mut state, time) = (State { is_required: true, ..State::default() }, Duration::from_secs);
         answers.iter().for_each(|at| state.on_answer(time(*at), time(*at)));
-        let proven = state.proven(time(began), time(now));
-        assert_eq!(proven.map(|it| (it.until.as_secs(), it.returned_at.map(|at| at.as_secs()))), expected);
+        let proven = state.proven(time(began), time(now), Proof::LEASE);
+        assert_eq!(proven.map(|it| (it.until.as_secs(), it.has_returned)), expected);
     }
 
     #[test]
     fn a_proof_serves_its_lease_and_the_requests_that_were_waiting() {
         check(&[], (0, 0), None);
-        check(&[5, 6], (7, 7), Some((8, None)));
+        check(&[5, 6], (7, 7), Some((8, false)));
         check(&[5, 6], (8, 8), None);
         // The store has taken longer than the lease to answer.
-        check(&[5, 6], (6, 9), Some((8, None)));
+        check(&[5, 6], (6, 9), Some((8, false)));
     }
 
     #[test]
-    fn a_time_without_proof_is_remembered_until_watches_have_caught_up() {
-        check(&[5, 9], (9, 9), Some((11, Some(9))));
-        check(&[5, 9, 11, 13, 15, 17, 19, 21, 23], (24, 24), Some((25, None)));
+    fn a_time_without_proof_is_remembered_for_a_while() {
+        check(&[5, 9], (9, 9), Some((11, true)));
+        check(&[5, 9, 11, 13, 15, 17, 19, 21, 23], (24, 24), Some((25, false)));
     }
 
     #[test]

@@ -277,11 +277,14 @@ impl Broker {
         mode: TopicsMode,
         pattern: Option<&TopicPattern>,
     ) -> Result<Vec<String>, BrokerError> {
-        let mut topics = match self.unsorted_topics(namespace, mode).await {
-            Err(error) if error.kind == BrokerErrorKind::NotFound => Vec::new(),
-            topics => topics?,
-        };
+        let mut topics = Vec::new();
         if mode != TopicsMode::NonPersistent {
+            topics = self.stored_topics(namespace).await?;
+        }
+        if mode != TopicsMode::Persistent {
+            topics.extend(self.inner().shards.non_persistent_topics(namespace).await);
+        }
+        if mode != TopicsMode::NonPersistent && self.inner().tenancy.may_have_scalable_topics() {
             self.scalable().add_classic_names(namespace, &mut topics).await?;
         }
         let mut matches = pattern.map(TopicPattern::matcher);
@@ -289,6 +292,11 @@ impl Broker {
         let mut names: Vec<_> = topics.iter().map(ToString::to_string).collect();
         names.sort_unstable();
         Ok(names)
+    }
+
+    /// Lists a namespace's persistent topics and partitions from the view, with the system topics. The namespace need not exist.
+    pub async fn stored_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        self.inner().tenancy.last_known_topics(namespace).await
     }
 
     /// Starts watching the topics of a namespace, which need not exist yet. Fails with `NotAllowed` if there is no
@@ -316,7 +324,7 @@ impl Broker {
         namespace: &NamespaceName,
         with_scalable: bool,
     ) -> Result<Vec<TopicName>, BrokerError> {
-        let mut topics = self.inner().tenancy.last_known_topics(namespace).await?;
+        let mut topics = self.stored_topics(namespace).await?;
         if with_scalable {
             Box::pin(self.scalable().add_classic_names(namespace, &mut topics)).await?;
         }

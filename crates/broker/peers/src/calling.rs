@@ -71,7 +71,7 @@ impl Peers {
     }
 
     /// Returns since when the process at this address has refused all connections, if it has refused the last one.
-    pub fn refusing_since(&self, address: &str) -> Option<Instant> {
+    pub(crate) fn refusing_since(&self, address: &str) -> Option<Instant> {
         self.0.refusals.0.lock().get(address).map(|(_, since)| *since)
     }
 

@@ -14,6 +14,7 @@
 //! - Calls and streams fail as soon as fast failover takes the other broker for dead.
 //! - A broker that is missing from the registry may be alive: it may run Pulsar or an earlier release.
 
+mod announcing;
 mod calling;
 mod error;
 #[doc(hidden)]
@@ -37,6 +38,7 @@ use parking_lot::Mutex;
 use tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub use self::announcing::{AnnounceError, CHANGES};
 pub use self::calling::{CALL_TIMEOUT, IDLE_TIMEOUT};
 use self::calling::{IdleConnections, Refusals};
 pub use self::error::{PeerError, Problem};
@@ -160,6 +162,12 @@ impl Peers {
         let members = self.members().await?;
         let is_running = |one: &&Member| one.offer(service).is_some() && !self.is_dead(one);
         Ok(members.iter().filter(is_running).map(Member::as_owner).collect())
+    }
+
+    /// Whether every other broker offers a service. One that runs Pulsar or is starting does not.
+    pub async fn do_all_offer(&self, service: &Service) -> Result<bool, metadata::MetadataError> {
+        let members = self.members().await?;
+        Ok(!self.0.registry.has_others() && members.iter().all(|member| member.offer(service).is_some()))
     }
 
     /// Whether fast failover has taken a broker for dead, whose session has not expired yet.

@@ -22,6 +22,8 @@ pub struct Member {
     /// clients (up to 0.6.0, when it begins to stop), and fast failover removes a dead one long before its
     /// session expires.
     pub is_serving: bool,
+    /// Since when this broker has seen it without that registration.
+    pub(crate) left_at: Option<tokio::time::Instant>,
     pub(crate) record: Record,
 }
 

@@ -10,7 +10,7 @@ use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, Sessio
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, TaskKind};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::member::{Member, Record};
@@ -45,6 +45,8 @@ struct Cache {
     members: Option<Arc<[Member]>>,
     /// The nodes that have not changed since they were read, by broker id.
     records: BTreeMap<String, Record>,
+    /// Whether a broker is registered for Pulsar that is no member.
+    has_others: bool,
     nodes: Watch,
     pulsar_nodes: Watch,
 }
@@ -77,6 +79,11 @@ impl Registry {
         self.registration.lock().strong_count() > 0
     }
 
+    /// Whether the last reading has found a broker that is no member. That is assumed during a reading.
+    pub(crate) fn has_others(&self) -> bool {
+        self.cache.lock().as_ref().is_none_or(|cache| cache.has_others)
+    }
+
     pub(crate) async fn members(&self) -> Result<Arc<[Member]>, MetadataError> {
         if let Some(members) = self.cached() {
             return Ok(members);
@@ -105,7 +112,7 @@ impl Registry {
 
     fn cached(&self) -> Option<Arc<[Member]>> {
         let mut cache = self.cache.lock();
-        let Cache { members, records, nodes, pulsar_nodes } = cache.as_mut()?;
+        let Cache { members, records, nodes, pulsar_nodes, .. } = cache.as_mut()?;
         while let Some(event) = nodes.try_next() {
             *members = None;
             match event.path() {
@@ -126,24 +133,32 @@ impl Registry {
             Some(cache) => (cache.records, cache.nodes, cache.pulsar_nodes),
             None => (BTreeMap::new(), self.store.watch(HULSE_BROKERS), self.store.watch(PULSAR_BROKERS)),
         };
-        let (serving, mut members) = (self.store.children_or_last_known(PULSAR_BROKERS).await?, Vec::new());
-        for id in self.store.children_or_last_known(HULSE_BROKERS).await?.into_iter().filter(|id| *id != self.own_id) {
+        let before = self.last_read.lock().clone().unwrap_or_default();
+        let (serving, mut members) = (self.store.children_from_view(PULSAR_BROKERS).await?, Vec::new());
+        for id in self.store.children_from_view(HULSE_BROKERS).await?.into_iter().filter(|id| *id != self.own_id) {
             let mut record = known.remove(&id);
             if record.is_none() {
-                let Some(node) = self.store.get_or_last_known(&format!("{HULSE_BROKERS}/{id}")).await? else {
+                let Some(node) = self.store.get_from_view(&format!("{HULSE_BROKERS}/{id}")).await? else {
                     continue;
                 };
                 record = Record::decode(&node.value);
             }
             match record {
-                Some(record) => members.push(Member { is_serving: serving.contains(&id), id, record }),
+                Some(record) => {
+                    let is_serving = serving.contains(&id);
+                    let left_before = before.iter().find(|member| member.id == id).and_then(|member| member.left_at);
+                    let left_at = (!is_serving).then(|| left_before.unwrap_or_else(Instant::now));
+                    members.push(Member { id, is_serving, left_at, record });
+                }
                 None => debug!(broker = id, "the registration of a broker is malformed or of a later version"),
             }
         }
-        let records = members.iter().map(|member| (member.id.clone(), member.record.clone())).collect();
+        let records = BTreeMap::from_iter(members.iter().map(|member| (member.id.clone(), member.record.clone())));
+        let has_others = serving.iter().any(|id| *id != self.own_id && !records.contains_key(id));
         let members: Arc<[Member]> = members.into();
         *self.last_read.lock() = Some(Arc::clone(&members));
-        *self.cache.lock() = Some(Cache { members: Some(Arc::clone(&members)), records, nodes, pulsar_nodes });
+        *self.cache.lock() =
+            Some(Cache { members: Some(Arc::clone(&members)), records, has_others, nodes, pulsar_nodes });
         Ok(members)
     }
 

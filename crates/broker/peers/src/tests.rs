@@ -181,7 +181,7 @@ fn the_port_follows_the_settings_for_tls() {
         let offer = Offer { ports: urls.split(' ').filter_map(PeerPort::of_url).collect(), ..Offer::default() };
         let mut record = Record::new(&config("b"), &[]);
         record.services.insert("s".to_owned(), Offered { version: 1, offer });
-        let member = Member { id: "b".to_owned(), is_serving: true, record };
+        let member = Member { id: "b".to_owned(), is_serving: true, left_at: None, record };
         let found =
             member.port(service, has_tls).map_or_else(|problem| problem.to_string(), |port| port.address.clone());
         assert!(found.contains(expected), "{urls}: {found}");

@@ -1,7 +1,7 @@
 //! How brokers vouch for each other while the metadata store is silent, which gives them a [`Proof`] without it.
 //!
 //! A broker vouches for a caller if the store is away here too, and it has not gone on without the caller. That is also a
-//! promise: for [`Proof::LEASE`], it completes no change of which the caller has not heard ([`Peers::go_on_without`]).
+//! promise: for [`Proof::LEASE`], it completes no change of which the caller has not heard ([`Peers::announce`]).
 //!
 //! The request is the time since the store has last answered the caller, in milliseconds as a big-endian 64-bit integer,
 //! and the URL of the caller's admin REST API. The answer is one byte, a [`Standing`].
@@ -97,7 +97,7 @@ impl Peers {
 
     /// Call this before a change is confirmed that the `told` brokers have, and the `silent` ones may lack. The latter are
     /// not vouched for until they have reached the store. It returns when only the former can still rely on this broker.
-    pub async fn go_on_without(&self, silent: &[&Owner], told: &[&Owner]) {
+    pub(crate) async fn go_on_without(&self, silent: &[&Owner], told: &[&Owner]) {
         let now = session_time();
         let is_among = |brokers: &[&Owner], name: &str| brokers.iter().any(|broker| broker.name() == name);
         let last_expiry = {

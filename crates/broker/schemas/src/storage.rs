@@ -123,8 +123,7 @@ impl SchemaStorage {
 
     pub(super) async fn locate(&self, id: &str) -> Result<Option<VersionedLocator>, BrokerError> {
         let path = path_of(id);
-        let Some(node) = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?
-        else {
+        let Some(node) = self.store.get_from_view(&path).await.map_err(|error| metadata_error(&path, error))? else {
             return Ok(None);
         };
         let locator = SchemaLocator::decode(node.value.clone()).map_err(|error| read_error(id, &error.to_string()))?;

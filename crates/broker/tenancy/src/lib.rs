@@ -16,6 +16,7 @@
 //! - To change resource groups, start in `resource_groups`, and for the stored limits of tenants in `tenant_limits`.
 
 mod acl_pages;
+mod cached;
 mod failover;
 mod homes;
 mod init;
@@ -45,10 +46,11 @@ use rustc_hash::FxHashMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::cached::Cached;
 use self::resource_groups::GroupLimits;
 
 pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
-pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober};
+pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober, UNRESPONSIVE_GRACE};
 pub use self::homes::{HOMES, Home, HomeGiver, role_of_home};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::{ChangedNamespaces, policies_path, tenant_path};
@@ -64,9 +66,9 @@ pub struct Tenancy {
     cluster: String,
     limits: RwLock<TenancyLimits>,
     /// Cache of the namespaces, by `tenant/namespace`.
-    namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
+    namespaces: RwLock<FxHashMap<String, Cached<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
-    cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    cached_tenants: RwLock<FxHashMap<String, Cached<TenantInfo>>>,
     /// Cache of the pages of ACLs, by namespace. Pages never change, so it needs no invalidation.
     paged_acls: Mutex<FxHashMap<String, acl_pages::PagedAcls>>,
     /// The rate limiters of each resource group, by group name.
@@ -108,9 +110,9 @@ impl Tenancy {
         Self::decode(path, self.store.get(path).await)
     }
 
-    /// Like [`Self::read`], for what loaded topics need during an outage of the store.
-    async fn read_or_last_known<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, Revision)>, BrokerError> {
-        Self::decode(path, self.store.get_or_last_known(path).await)
+    /// Like [`Self::read`], but from the view, which also answers during an outage of the store.
+    async fn read_from_view<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, Revision)>, BrokerError> {
+        Self::decode(path, self.store.get_from_view(path).await)
     }
 
     fn decode<T: DeserializeOwned>(
@@ -170,6 +172,10 @@ impl Tenancy {
 
     async fn children(&self, path: &str) -> Result<Vec<String>, BrokerError> {
         self.store.children(path).await.map_err(|error| metadata_error(path, error))
+    }
+
+    async fn children_from_view(&self, path: &str) -> Result<Vec<String>, BrokerError> {
+        self.store.children_from_view(path).await.map_err(|error| metadata_error(path, error))
     }
 }
 

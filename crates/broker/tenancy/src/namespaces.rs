@@ -14,6 +14,7 @@ use metadata::{Event, Expected, Guard, MetadataStore, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
 
+use super::cached::Cached;
 use super::resource_groups::{RESOURCE_GROUPS, group_of};
 use super::{Tenancy, metadata_error, unless_superseded};
 
@@ -85,8 +86,8 @@ impl Tenancy {
     /// Returns a namespace, from the cache if possible. A namespace that is being deleted is returned too (see its
     /// policies), because its topics and bundles still have to be removed one by one.
     pub async fn namespace(&self, name: &NamespaceName) -> Result<Option<Arc<Namespace>>, BrokerError> {
-        if let Some(namespace) = self.namespaces.read().get(name.as_str()) {
-            return Ok(Some(namespace.clone()));
+        if let Some(cached) = self.namespaces.read().get(name.as_str()) {
+            return Ok(Some(cached.value.clone()));
         }
         self.load_namespace(name).await
     }
@@ -97,9 +98,9 @@ impl Tenancy {
         name: &'a NamespaceName,
     ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
         Box::pin(async move {
-            let epoch = self.cache_epoch.load(Ordering::Acquire);
-            let found = self.read_or_last_known(&policies_path(name)).await?;
-            let Some((policies, ..)) = self.with_all_acls(name, found).await? else {
+            let (epoch, announcements) = (self.cache_epoch.load(Ordering::Acquire), self.store.announcements());
+            let found = self.read_from_view(&policies_path(name)).await?;
+            let Some((policies, revision, _)) = self.with_all_acls(name, found).await? else {
                 return Ok(None);
             };
             let (local, bundles) = self.local_policies(name, &policies).await?;
@@ -113,7 +114,7 @@ impl Tenancy {
             let mut cache = self.namespaces.write();
             // An event that arrived in the meantime may have invalidated what was read above.
             if self.cache_epoch.load(Ordering::Acquire) == epoch {
-                cache.insert(name.as_str().to_owned(), namespace.clone());
+                cache.insert(name.as_str().to_owned(), Cached { value: namespace.clone(), revision, announcements });
             }
             Ok(Some(namespace))
         })
@@ -135,7 +136,7 @@ impl Tenancy {
     ) -> Result<(LocalPolicies, Bundles), BrokerError> {
         let path = local_policies_path(name);
         loop {
-            let found = self.read_or_last_known::<LocalPolicies>(&path).await?.map(|(local, _)| local);
+            let found = self.read_from_view::<LocalPolicies>(&path).await?.map(|(local, _)| local);
             let initial = policies.bundles.as_ref().filter(|data| !data.boundaries.is_empty());
             let data = found.as_ref().and_then(|local| local.bundles.as_ref()).or(initial);
             let bundles = data.map_or(Ok(Bundles::even(1)), Bundles::parse).map_err(|reason| {
@@ -184,7 +185,7 @@ impl Tenancy {
     }
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.
-    fn invalidate_namespace(&self, namespace: &NamespaceName) {
+    pub(super) fn invalidate_namespace(&self, namespace: &NamespaceName) {
         let mut cache = self.namespaces.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(namespace.as_str());
@@ -196,7 +197,7 @@ impl Tenancy {
         cache.clear();
     }
 
-    fn invalidate_tenant(&self, tenant: &str) {
+    pub(super) fn invalidate_tenant(&self, tenant: &str) {
         let mut cache = self.cached_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(tenant);
@@ -330,16 +331,16 @@ impl Tenancy {
 
     /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
     pub async fn cached_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
-        if let Some(info) = self.cached_tenants.read().get(tenant) {
-            return Ok(Some(info.clone()));
+        if let Some(cached) = self.cached_tenants.read().get(tenant) {
+            return Ok(Some(cached.value.clone()));
         }
-        let epoch = self.cache_epoch.load(Ordering::Acquire);
-        let found = self.read_or_last_known::<TenantInfo>(&tenant_path(tenant)).await?;
-        let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
+        let (epoch, announcements) = (self.cache_epoch.load(Ordering::Acquire), self.store.announcements());
+        let found = self.read_from_view::<TenantInfo>(&tenant_path(tenant)).await?;
+        let Some((info, revision)) = found.map(|(info, revision)| (Arc::new(info), revision)) else { return Ok(None) };
         let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {
-            cache.insert(tenant.to_owned(), info.clone());
+            cache.insert(tenant.to_owned(), Cached { value: info.clone(), revision, announcements });
         }
         Ok(Some(info))
     }

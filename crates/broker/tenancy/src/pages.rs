@@ -83,7 +83,7 @@ impl<'a> Pages<'a> {
         let (mut pages, mut next) = (Vec::new(), newest);
         while next != known && next != 0 {
             let path = format!("{}/{next:016x}", self.parent);
-            let value = self.store.get_or_last_known(&path).await?.map(|node| node.value).unwrap_or_default();
+            let value = self.store.get_from_view(&path).await?.map(|node| node.value).unwrap_or_default();
             let Some(before) = value.first_chunk().filter(|_| pages.len() < MAX_PAGES) else { return Ok(None) };
             next = u64::from_be_bytes(*before);
             // A slice would keep the buffer of a whole response alive.

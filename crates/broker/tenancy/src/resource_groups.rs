@@ -90,7 +90,7 @@ impl Tenancy {
 
     /// Returns the group's limiters, updated to the stored rates. A group that does not exist imposes no limits.
     pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
-        let (stored, version) = match self.read_or_last_known::<ResourceGroup>(&path(group)).await? {
+        let (stored, version) = match self.read_from_view::<ResourceGroup>(&path(group)).await? {
             Some((stored, revision)) => (stored, revision.version),
             None => (ResourceGroup::default(), -1),
         };

@@ -13,12 +13,17 @@ use crate::{Tenancy, metadata_error};
 impl Tenancy {
     /// Whether a scalable topic has the name of this topic. The two then share one schema.
     pub async fn is_scalable(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        if self.has_no_scalable_topics.load(Ordering::Relaxed) || topic.cluster().is_some() {
+        if !self.may_have_scalable_topics() || topic.cluster().is_some() {
             return Ok(false);
         }
         let path = layout_path(topic);
-        let node = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let node = self.store.get_from_view(&path).await.map_err(|error| metadata_error(&path, error))?;
         Ok(node.is_some_and(|node| !node.value.is_empty()))
+    }
+
+    /// Whether the cluster has or has had a scalable topic. It is true as long as that is not known.
+    pub fn may_have_scalable_topics(&self) -> bool {
+        !self.has_no_scalable_topics.load(Ordering::Relaxed)
     }
 
     /// Deletes the node that has just been created for a persistent topic, if a scalable one has taken the name

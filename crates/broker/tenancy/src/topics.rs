@@ -31,7 +31,7 @@ impl Tenancy {
         if !topic.is_classic() {
             return Ok(None);
         }
-        let found = self.read_or_last_known::<PartitionedTopicMetadata>(&partitioned_path(topic)).await?;
+        let found = self.read_from_view::<PartitionedTopicMetadata>(&partitioned_path(topic)).await?;
         Ok(found.map(|(metadata, _)| metadata))
     }
 
@@ -181,7 +181,7 @@ impl Tenancy {
 
     async fn managed_ledger_node(&self, topic: &TopicName) -> Result<Option<Node>, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
-        let node = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let node = self.store.get_from_view(&path).await.map_err(|error| metadata_error(&path, error))?;
         Ok(node.filter(|node| !node.value.is_empty()))
     }
 
@@ -205,11 +205,24 @@ impl Tenancy {
         Ok(decode_names(Domain::Persistent, namespace, &self.children(&path).await?))
     }
 
-    /// Like [`Self::persistent_topics`], but also answers during an outage. The caller must follow a watch.
+    /// Like [`Self::persistent_topics`], but from the view. Do not decide by it what to delete.
     pub async fn last_known_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
-        let names = self.store.children_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
-        Ok(decode_names(Domain::Persistent, namespace, &names))
+        Ok(decode_names(Domain::Persistent, namespace, &self.children_from_view(&path).await?))
+    }
+
+    /// Lists the persistent topics in order, from the view. A partitioned one stands for its partitions.
+    pub async fn whole_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let mut names = self.children_from_view(&format!("/managed-ledgers/{namespace}/persistent")).await?;
+        // Most names are those of partitions, and this is much faster than parsing them.
+        let is_index = |text: &str| text.parse::<u16>().is_ok_and(|index| index.to_string() == text);
+        names.retain(|name| !name.rsplit_once("-partition-").is_some_and(|(_, index)| is_index(index)));
+        names.extend(self.children_from_view(&format!("/admin/partitioned-topics/{namespace}/persistent")).await?);
+        let mut topics = decode_names(Domain::Persistent, namespace, &names);
+        topics.retain(|topic| !topic.is_partition());
+        topics.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+        topics.dedup();
+        Ok(topics)
     }
 
     /// Returns a topic with a legacy name `tenant/cluster/namespace/topic` of which `tenant/cluster` is the name of this

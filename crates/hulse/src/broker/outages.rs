@@ -1,5 +1,5 @@
-//! What a broker does while the metadata store does not answer: what it remembers, how it gets a [`Proof`] that it has
-//! missed nothing, when it is left behind, and `zookeeperSessionExpiredPolicy`.
+//! How a broker gets a [`Proof`] that it has missed nothing, also while the metadata store does not answer, when it is left
+//! behind, and `zookeeperSessionExpiredPolicy`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -7,48 +7,24 @@ use std::time::Duration;
 
 use broker::Proof;
 use broker::api::Broker;
+use cluster_version::PULSAR_BROKERS;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use hulse_config::SessionExpiredPolicy;
 use ledger::Ledgers;
-use metadata::{MetadataStore, Remember, SessionState, SessionWatch};
+use metadata::{Event, MetadataStore as _, SessionState, SessionWatch, View};
 use peers::{Peers, Standing};
 use rate_limit::aligned_pause;
 use runtime::clock::{session_time, since_start};
 use runtime::random;
 use thiserror::Error;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-
-const COPY: Remember = Remember { all: true, levels: usize::MAX, absence: false, changes: true };
-pub(super) const COPY_WITH_ABSENCE: Remember = Remember { absence: true, ..COPY };
-
-/// The metadata that clients need to find and use the topics that are loaded, the most urgent first.
-pub(super) const REMEMBERED: &[(&str, Remember)] = &[
-    ("/hulse/brokers", COPY),
-    ("/loadbalance/brokers", Remember { changes: false, ..COPY }),
-    ("/namespace", COPY),
-    ("/admin/policies", COPY),
-    (broker::ACL_PAGES, COPY),
-    ("/admin/local-policies", COPY),
-    ("/admin/resourcegroups", COPY),
-    ("/admin/partitioned-topics", COPY_WITH_ABSENCE),
-    ("/hulse/deletions-1", COPY),
-    ("/kafka/topics", COPY),
-    ("/kafka/group-configs", COPY_WITH_ABSENCE),
-    (broker::api::subjects::SUBJECT_PAGES, COPY),
-    ("/schema-subjects", COPY_WITH_ABSENCE),
-    ("/amqp", Remember { all: false, ..COPY }),
-    ("/topics", Remember { all: false, ..COPY_WITH_ABSENCE }),
-    ("/schemas", Remember { all: false, ..COPY_WITH_ABSENCE }),
-    // These levels have the topics, but not their cursors.
-    ("/managed-ledgers", Remember { levels: 4, changes: false, ..COPY }),
-];
 
 /// The pause between two reads of the store. The next proof is there before the last one ends.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The store counts as silent when a read takes longer than this.
+/// The store counts as silent when a read, and the wait for the watches to catch up with it, take longer than this.
 const READ_PATIENCE: Duration = Duration::from_millis(300);
 
 /// A read is repeated after this time, because it may be stuck on a connection that is dead.
@@ -77,7 +53,7 @@ pub(super) struct SessionExpired;
 /// Keeps the [`Proof`] of a broker up to date.
 pub(super) struct ProofCollector {
     pub(super) broker: Broker,
-    pub(super) store: Arc<dyn MetadataStore>,
+    pub(super) store: Arc<View>,
     pub(super) peers: Peers,
     pub(super) ledgers: Arc<Ledgers>,
 }
@@ -87,6 +63,8 @@ pub(super) struct ProofCollector {
 enum Finding {
     /// All brokers have vouched for this one.
     Proven,
+    /// All that have answered have vouched, and are a majority with this one. That is enough to tell which topics exist.
+    Likely,
     /// One of them has gone on without this one.
     Unregistered,
     /// Those that have answered are no majority, together with this one.
@@ -133,9 +111,10 @@ impl ProofCollector {
 
     async fn read_store(&self) {
         let mut session = self.store.session();
+        let mut registration = self.store.watch(&format!("{PULSAR_BROKERS}/{}", self.broker.config().broker_id));
         loop {
-            let asked_at = session_time();
-            let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, self.store.exists("/")).await, Ok(Ok(_))) });
+            let (asked_at, began) = (session_time(), Instant::now());
+            let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, self.store.sync_alone()).await, Ok(Ok(_))) });
             let in_time = timeout(READ_PATIENCE, &mut read).await;
             if in_time != Ok(true) {
                 self.proof().note_silence();
@@ -147,7 +126,12 @@ impl ProofCollector {
             if session.changed().now_or_never().is_some() || !is_answered {
                 self.proof().note_interruption();
             }
+            // The others announce nothing to a broker that they take for dead, so only a read after its return is a proof.
+            let events = std::iter::from_fn(|| registration.try_next());
+            let was_unregistered = events.filter(|event| matches!(event, Event::Deleted { .. })).count() > 0;
+            let is_answered = is_answered && !was_unregistered;
             if is_answered {
+                self.store.renew(began);
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
                 }
@@ -168,7 +152,13 @@ impl ProofCollector {
         while lasts() && !proof.is_left_behind() {
             let (asked_at, is_needed) = (session_time(), proof.is_needed());
             // A sample that has no majority may be bad luck.
-            let finding = self.ask_brokers(if is_needed || !isolation.is_zero() { usize::MAX } else { SAMPLE }).await;
+            let at_most = if is_needed || !isolation.is_zero() { usize::MAX } else { SAMPLE };
+            // Only the first branch ends, and the second loses nothing.
+            let finding = runtime::select! {
+                biased;
+                finding = self.ask_brokers(at_most, LONGEST_QUESTION) => finding,
+                never = self.ask_without_stragglers(at_most) => never,
+            };
             if finding == Finding::Proven {
                 proof.note_vouched(asked_at);
             }
@@ -191,7 +181,7 @@ impl ProofCollector {
             }
             isolation = match finding {
                 Finding::Isolated => isolation + (session_time() - asked_at).min(LONGEST_QUESTION),
-                Finding::Proven | Finding::Unregistered | Finding::Undecided => Duration::ZERO,
+                Finding::Proven | Finding::Likely | Finding::Unregistered | Finding::Undecided => Duration::ZERO,
             };
         }
         while proof.is_left_behind() {
@@ -201,7 +191,19 @@ impl ProofCollector {
         }
     }
 
-    async fn ask_brokers(&self, at_most: usize) -> Finding {
+    /// Keeps the view answering while a question waits for a broker that has gone. It never returns.
+    async fn ask_without_stragglers(&self, at_most: usize) -> Finding {
+        loop {
+            sleep(SHORT_PAUSE).await;
+            let next = Instant::now() + ASKING_INTERVAL;
+            Box::pin(self.ask_brokers(at_most, ASKING_INTERVAL)).await;
+            sleep_until(next).await;
+        }
+    }
+
+    /// Also tells the view if the store is probably away for all. A broker that takes longer than `patience` has not answered.
+    async fn ask_brokers(&self, at_most: usize, patience: Duration) -> Finding {
+        let asked_at = Instant::now();
         // The last thing that a broker hears from the store may be a change of the registry, such as its own removal.
         let known = timeout(READ_INTERVAL, self.peers.members()).await.ok().and_then(Result::ok);
         let is_outdated = known.is_none();
@@ -213,11 +215,14 @@ impl ProofCollector {
             asked.sort_by_cached_key(|_| random::value::<u32>());
             asked.truncate(at_most);
         }
-        let answers = join_all(asked.into_iter().map(|member| self.peers.ask_standing(member, self.proof()))).await;
-        match Finding::of(&answers) {
-            Finding::Proven if is_sample || is_outdated => Finding::Undecided,
-            finding => finding,
+        let questions =
+            asked.into_iter().map(|member| timeout(patience, self.peers.ask_standing(member, self.proof())));
+        let answers = Vec::from_iter(join_all(questions).await.into_iter().map(|answer| answer.ok().flatten()));
+        let finding = Finding::of(&answers);
+        if matches!(finding, Finding::Proven | Finding::Likely) {
+            self.store.note_vouched(asked_at);
         }
+        if finding == Finding::Proven && (is_sample || is_outdated) { Finding::Likely } else { finding }
     }
 }
 
@@ -231,6 +236,8 @@ impl Finding {
             Finding::Proven
         } else if 2 * reached <= 1 + answers.len() {
             Finding::Isolated
+        } else if answers.iter().flatten().all(|answer| *answer == Standing::Vouched) {
+            Finding::Likely
         } else {
             Finding::Undecided
         }
@@ -254,8 +261,9 @@ mod tests {
             ("", Finding::Proven),
             ("vv", Finding::Proven),
             ("vr", Finding::Undecided),
-            ("v-", Finding::Undecided),
-            ("vv--", Finding::Undecided),
+            ("v-", Finding::Likely),
+            ("vv--", Finding::Likely),
+            ("vr--", Finding::Undecided),
             ("-", Finding::Isolated),
             ("v--", Finding::Isolated),
             ("v---", Finding::Isolated),

@@ -11,13 +11,13 @@ use bookkeeper_proto::LedgersRoot;
 use broker::BrokerError;
 use bytes::Bytes;
 use metadata::{
-    Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, LastKnownStore, MetadataError, MetadataStore,
-    Node, SessionWatch, Stat, Watch,
+    Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, Remember,
+    SessionWatch, Stat, Trust, View, Watch,
 };
 use thiserror::Error;
 
-use super::outages::{COPY_WITH_ABSENCE, REMEMBERED};
 use super::settings::ClusterSettings;
+use super::view::{SPARE_WITH_ABSENCE, SUBTREES};
 use crate::capacity::etcd::EtcdForecast;
 use crate::machine::Machine;
 use crate::metadata_command::{Access, reconcile_at_start};
@@ -27,6 +27,8 @@ use crate::starting_store::Starting;
 pub(super) struct Stores {
     /// The store that the broker uses. It routes the paths that clusters share to the configuration store.
     pub(super) all: Arc<dyn MetadataStore>,
+    /// The same store as `all`.
+    pub(super) view: Arc<View>,
     /// The configuration store, which holds the tenants, namespaces and clusters.
     configuration: Arc<dyn MetadataStore>,
     /// The store for ledger metadata and bookie registrations.
@@ -66,6 +68,7 @@ impl Stores {
         machine: &dyn Machine,
         starting: &Starting,
         is_node: bool,
+        view_bytes: usize,
     ) -> Result<Stores, StoresError> {
         let keys = access.cluster;
         let options = ConnectOptions {
@@ -124,13 +127,18 @@ impl Stores {
             starting.wrap(if *address == cluster_settings.bookkeeper.store { checked.clone() } else { of(address) })
         };
         let (local, configuration) = (of(&cluster_settings.metadata), of(&cluster_settings.configuration));
-        let all = match cluster_settings.metadata == cluster_settings.configuration {
-            true => local,
-            false => Arc::new(SplitStore { local, configuration: configuration.clone() }),
+        let view = if cluster_settings.metadata == cluster_settings.configuration {
+            View::start(local, SUBTREES, view_bytes)
+        } else {
+            // The brokers of other clusters write to the configuration store too, and announce nothing here.
+            let subtrees = Vec::from_iter(SUBTREES.iter().map(|&(root, remember)| {
+                (root, if SHARED.contains(&root) { Remember { trust: Trust::Never, ..remember } } else { remember })
+            }));
+            View::start(Arc::new(SplitStore { local, configuration: configuration.clone() }), &subtrees, view_bytes)
         };
-        let bookkeeper =
-            LastKnownStore::start(of(&cluster_settings.bookkeeper.store), &[(&root.available(), COPY_WITH_ABSENCE)]);
-        Ok(Stores { all: LastKnownStore::start(all, REMEMBERED), configuration, bookkeeper, checked, forecasts })
+        let bookies = [(&*root.available(), SPARE_WITH_ABSENCE)];
+        let bookkeeper = View::start(of(&cluster_settings.bookkeeper.store), &bookies, view_bytes);
+        Ok(Stores { all: view.clone(), view, configuration, bookkeeper, checked, forecasts })
     }
 
     pub(super) async fn check_cluster(&self, cluster_settings: &ClusterSettings) -> Result<(), StoresError> {
@@ -194,8 +202,17 @@ impl MetadataStore for SplitStore {
         self.store_for(path).children(path).await
     }
 
+    async fn grandchildren(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.store_for(path).grandchildren(path).await
+    }
+
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         self.store_for(path).exists(path).await
+    }
+
+    /// The view trusts no shared path, so the configuration store may be away.
+    async fn sync_watches(&self) -> Result<(), MetadataError> {
+        self.local.sync_watches().await
     }
 
     fn watch(&self, prefix: &str) -> Watch {

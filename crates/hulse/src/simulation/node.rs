@@ -217,6 +217,16 @@ impl Machine for SimulatedMachine {
         Ok(self.store.clone())
     }
 
+    /// The simulated store never goes back in time, so a process without a session gets no other one either.
+    fn reconnect(&self, _: Address, _: ConnectOptions) -> bookie_server::continuity::Reconnect {
+        Box::new(|within| {
+            Box::pin(async move {
+                tokio::time::sleep(within).await;
+                None
+            })
+        })
+    }
+
     fn open_folder(&self, _: &Path) -> Result<OpenFolder, DataFolderError> {
         Ok(OpenFolder { disk: Arc::new(self.disk.clone()), supports_direct: true })
     }

@@ -35,5 +35,6 @@ mod stalled_consumers;
 mod upgrades;
 mod upkeep;
 mod users;
+mod view;
 mod write_cache;
 mod year;

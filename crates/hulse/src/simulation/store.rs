@@ -234,6 +234,18 @@ impl MetadataStore for StoreConnection {
         self.read("exists", path, self.0.exists(path)).await
     }
 
+    async fn sync_watches(&self) -> Answer<()> {
+        self.exists("/").await?;
+        let Some(late) = self.4.get() else { return Ok(()) };
+        // A process that has just been thawed has not taken its events from the store yet.
+        sleep(Duration::from_millis(1)).await;
+        let received = late.received.load(Ordering::Relaxed);
+        while late.delivered.load(Ordering::Relaxed) < received {
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         match ARE_WATCHES_LATE.get() {
             true => self.4.get_or_init(|| LateWatches::start(&self.0)).watchers.watch(prefix),

@@ -267,8 +267,10 @@ async fn partitions(
         return reply::json(PartitionedTopicMetadata::default());
     }
     // Check that the topic exists. This may create it automatically.
-    admin.broker.partitions(&topic, query.check_allow_auto_creation.unwrap_or(false)).await?;
-    reply::json(admin.broker.partitioned_metadata(&topic).await?.unwrap_or_default())
+    let partitions = admin.broker.partitions(&topic, query.check_allow_auto_creation.unwrap_or(false)).await?;
+    // A topic that has just been deleted must not pass for one without partitions.
+    let found = admin.broker.partitioned_metadata(&topic).await?;
+    reply::json(found.unwrap_or(PartitionedTopicMetadata { partitions, ..Default::default() }))
 }
 
 #[derive(Deserialize)]

@@ -5,6 +5,7 @@
 
 mod announcing;
 mod bindings;
+mod changes;
 mod declaring;
 mod deleting;
 mod registry;
@@ -17,9 +18,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, Feature, NamespaceName, TopicName};
-use futures_util::future::try_join_all;
 use gateway::{Gateway, now_ms};
-use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
+use metadata::{Expected, MetadataError, MetadataStore};
 use network::Network;
 use parking_lot::{Mutex, RwLock};
 use pulsar_proto::topic_name::{decode_form, encode_form};
@@ -27,7 +27,8 @@ use runtime::{HashMap, TaskKind};
 
 use self::announcing::CaughtUp;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
-use self::bindings::{BindingNode, CONCURRENCY};
+use self::bindings::BindingNode;
+use self::changes::Changes;
 pub(crate) use self::registry::OpenHosts;
 use crate::delaying::Delays;
 use crate::exception::{Code, Exception};
@@ -72,15 +73,6 @@ struct Topology {
     binding_sets: HashMap<Name, u64>,
 }
 
-/// What has changed in the store and is not in the copy yet.
-struct Changes {
-    watch: Watch,
-    names: BTreeSet<Name>,
-    bindings: BTreeSet<BindingNode>,
-    has_settings: bool,
-    is_everything: bool,
-}
-
 impl VirtualHost {
     /// Reads the records, gives up what the previous process of this broker has left, and follows changes from now on.
     pub(crate) async fn open(
@@ -92,13 +84,7 @@ impl VirtualHost {
     ) -> Result<Arc<VirtualHost>, Exception> {
         let path = path_of_vhost(&namespace);
         let vhost = Arc::new(VirtualHost {
-            changes: Mutex::new(Changes {
-                watch: store.watch(&path),
-                names: BTreeSet::new(),
-                bindings: BTreeSet::new(),
-                has_settings: false,
-                is_everything: true,
-            }),
+            changes: Mutex::new(Changes::new(store.watch(&path))),
             delays: Delays::new(&namespace)?,
             namespace,
             gateway: gateway.clone(),
@@ -215,65 +201,6 @@ impl VirtualHost {
         format!("{kind} '{name}' in vhost '{}'", self.namespace.local_name())
     }
 
-    /// Takes in what other brokers have just declared. Call it before telling a client that something does not exist.
-    pub(crate) async fn catch_up(self: &Arc<Self>) -> Result<(), Exception> {
-        if self.is_clustered() {
-            // ZooKeeper sends the events of earlier writes before it answers a read.
-            self.store.get(&self.path).await.map_err(store_failed)?;
-            self.apply_changes().await?;
-        }
-        Ok(())
-    }
-
-    async fn apply_changes(self: &Arc<Self>) -> Result<(), Exception> {
-        let _reloading = self.reloading.lock().await;
-        let (mut names, bindings, has_settings, is_everything) = {
-            let mut changes = self.changes.lock();
-            while let Some(event) = changes.watch.try_next() {
-                changes.note(&event, &self.path);
-            }
-            (
-                std::mem::take(&mut changes.names),
-                std::mem::take(&mut changes.bindings),
-                std::mem::take(&mut changes.has_settings),
-                std::mem::take(&mut changes.is_everything),
-            )
-        };
-        let applied = async {
-            if has_settings || is_everything {
-                let node = self.store.get(&self.path_of_settings()).await.map_err(store_failed)?;
-                Box::pin(self.load_settings(node)).await?;
-            }
-            if is_everything {
-                let stored = self.store.children(&self.path).await.map_err(store_failed)?;
-                names.extend(stored.iter().filter_map(|node| name_of(node)));
-                let mut topology = self.topology.write();
-                names.extend(std::mem::take(&mut topology.binding_sets).into_keys());
-                names.extend(topology.queues.keys().chain(&topology.deleting).cloned().map(Name::Queue));
-                names.extend(topology.routes.exchanges.keys().cloned().map(Name::Exchange));
-            }
-            let names = Vec::from_iter(names);
-            for some in names.chunks(CONCURRENCY) {
-                let records = if is_everything {
-                    // What was last known may lack the same changes as the copy.
-                    let reads = Vec::from_iter(some.iter().map(|name| self.read_from_store(name)));
-                    try_join_all(reads).await?
-                } else {
-                    let reads = Vec::from_iter(some.iter().map(|name| self.read(name)));
-                    try_join_all(reads).await?
-                };
-                for (name, record) in some.iter().zip(records) {
-                    self.load(name, record).await?;
-                }
-            }
-            for node in &bindings {
-                self.load_binding(node).await?;
-            }
-            Ok(())
-        };
-        applied.await.inspect_err(|_| self.changes.lock().is_everything = true)
-    }
-
     /// Changes a record by compare-and-set. `None` is a record that does not exist. On return the change is durable,
     /// and in this broker's copy.
     async fn update<T>(
@@ -317,15 +244,10 @@ impl VirtualHost {
         Ok(outcome)
     }
 
-    async fn reload(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
-        let _reloading = self.reloading.lock().await;
-        self.load(name, self.read(name).await?).await
-    }
-
     /// Returns a record, and what a write that replaces it must expect.
     async fn read(&self, name: &Name) -> Result<(Option<Record>, Expected), Exception> {
         let path = self.path_of(name);
-        Self::decode(&path, self.store.get_or_last_known(&path).await.map_err(store_failed)?)
+        Self::decode(&path, self.store.get_from_view(&path).await.map_err(store_failed)?)
     }
 
     /// Like [`Self::read`], but waits for a store that is slow or away.
@@ -424,20 +346,6 @@ impl VirtualHost {
 
     fn path_of(&self, name: &Name) -> String {
         path_of_record(&self.path, name)
-    }
-}
-
-impl Changes {
-    fn note(&mut self, event: &Event, parent: &str) {
-        match event.path() {
-            Some(path) => {
-                let Some(node) = path.strip_prefix(parent).and_then(|rest| rest.get(1..)) else { return };
-                self.names.extend(name_of(node));
-                self.has_settings |= node == settings::NODE;
-                self.bindings.extend(BindingNode::parse(node));
-            }
-            None => self.is_everything = true,
-        }
     }
 }
 

@@ -2,7 +2,6 @@
 //!
 //! Ids and configs are stored by [`broker::log_rules`]. This module caches them.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -10,8 +9,8 @@ use std::time::Duration;
 
 use broker::api::log_configs::{LogConfigs, has_cleanup_policy, keeps_messages, retention_of};
 use broker::api::{
-    BrokerError, BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata,
-    RetentionPolicies, TopicName, TopicsMode, is_system, node_property,
+    BrokerError, BrokerErrorKind, Deleted, DeletingNodes, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
+    TopicName, is_system, node_property,
 };
 use broker::log_rules::{LogRecords, RECORDS, assign_id, delete_records, record_path};
 use metadata::{Event, Expected, MetadataStore, Watch};
@@ -233,7 +232,7 @@ impl Shared {
         if let Some(topic) = self.broker.partitioned_metadata(name).await?.filter(|topic| topic.partitions > 0) {
             return Ok(topic.properties.is_some_and(|all| all.contains_key(broker::api::RESTORED_PROPERTY)));
         }
-        let ledger = self.store.get_or_last_known(&format!("/managed-ledgers/{}", name.managed_ledger_name())).await?;
+        let ledger = self.store.get_from_view(&format!("/managed-ledgers/{}", name.managed_ledger_name())).await?;
         Ok(ledger.is_some_and(|node| node_property(&node, broker::api::RESTORED_PROPERTY).is_some()))
     }
 
@@ -261,13 +260,9 @@ impl Shared {
 
     /// Lists the topics of a namespace, without partitions and without those of the broker.
     pub(crate) async fn topics_of(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, Refusal> {
-        let mut all = match self.broker.topics(namespace, TopicsMode::Persistent, false).await {
-            Err(error) if error.kind == BrokerErrorKind::NotFound => return Ok(Vec::new()),
-            stored => stored?,
-        };
-        all.extend(self.broker.partitioned_topics(Domain::Persistent, namespace).await?);
-        let all = all.into_iter().collect::<BTreeSet<_>>().into_iter().filter_map(|name| TopicName::parse(&name).ok());
-        Ok(all.filter(|topic| !topic.is_partition() && !is_system(topic) && !names::is_internal(topic)).collect())
+        let mut all = self.broker.whole_topics(namespace).await?;
+        all.retain(|topic| !is_system(topic) && !names::is_internal(topic));
+        Ok(all)
     }
 
     /// Creates a partitioned topic. Its policies and configs are stored first, so that no crash leaves a topic that

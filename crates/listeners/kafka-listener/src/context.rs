@@ -189,7 +189,7 @@ impl Cx {
     /// Returns the topics of [`Self::listed_namespaces`] and the internal ones, whatever the client's permissions.
     async fn listing(&self) -> Result<Arc<[TopicName]>, Refusal> {
         if let Some(last) = self.shared.catalog.last_listing(&self.client.namespace)
-            && !self.shared.store.is_answering().await
+            && self.broker().proof().is_store_silent()
         {
             return Ok(last);
         }

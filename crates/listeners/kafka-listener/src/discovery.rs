@@ -20,7 +20,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use policies::acls::Operation;
-use runtime::HashSet;
+use runtime::{HashMap, HashSet};
 use tracing::debug;
 
 use crate::admin::operation;
@@ -32,7 +32,7 @@ use crate::{
     Api, Area, Call, Code, ConnectionState, Cx, Node, Refusal, Reply, Settings, Shared, Topic, api, names, text,
 };
 
-/// The number of topics of a request, and of partitions of a topic, that are looked up at once.
+/// The number of topics of a request, and of bundles of a topic, that are looked up at once.
 const CONCURRENT_LOOKUPS: usize = 8;
 
 /// The most partitions of a topic that are described. Pulsar stores any number.
@@ -216,13 +216,8 @@ async fn describe_topic(
     described.name = Some(name.cloned().unwrap_or_else(|| messages::TopicName(text(cx.kafka_name(&topic.name)))));
     (described.topic_id, described.is_internal) = (topic.id, topic.is_internal());
     crate::epochs::enable_for(&cx.shared, &topic.name).await;
-    let count = i32::try_from(topic.partitions).unwrap_or(i32::MAX).min(MAX_DESCRIBED_PARTITIONS);
     let factor = topology.factor_of(cx, &topic.name).await;
-    let replicas = |leader| topology.replicas(leader, factor);
-    for first in (0..count).step_by(CONCURRENT_LOOKUPS) {
-        let some = (first..count).take(CONCURRENT_LOOKUPS);
-        described.partitions.extend(join_all(some.map(|index| describe_partition(cx, &topic, index, replicas))).await);
-    }
+    described.partitions = describe_partitions(cx, &topic, |leader| topology.replicas(leader, factor)).await;
     if request.include_topic_authorized_operations {
         described.topic_authorized_operations = topic_operations(cx, &topic.name).await;
     }
@@ -264,22 +259,38 @@ fn refuse_topic(reason: String) -> Refusal {
     Refusal::new(Code::InvalidTopicException, reason)
 }
 
-async fn describe_partition(
+/// Looks up one partition of each bundle.
+async fn describe_partitions(
     cx: &Cx,
     topic: &Topic,
-    index: i32,
+    replicas: impl Fn(i32) -> Replicas,
+) -> Vec<MetadataResponsePartition> {
+    let count = i32::try_from(topic.partitions).unwrap_or(i32::MAX).min(MAX_DESCRIBED_PARTITIONS);
+    let names = Vec::from_iter((0..count).filter_map(|index| topic.partition(index).ok()));
+    // Without its namespace, the lookup of the first partition fails for all.
+    let firsts = cx.broker().owners().first_in_bundle(&names).await.unwrap_or_else(|_| vec![0; names.len()]);
+    let asked = Vec::from_iter((0..names.len()).filter(|index| firsts[*index] == *index));
+    let mut answers = HashMap::default();
+    for some in asked.chunks(CONCURRENT_LOOKUPS) {
+        let found = join_all(some.iter().map(|index| describe_partition(cx, &names[*index], &replicas))).await;
+        answers.extend(some.iter().zip(found));
+    }
+    (0..).zip(&firsts).map(|(index, first)| answers[first].clone().with_partition_index(index)).collect()
+}
+
+async fn describe_partition(
+    cx: &Cx,
+    partition: &TopicName,
     replicas: impl Fn(i32) -> Replicas,
 ) -> MetadataResponsePartition {
-    let described = MetadataResponsePartition::default()
-        .with_partition_index(index)
-        .with_leader_epoch(cx.shared.leader_epoch.get());
-    match async { cx.owner(&topic.partition(index)?).await }.await {
+    let described = MetadataResponsePartition::default().with_leader_epoch(cx.shared.leader_epoch.get());
+    match cx.owner(partition).await {
         Ok(Node { id, .. }) => {
             let Replicas { all, in_sync } = replicas(id);
             described.with_leader_id(id.into()).with_replica_nodes(all).with_isr_nodes(in_sync)
         }
         Err(refusal) => {
-            debug!(topic = %topic.name, index, reason = refusal.message, "a partition has no owner for Kafka clients");
+            debug!(%partition, reason = refusal.message, "a partition has no owner for Kafka clients");
             described.with_leader_id((-1).into()).with_error_code(refusal.code())
         }
     }

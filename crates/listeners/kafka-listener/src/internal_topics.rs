@@ -27,7 +27,10 @@ impl Shared {
         }
         match self.broker.create_system_log(topic, partitions).await {
             Ok(partitions) => Ok(partitions),
-            Err(_) if matches!(self.broker.tenant(topic.tenant()).await, Ok(None)) => {
+            Err(error)
+                if error.kind == BrokerErrorKind::NotFound
+                    && matches!(self.broker.tenant(topic.tenant()).await, Ok(None)) =>
+            {
                 let namespace = topic.namespace_str();
                 Err(unavailable(format!(
                     "the tenant of {namespace} does not exist: create it, or set kafkaMetadataTenant"

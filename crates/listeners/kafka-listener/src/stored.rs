@@ -36,7 +36,7 @@ pub(crate) async fn read<T: DeserializeOwned>(
     store: &dyn MetadataStore,
     path: &str,
 ) -> Result<(Option<T>, Expected), Refusal> {
-    Ok(match store.get_or_last_known(path).await? {
+    Ok(match store.get_from_view(path).await? {
         Some(node) => (Some(decode(path, &node.value)?), node.stat.unchanged()),
         None => (None, Expected::Absent),
     })

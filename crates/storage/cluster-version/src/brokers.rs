@@ -54,11 +54,11 @@ impl Announcement {
 impl Brokers {
     /// Reads the registrations that are not known yet. The caller removes those that have changed.
     pub(crate) async fn refresh(&mut self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
-        let ids = store.children_or_last_known(HULSE_BROKERS).await?;
+        let ids = store.children_from_view(HULSE_BROKERS).await?;
         self.0.retain(|id, _| ids.contains(id));
         for id in ids {
             if !self.0.contains_key(&id)
-                && let Some(node) = store.get_or_last_known(&format!("{HULSE_BROKERS}/{id}")).await?
+                && let Some(node) = store.get_from_view(&format!("{HULSE_BROKERS}/{id}")).await?
             {
                 self.0.insert(id, serde_json::from_slice::<Announcement>(&node.value).unwrap_or_default().supported());
             }
@@ -72,7 +72,7 @@ impl Brokers {
 
     /// Returns the brokers that announce nothing: Java brokers, those before 0.4.0, and those that are starting.
     pub(crate) async fn unknown(&self, store: &dyn MetadataStore) -> Result<Vec<String>, MetadataError> {
-        let mut ids = store.children_or_last_known(PULSAR_BROKERS).await?;
+        let mut ids = store.children_from_view(PULSAR_BROKERS).await?;
         ids.retain(|id| !self.0.contains_key(id));
         Ok(ids)
     }

@@ -413,7 +413,7 @@ impl Directory {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
         // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
         // time.
-        let writable = ledgers.children_or_last_known(&root.available()).await?;
+        let writable = ledgers.children_from_view(&root.available()).await?;
         let read_only = ledgers.children(&root.read_only()).await?;
         let bookies =
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);

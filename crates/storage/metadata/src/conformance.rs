@@ -75,6 +75,7 @@ rules![
     a_slow_watch_receives_resync,
     a_new_session_sends_resync_to_watches,
     events_arrive_in_write_order,
+    synced_watches_have_all_earlier_changes,
     numbers_are_shared_between_sessions,
     others_see_and_may_remove_an_ephemeral_node,
     other_sessions_are_notified_when_a_session_ends,
@@ -648,6 +649,20 @@ pub async fn a_closed_store_refuses_everything(subject: &dyn Subject) {
 }
 
 /// Waits for the `expected` event, skipping any additional events that a backend sends.
+/// After `sync_watches`, the events of all acknowledged writes are queued, whichever session has made them.
+pub async fn synced_watches_have_all_earlier_changes(subject: &dyn Subject) {
+    let store = subject.store();
+    let writer = subject.another().await.unwrap_or_else(|| store.clone());
+    writer.put("/a", value("x"), Expected::Any).await.unwrap();
+    store.sync_watches().await.unwrap();
+    let mut watch = store.watch("/a");
+    for _ in 0..100 {
+        writer.put("/a", value("y"), Expected::Any).await.unwrap();
+        store.sync_watches().await.unwrap();
+        assert_eq!([watch.try_next(), watch.try_next()], [Some(Event::Modified { path: "/a".into() }), None]);
+    }
+}
+
 async fn expect(watch: &mut Watch, expected: Event) {
     let mut skipped = Vec::new();
     while let Some(event) = watch.next().await {

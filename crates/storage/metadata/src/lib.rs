@@ -30,7 +30,7 @@
 //!   the golden files of the tests) and `embedded::checksums`.
 //! - To see how a late step is kept from a later node of the same name, start in `guard`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
-//! - To change what a process knows while the servers are away, start in `last_known`.
+//! - To change what a broker answers from memory, also while the servers are away, start in `view`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -48,11 +48,11 @@ mod connect;
 mod embedded;
 mod guard;
 mod incarnation;
-mod last_known;
 mod memory;
 mod path;
 mod session;
 mod tree;
+mod view;
 mod watch;
 
 pub use address::{Address, AddressError, DEFAULT_LEDGERS_ROOT, LedgerManager, ServiceUri};
@@ -62,10 +62,10 @@ pub use embedded::{
 };
 pub use guard::Guard;
 pub use incarnation::{Incarnation, Revision};
-pub use last_known::{LastKnownStore, REJOIN_TIME, Remember};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use session::{Session, SessionState, SessionWatch};
+pub use view::{LEASE, REJOIN_TIME, Remember, Trust, Unannounced, View};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
 
 /// What a backend in another crate needs to implement [`MetadataStore`].
@@ -161,20 +161,34 @@ pub trait MetadataStore: Send + Sync {
     /// Returns whether a node exists at `path`.
     async fn exists(&self, path: &str) -> Result<bool, MetadataError>;
 
-    /// Like [`Self::get`], but a [`LastKnownStore`] may answer from memory if the servers do not answer. For
-    /// [`REJOIN_TIME`] after an outage, it also returns ephemeral nodes that have vanished.
-    async fn get_or_last_known(&self, path: &str) -> Result<Option<Node>, MetadataError> {
+    /// Like [`Self::get`], but a [`View`] answers from memory if that is [current](Trust), or if the servers do not answer.
+    /// For [`REJOIN_TIME`] after an outage, it also returns ephemeral nodes that have vanished.
+    async fn get_from_view(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         self.get(path).await
     }
 
-    /// Is to [`Self::children`] what [`Self::get_or_last_known`] is to [`Self::get`].
-    async fn children_or_last_known(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+    /// Is to [`Self::children`] what [`Self::get_from_view`] is to [`Self::get`].
+    async fn children_from_view(&self, path: &str) -> Result<Vec<String>, MetadataError> {
         self.children(path).await
     }
 
-    /// Tells within a fraction of a second whether the servers answer. Only a [`LastKnownStore`] ever denies it.
+    /// Tells within a fraction of a second whether the servers answer. Only a [`View`] ever denies it.
     async fn is_answering(&self) -> bool {
         true
+    }
+
+    /// Counts the times that another process has [announced](View::note_announcement) a change. A cache that follows a watch
+    /// may lack such a change for a moment.
+    fn announcements(&self) -> u64 {
+        0
+    }
+
+    /// Makes one read, and returns when every watch has been given the changes that were acknowledged to any client before
+    /// the call. A store that watches [on demand](WatchScope::OnDemand) makes only the read.
+    ///
+    /// A wrapper around a remote store must forward this call.
+    async fn sync_watches(&self) -> Result<(), MetadataError> {
+        self.exists("/").await.map(drop)
     }
 
     /// Watches the node `prefix` and its descendants (`/a` covers `/a` and `/a/b`, but not `/ab`) from now on. Events

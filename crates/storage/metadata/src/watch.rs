@@ -73,8 +73,14 @@ impl Watch {
         if state.closed {
             return Poll::Ready(None);
         }
+        state.events.shrink_to(WATCH_QUEUE_EVENTS);
         state.waker = Some(cx.waker().clone());
         Poll::Pending
+    }
+
+    /// Replaces [`WATCH_QUEUE_EVENTS`] for this watch.
+    pub(crate) fn set_capacity(&self, events: usize) {
+        self.queue.state.lock().capacity = Some(events);
     }
 
     /// Returns the next event if one is already queued.
@@ -94,6 +100,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct QueueState {
     events: VecDeque<Event>,
+    capacity: Option<usize>,
     waker: Option<Waker>,
     closed: bool,
 }
@@ -123,13 +130,9 @@ impl Watchers {
         let mut state = self.state.lock();
         let fresh = QueueState { closed: state.closed, ..QueueState::default() };
         let queue = Arc::new(Queue { after, state: Mutex::new(fresh) });
-        state.add(prefix, &queue);
+        state.sweep_in = state.sweep_in.checked_sub(1).unwrap_or_else(|| state.sweep());
+        state.queues.entry(prefix.to_owned()).or_default().push(Arc::downgrade(&queue));
         Watch { queue }
-    }
-
-    /// Delivers events also to a watch that another store has started.
-    pub(crate) fn adopt(&self, prefix: &str, watch: &Watch) {
-        self.state.lock().add(prefix, &watch.queue);
     }
 
     /// Delivers events in the order given.
@@ -184,11 +187,6 @@ impl Watchers {
 }
 
 impl WatchersState {
-    fn add(&mut self, prefix: &str, queue: &Arc<Queue>) {
-        self.sweep_in = self.sweep_in.checked_sub(1).unwrap_or_else(|| self.sweep());
-        self.queues.entry(prefix.to_owned()).or_default().push(Arc::downgrade(queue));
-    }
-
     /// Forgets the watches that were dropped. Returns how many are left.
     fn sweep(&mut self) -> usize {
         self.queues.retain(|_, queues| {
@@ -202,7 +200,7 @@ impl WatchersState {
 impl QueueState {
     /// Queues an event and returns the waker that the caller must wake.
     fn push(&mut self, event: &Event) -> Option<Waker> {
-        if self.events.len() >= WATCH_QUEUE_EVENTS || *event == Event::Resync {
+        if self.events.len() >= self.capacity.unwrap_or(WATCH_QUEUE_EVENTS) || *event == Event::Resync {
             self.events.clear();
             self.events.push_back(Event::Resync);
         } else {

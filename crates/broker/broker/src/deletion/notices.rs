@@ -53,7 +53,7 @@ impl Deletions {
     /// Registers a reader unless it is known, and reads its pending deletions.
     pub async fn follow(store: Arc<dyn MetadataStore>, reader: &str, of: DeletionsOf) -> Result<Self, BrokerError> {
         let path = format!("{}/{}", of.root(), encode_form(reader));
-        if store.get_or_last_known(&path).await.map_err(store_failed)?.is_none() {
+        if store.get_from_view(&path).await.map_err(store_failed)?.is_none() {
             store.put(&path, Bytes::new(), Expected::Any).await.map_err(store_failed)?;
         }
         let (watch, (pending, changed)) = (store.watch(&path), Default::default());
@@ -79,7 +79,7 @@ impl Deletions {
             }
         }
         if self.must_list {
-            let listed = self.store.children_or_last_known(&self.path).await.map_err(store_failed)?;
+            let listed = self.store.children_from_view(&self.path).await.map_err(store_failed)?;
             self.changed.extend(listed.into_iter().filter(|name| !self.pending.contains_key(name)));
             self.must_list = false;
         }

@@ -149,7 +149,7 @@ impl LogRecords {
     }
 
     async fn get(&self, path: &str) -> Result<Option<Node>, BrokerError> {
-        self.store.get_or_last_known(path).await.map_err(|error| metadata_error(path, error))
+        self.store.get_from_view(path).await.map_err(|error| metadata_error(path, error))
     }
 
     fn begin_read(&self) -> u64 {

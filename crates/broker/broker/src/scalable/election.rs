@@ -35,7 +35,7 @@ impl ScalableTopics {
         let failed = |error| metadata_error(&path, error);
         self.check_enabled()?;
         for _ in 0..MAX_ATTEMPTS {
-            let written = match store.get_or_last_known(&path).await.map_err(failed)? {
+            let written = match store.get_from_view(&path).await.map_err(failed)? {
                 _ if self.router.has_stopped() => return Err(BrokerError::stopping()),
                 Some(node) if node.stat.mine => {
                     self.host.start_controller(topic)?;
@@ -43,8 +43,7 @@ impl ScalableTopics {
                 }
                 Some(node) => {
                     let id: String = serde_json::from_slice(&node.value).unwrap_or_default();
-                    let registration =
-                        store.get_or_last_known(&format!("{REGISTRATIONS}/{id}")).await.map_err(failed)?;
+                    let registration = store.get_from_view(&format!("{REGISTRATIONS}/{id}")).await.map_err(failed)?;
                     if let Some(registration) = registration.filter(|_| id != *own_id) {
                         let unreadable = |error| not_ready(format!("cannot parse the registration of {id}: {error}"));
                         return LoadReport::decode(&registration.value).map(Some).map_err(unreadable);

@@ -40,7 +40,7 @@ impl ScalableTopics {
     pub async fn layout(&self, topic: &TopicName) -> Result<Option<Arc<Layout>>, BrokerError> {
         let Some(topic) = topic.scalable_topic() else { return Ok(None) };
         let path = metadata_path(&topic);
-        let found = decode(&path, self.storage.metadata.get_or_last_known(&path).await)?;
+        let found = decode(&path, self.storage.metadata.get_from_view(&path).await)?;
         let Some((layout, _)) = found.filter(|(layout, _)| !layout.deleted) else { return Ok(None) };
         self.check_enabled()?;
         Ok(Some(Arc::new(match layout.pending {

@@ -233,7 +233,7 @@ impl Indexes {
         let watch = before.unwrap_or_else(|| Arc::new(ChangeWatch::new(&*self.store, &path)));
         let node = match freshness {
             Freshness::Current => self.store.get(&path).await,
-            Freshness::LastKnown => self.store.get_or_last_known(&path).await,
+            Freshness::LastKnown => self.store.get_from_view(&path).await,
         };
         let (encoded, expected) = match node {
             Ok(Some(node)) => (node.value, node.stat.unchanged()),

@@ -44,7 +44,7 @@ impl OwnershipDriver {
         &self,
         bundle: &Bundle,
     ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        self.other_owner_in(bundle, self.store.get_or_last_known(&bundle.owner_path()).await)
+        self.other_owner_in(bundle, self.store.get_from_view(&bundle.owner_path()).await)
     }
 
     pub(super) fn has_session(&self) -> bool {

@@ -260,9 +260,18 @@ impl Server {
 /// The operator. A path is below `/admin/v2/` unless it begins with a slash, and the body `()` is none.
 impl Server {
     async fn request(&self, method: &str, path: &str, body: &Value) -> Option<(u16, String)> {
+        self.request_with(self.0.token.as_deref(), method, path, body).await
+    }
+
+    /// Returns the status of a GET with the token of a role.
+    pub(crate) async fn status_for(&self, role: &str, path: &str) -> u16 {
+        self.request_with(Some(&super::token(role)), "GET", path, &Value::Null).await.unwrap().0
+    }
+
+    async fn request_with(&self, token: Option<&str>, method: &str, path: &str, body: &Value) -> Option<(u16, String)> {
         let base = if path.starts_with('/') { "" } else { "/admin/v2/" };
         let url = format!("{}://{}:8080{base}{path}", Access::web_scheme(), self.host());
-        let (status, body) = Box::pin(request(method, url, body, self.0.token.as_deref())).await?;
+        let (status, body) = Box::pin(request(method, url, body, token)).await?;
         Some((status, String::from_utf8_lossy(&body).into_owned()))
     }
 

@@ -162,6 +162,8 @@ fn every_protocol_reports_its_logins_and_refused_permissions() {
             assert_eq!(field(&node, &path, "protocol").await.pop().as_deref(), Some(protocol));
             assert!(!field(&node, &path, "right").await.is_empty(), "{protocol}");
         }
+        // MQTT is still opening the logs of its sessions.
+        announce_the_final_stop();
     });
 }
 

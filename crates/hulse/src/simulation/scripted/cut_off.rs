@@ -201,9 +201,11 @@ fn a_kafka_group_gets_no_offsets_from_a_former_coordinator() {
         let former = coordinator(&all[0]).await;
         commit(former, 1).await;
         let mut client = all[former].kafka().await;
+        let request = || OffsetFetchRequest::default().with_group_id(group()).with_topics(None);
+        assert_eq!(client.call(3, request()).await.error_code, 0);
         cut_off(&all[former], &all).await;
         commit(coordinator(&all[(former + 1) % 3]).await, 2).await;
-        let fetched = client.call(3, OffsetFetchRequest::default().with_group_id(group()).with_topics(None)).await;
+        let fetched = client.call(3, request()).await;
         assert_eq!(ResponseError::try_from_code(fetched.error_code), Some(ResponseError::NotCoordinator));
     });
 }

@@ -43,3 +43,28 @@ fn a_topic_may_be_behind_if_it_shows_a_backlog_or_is_closed_with_a_subscription(
         assert_eq!(behind(&b).await, ["parts", "plain:1"]);
     });
 }
+
+#[test]
+fn the_reads_of_the_list_do_not_grow_with_partitions_that_have_no_subscription() {
+    script(async || {
+        let all: [Server; 3] = nodes("").await;
+        let take_reads = || all.iter().map(Server::take_metadata_reads).sum::<u64>();
+        leave_backlog(&all[0], "waiting").await;
+        Server::close_pulsar_clients().await;
+        let mut reads = Vec::new();
+        for (name, partitions) in [("few", 30), ("many", 270)] {
+            all[0].put(&topic(&format!("{name}/partitions")), partitions).await;
+            all[0].put("namespaces/public/default/unload", ()).await;
+            // The nodes also read in the background, so the quietest of some rounds counts.
+            let mut fewest = u64::MAX;
+            for _ in 0..10 {
+                wait(3 * SECOND).await;
+                take_reads();
+                assert_eq!(behind(&all[1]).await, ["waiting"]);
+                fewest = fewest.min(take_reads());
+            }
+            reads.push(fewest);
+        }
+        assert!(reads[0] == reads[1] && reads[1] < 30, "{reads:?}");
+    });
+}

@@ -5,9 +5,8 @@
 //! or that of a binding which has its own node.
 //!
 //! A broker that does not answer is waited for only as long as a [`Proof`] lasts. It routes only while it has one, and has
-//! read the changes that its watch had reported by then.
+//! read the changes that were made before it.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,12 +15,11 @@ use std::time::Duration;
 use broker::api::{BrokerError, BrokerErrorKind, NamespaceName};
 use broker::{Proof, Proven};
 use bytes::Bytes;
-use futures_util::future::join_all;
-use peers::{Owner, Peers, Problem, Service};
+use peers::{AnnounceError, Service};
 use pulsar_proto::topic_name::decode_form;
+use runtime::TaskKind;
 use runtime::clock::session_time;
-use runtime::{Backoff, TaskKind};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::{BindingNode, ROOT, VirtualHost, name_of, settings, store_failed};
 use crate::exception::{Code, Exception};
@@ -30,9 +28,6 @@ use crate::routing::Name;
 
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
-
-/// How long a declaration waits for a broker that answers, but cannot read the record.
-const PATIENCE: Duration = Duration::from_secs(45);
 
 /// For this long after a change, it is announced even if the store does not answer.
 const RECENTLY: Duration = Duration::from_secs(5);
@@ -86,24 +81,14 @@ impl VirtualHost {
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
             let proven = self.broker().proof().require(PROOF_PATIENCE).await?;
             // The declaration was compared with a copy from before the store's return, and may have been undone since.
-            return if proven.returned_at.is_some() { Err(Proof::refusal().into()) } else { Ok(()) };
+            return if proven.has_returned { Err(Proof::refusal().into()) } else { Ok(()) };
         }
-        let brokers = peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?;
-        let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, path)).collect();
-        let answers = join_all(calls).await.into_iter().collect::<Result<Vec<bool>, String>>().map_err(|why| {
-            Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
-        })?;
-        let with_answer = |wanted: bool| -> Vec<&Owner> {
-            brokers
-                .iter()
-                .zip(&answers)
-                .filter(|(_, has_answered)| **has_answered == wanted)
-                .map(|(one, _)| one)
-                .collect()
-        };
-        let (silent, told) = (with_answer(false), with_answer(true));
-        peers.go_on_without(&silent, &told).await;
-        Ok(())
+        peers.announce(&ANNOUNCEMENTS, path.as_bytes()).await.map_err(|error| match error {
+            AnnounceError::Registry(error) => store_failed(error),
+            AnnounceError::Refused(why) => {
+                Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
+            }
+        })
     }
 
     /// Whether a message may be routed without [`Self::until_current`].
@@ -122,7 +107,7 @@ impl VirtualHost {
             if proven.store_silent_since.is_some_and(|since| self.caught_up.covers(since)) {
                 return self.caught_up.extend(&proven);
             }
-            // The reading must not be cancelled, because it has taken the changes that it applies.
+            // The reading goes on in a task, so that it is not begun again after each look.
             let (job, aim) = reading.get_or_insert_with(|| {
                 (runtime::spawn(TaskKind::Job("reading AMQP declarations"), self.clone().catch_up_with(proven)), proven)
             });
@@ -150,9 +135,6 @@ impl VirtualHost {
         if self.caught_up.includes(&proven) {
             return;
         }
-        if proven.returned_at.is_some_and(|returned_at| !self.caught_up.covers(returned_at)) {
-            self.changes.lock().is_everything = true;
-        }
         if self.apply_changes().await.is_ok() {
             self.caught_up.extend(&proven);
         }
@@ -163,7 +145,7 @@ impl VirtualHost {
     pub(crate) async fn catch_up_briefly(self: &Arc<Self>) {
         if self.is_clustered() && !self.broker().proof().is_store_silent() {
             let vhost = self.clone();
-            // As above, the reading must not be cancelled.
+            // The reading goes on after the timeout, for the messages that follow.
             let reading =
                 runtime::spawn(TaskKind::Job("reading AMQP declarations"), async move { _ = vhost.catch_up().await });
             let _ = timeout(STORE_PATIENCE, reading).await;
@@ -184,40 +166,12 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
                 return Err(Code::InternalError.because("it cannot reach the metadata store"));
             }
             let Some((name, binding)) = record else { return vhost.reload_settings().await };
-            // The last known record may be older than the announcement.
-            let _reloading = vhost.reloading.lock().await;
-            vhost.load(&name, vhost.read_from_store(&name).await?).await?;
-            let Some(binding) = &binding else { return Ok(()) };
-            vhost.load_binding(binding).await
+            vhost.changes.lock().add_announced(name, binding);
+            vhost.apply_changes().await
         };
         reloaded.await.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.text))?;
     }
     Ok(Bytes::new())
-}
-
-/// Returns true when a broker has the record, and false when it needs a new proof before it routes again.
-async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<bool, String> {
-    let (mut lease_end, deadline) = (Instant::now() + Proof::LEASE, Instant::now() + PATIENCE);
-    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-    while Instant::now() < lease_end
-        && let Ok(answer) = timeout_at(lease_end, peers.call(&ANNOUNCEMENTS, broker, path.as_bytes())).await
-    {
-        let Err(error) = answer else { return Ok(true) };
-        match &error.problem {
-            // The process has probably ended. But a firewall may reject for one that routes until its proof ends.
-            Problem::Connect { address, error } if error.kind() == ErrorKind::ConnectionRefused => {
-                lease_end =
-                    peers.refusing_since(address).map_or(lease_end, |since| lease_end.min(since + Proof::LEASE));
-            }
-            // It has stopped, or its session has expired, which takes longer than a proof lasts.
-            Problem::NotRegistered => break,
-            Problem::Refused(_) if Instant::now() >= deadline => return Err(error.to_string()),
-            Problem::Refused(_) => lease_end = Instant::now() + Proof::LEASE,
-            _ => {}
-        }
-        let _ = timeout_at(lease_end, backoff.wait()).await;
-    }
-    Ok(false)
 }
 
 /// A record, and perhaps one of its bindings. `None` stands for the settings.

@@ -33,7 +33,7 @@ pub(super) const CONCURRENCY: usize = 64;
 const PREFIX: &str = "b-";
 
 /// The place of a binding that has its own node.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindingNode {
     pub(super) destination: Name,
     set: u64,
@@ -60,7 +60,7 @@ impl BindingNode {
 }
 
 impl VirtualHost {
-    /// Returns whether the binding is new.
+    /// Returns whether the binding is new. The copy cannot tell that, because not every removal of a binding is announced.
     pub(crate) async fn bind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<bool, Exception> {
         let id = binding.id();
         let add = |record: &mut Option<Record>| {
@@ -173,7 +173,7 @@ impl VirtualHost {
         }
     }
 
-    async fn add_node(&self, node: &BindingNode, binding: &Binding) -> Result<bool, Exception> {
+    async fn add_node(self: &Arc<Self>, node: &BindingNode, binding: &Binding) -> Result<bool, Exception> {
         let (destination, path, value) = (&node.destination, node.path(&self.path), binding.encode());
         let is_known = self.binding(destination, node.id).is_some();
         let bytes = self.topology.read().routes.bytes_of_bindings_to(destination);
@@ -190,18 +190,22 @@ impl VirtualHost {
         self.announce_node(destination, &path).await.map(|()| is_new)
     }
 
-    async fn remove_node(&self, store: &dyn MetadataStore, node: &BindingNode) -> Result<bool, Exception> {
+    async fn remove_node(self: &Arc<Self>, store: &dyn MetadataStore, node: &BindingNode) -> Result<bool, Exception> {
         self.after_write(node, store.delete(&node.path(&self.path), Expected::Any).await).await
     }
 
     /// Brings the copy up to date, and returns whether the write has changed anything.
-    async fn after_write(&self, node: &BindingNode, written: Result<(), MetadataError>) -> Result<bool, Exception> {
+    async fn after_write(
+        self: &Arc<Self>,
+        node: &BindingNode,
+        written: Result<(), MetadataError>,
+    ) -> Result<bool, Exception> {
         self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
         match written {
             Err(error) if !error.is_bad_version() && !error.is_not_found() => Err(store_failed(error)),
             written => {
-                let _reloading = self.reloading.lock().await;
-                self.load_binding(node).await.map(|()| written.is_ok())
+                self.changes.lock().add_binding(node.clone());
+                self.apply_changes().await.map(|()| written.is_ok())
             }
         }
     }

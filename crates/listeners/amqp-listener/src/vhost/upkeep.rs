@@ -64,13 +64,7 @@ impl VirtualHost {
     }
 
     async fn follow(self: &Arc<Self>) {
-        // The event is noted under the lock with which it is taken, so that `catch_up` finds it in one of the places.
-        let changed = || {
-            poll_fn(|cx| {
-                let mut changes = self.changes.lock();
-                changes.watch.poll_next(cx).map(|event| event.map(|event| changes.note(&event, &self.path)))
-            })
-        };
+        let changed = || poll_fn(|cx| self.changes.lock().poll_event(cx, &self.path));
         let mut job = BackgroundJob::new("read changed AMQP declarations").about(&self.namespace).urgent();
         while changed().await.is_some() {
             job.retry(|| self.apply_changes()).await;
@@ -124,7 +118,7 @@ impl VirtualHost {
         orphans.retain(|queue| self.is_clustered() && queue.spec.exclusive.is_some());
         if !orphans.is_empty() {
             // After an outage of the store, this list also has the brokers that are about to register again.
-            let brokers = self.store.children_or_last_known("/loadbalance/brokers").await.map_err(store_failed)?;
+            let brokers = self.store.children_from_view("/loadbalance/brokers").await.map_err(store_failed)?;
             let brokers = [brokers, self.broker().brokers().await?].concat();
             orphans
                 .retain(|queue| queue.spec.exclusive.as_ref().is_some_and(|holder| !brokers.contains(&holder.broker)));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{BrokerErrorKind, NamespaceName, Resource, TopicName, TopicsMode};
+use broker::api::{NamespaceName, Resource, TopicName};
 use kafka_groups::consumer_protocol::decode_assignment;
 use kafka_groups::{
     Answer, Call, ClientInfo, Commit, Description, Identity, Membership, Offset, Partition, Resolved, partition_of,
@@ -171,10 +171,7 @@ async fn own_coordinators(shared: &Arc<Shared>) -> Result<Vec<Tenure>, Refusal> 
 /// Returns the partitions of a namespace's offsets topic that exist.
 pub(super) async fn stored_logs(shared: &Shared, namespace: &NamespaceName) -> Result<Vec<TopicName>, Refusal> {
     let topic = offsets_topic(namespace)?;
-    let stored = match shared.broker.topics(namespace, TopicsMode::Persistent, true).await {
-        Err(error) if error.kind == BrokerErrorKind::NotFound => Vec::new(),
-        stored => stored.map_err(super::unavailable)?,
-    };
-    let is_log = |name: &TopicName| name.is_partition() && name.partitioned_topic() == topic;
-    Ok(stored.iter().filter_map(|name| TopicName::parse(name).ok()).filter(is_log).collect())
+    let mut logs = shared.broker.stored_topics(namespace).await.map_err(super::unavailable)?;
+    logs.retain(|name| name.is_partition() && name.partitioned_topic() == topic);
+    Ok(logs)
 }

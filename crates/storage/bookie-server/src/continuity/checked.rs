@@ -274,6 +274,10 @@ impl MetadataStore for CheckedStore {
         self.checked().await?.exists(path).await
     }
 
+    async fn sync_watches(&self) -> Result<(), MetadataError> {
+        self.checked().await?.sync_watches().await
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         self.inner.watch(prefix)
     }

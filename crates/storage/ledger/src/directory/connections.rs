@@ -10,7 +10,7 @@ use runtime::HashMap;
 use tokio::runtime::Handle;
 
 use crate::BookieAccess;
-use crate::remote::{AddressSource, Registration, RemoteBookie, RemoteConfig, ResolveError, resolve_or_last_known};
+use crate::remote::{AddressSource, Registration, RemoteBookie, RemoteConfig, ResolveError, resolve_from_view};
 
 /// Remote bookies, resolved through their registrations. Connections are cached.
 pub struct RemoteBookies {
@@ -86,7 +86,7 @@ impl RemoteBookies {
                 _ => cache.change_count,
             }
         };
-        let resolved = resolve_or_last_known(&*self.store, &self.root, bookie).await;
+        let resolved = resolve_from_view(&*self.store, &self.root, bookie).await;
         let mut cache = self.cache.lock();
         let known = cache.bookies.get(bookie).cloned();
         match resolved {

@@ -47,7 +47,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 pub use self::config::{Protocol, RemoteConfig};
-pub(crate) use self::resolve::{AddressSource, Registration, resolve_or_last_known};
+pub(crate) use self::resolve::{AddressSource, Registration, resolve_from_view};
 pub use self::resolve::{ResolveError, locate, resolve};
 pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 

@@ -56,12 +56,12 @@ pub async fn locate(
 }
 
 /// Like [`resolve`], but does not wait for a store that is away. Another bookie may have the address by now.
-pub(crate) async fn resolve_or_last_known(
+pub(crate) async fn resolve_from_view(
     store: &dyn MetadataStore,
     root: &LedgersRoot,
     bookie: &BookieId,
 ) -> Result<(String, u16), ResolveError> {
-    Ok(resolve_with(root, bookie, |path| async move { store.get_or_last_known(&path).await }).await?.0)
+    Ok(resolve_with(root, bookie, |path| async move { store.get_from_view(&path).await }).await?.0)
 }
 
 /// Also returns whether the bookie greets. A registration knows better than a claim, which outlives a downgrade.

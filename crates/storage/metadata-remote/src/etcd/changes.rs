@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metadata::backend::Watchers;
 use metadata::{Event, parent_of};
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -21,30 +22,67 @@ const WORKING_AFTER: Duration = Duration::from_secs(5);
 /// large subtree has more, and it is reported as [`Event::Resync`].
 const MAX_HELD_CHANGES: usize = 100_000;
 
+/// How far a watch has come, for those who wait for it.
+#[derive(Default)]
+pub(super) struct Delivery {
+    /// The last revision that has been published completely.
+    revision: watch::Sender<i64>,
+    is_awaited: Notify,
+}
+
+impl Delivery {
+    /// Returns when the watch has published this revision. A watch that has failed is started again at once.
+    pub(super) async fn until(&self, revision: i64) {
+        self.is_awaited.notify_waiters();
+        // The sender lives as long as `self`.
+        let _ = self.revision.subscribe().wait_for(|published| *published >= revision).await;
+    }
+}
+
 /// Background task that publishes the changes at and below `prefix` until it is aborted. `next` is the first revision
 /// to receive.
-pub(super) async fn follow(etcd: Etcd, prefix: String, watchers: Arc<Watchers>, mut next: i64) {
+pub(super) async fn follow(
+    etcd: Etcd,
+    prefix: String,
+    watchers: Arc<Watchers>,
+    mut next: i64,
+    delivery: Arc<Delivery>,
+) {
     let mut backoff = BACKOFF;
+    delivery.revision.send_replace(next - 1);
     loop {
         let (began, mut progress) = (Instant::now(), Progress { next, held: Vec::new() });
-        if let Err(error) = etcd.members.until_left(follow_stream(&etcd, &prefix, &watchers, &mut progress)).await {
+        let stream = follow_stream(&etcd, &prefix, &watchers, &mut progress, &delivery);
+        if let Err(error) = etcd.members.until_left(stream).await {
             tracing::debug!(prefix, %error, "the etcd watch failed and is started again");
         }
         if progress.next > next || began.elapsed() >= WORKING_AFTER {
             backoff = BACKOFF;
         }
         next = progress.next;
-        backoff.wait().await;
+        // Either branch only ends the pause.
+        runtime::select! {
+            () = backoff.wait() => {}
+            () = delivery.is_awaited.notified() => {}
+        }
     }
 }
 
 /// Starts one stream and publishes its changes until it ends.
-async fn follow_stream(etcd: &Etcd, prefix: &str, watchers: &Watchers, progress: &mut Progress) -> Result<(), Status> {
+async fn follow_stream(
+    etcd: &Etcd,
+    prefix: &str,
+    watchers: &Watchers,
+    progress: &mut Progress,
+    delivery: &Delivery,
+) -> Result<(), Status> {
     // Before 3.4.34 and 3.5.16, a compaction drops the deletions of its own revision, and a watch that starts there is not
     // told. One that starts a revision earlier is.
     let mut responses = etcd.watch(prefix, (progress.next - 1).max(1)).await?;
     while let Some(response) = responses.message().await? {
-        if progress.on_response(response, watchers).is_break() {
+        let flow = progress.on_response(response, watchers);
+        delivery.revision.send_replace(progress.next - 1);
+        if flow.is_break() {
             break;
         }
     }

@@ -32,6 +32,7 @@ pub(crate) mod upkeep;
 mod wire;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -43,9 +44,16 @@ use metadata::{
 use parking_lot::Mutex;
 use runtime::TaskKind;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use self::requests::Request;
 use self::session::EtcdSession;
+
+/// An empty key that is written to give the watch an event.
+const WATCH_MARK: &str = "/hulse-watch-mark";
+
+/// How long a watch gets to reach the store's revision before [`WATCH_MARK`] is written.
+const WATCH_PATIENCE: Duration = Duration::from_millis(100);
 
 /// A store backed by an etcd session (a lease), which is replaced when it is lost.
 pub(crate) struct EtcdStore {
@@ -64,7 +72,7 @@ impl EtcdStore {
             let (etcd, watchers) = (session.etcd.clone(), session.watchers.clone());
             tasks.push(runtime::spawn(
                 TaskKind::Critical("etcd watch"),
-                changes::follow(etcd, "/".to_owned(), watchers, revision + 1),
+                changes::follow(etcd, "/".to_owned(), watchers, revision + 1, session.delivery.clone()),
             ));
         }
         Ok(EtcdStore { session, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
@@ -142,6 +150,31 @@ impl MetadataStore for EtcdStore {
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         path::check(path)?;
         Request::begin(&self.session, 0).await?.exists(path).await
+    }
+
+    async fn sync_watches(&self) -> Result<(), MetadataError> {
+        let session = &self.session;
+        self.exists("/").await?;
+        let revision = session.revision();
+        if session.on_demand.is_some() || timeout(WATCH_PATIENCE, session.delivery.until(revision)).await.is_ok() {
+            return Ok(());
+        }
+        // The last revision may have changed only keys of another program, which are not below `/`. A request for a
+        // progress notification would tell that too, but old servers answer it before they have sent all events.
+        let marking = async {
+            if let Err(error) = self.put(WATCH_MARK, Bytes::new(), Expected::Any).await {
+                tracing::debug!(%error, "cannot write the key that advances the etcd watch");
+            }
+            std::future::pending().await
+        };
+        // The outcome of the write does not matter.
+        runtime::select! {
+            biased;
+            delivered = timeout(session.operation_timeout, session.delivery.until(revision)) => {
+                delivered.map_err(|_| MetadataError::Unreachable { reason: "the watch does not catch up".into() })
+            }
+            never = marking => never,
+        }
     }
 
     fn watch(&self, prefix: &str) -> Watch {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
 use super::batching::Batcher;
-use super::changes;
+use super::changes::{self, Delivery};
 use super::config::Config;
 use super::members::Members;
 use super::wire::proto::{RangeRequest, ResponseHeader};
@@ -43,6 +43,7 @@ pub(super) struct EtcdSession {
     pub(super) batcher: Batcher,
     /// The watches if the whole tree is watched. Otherwise they are in `on_demand`.
     pub(super) watchers: Arc<Watchers>,
+    pub(super) delivery: Arc<Delivery>,
     pub(super) on_demand: Option<OnDemand>,
     /// The current lease, or `None` between sessions and after the store is closed.
     lease: Mutex<Option<Lease>>,
@@ -81,6 +82,7 @@ impl EtcdSession {
             in_flight: InFlightLimit::new("etcd"),
             batcher: Batcher::new(),
             watchers: Arc::default(),
+            delivery: Arc::default(),
             on_demand: (options.watch_scope == WatchScope::OnDemand).then(OnDemand::new),
             lease: Mutex::new(None),
             revision: AtomicI64::new(0),
@@ -283,7 +285,8 @@ impl EtcdSession {
     /// Starts a watch that receives only changes newer than every response seen so far.
     pub(super) fn watch(&self, prefix: &str) -> Watch {
         let after = self.revision();
-        let follow = |watchers| changes::follow(self.etcd.clone(), prefix.to_owned(), watchers, after + 1);
+        let follow =
+            |watchers| changes::follow(self.etcd.clone(), prefix.to_owned(), watchers, after + 1, Arc::default());
         match &self.on_demand {
             Some(on_demand) => on_demand.watch(prefix, after, follow),
             None => self.watchers.watch_after(prefix, after),

@@ -119,6 +119,11 @@ impl MetadataStore for ZooKeeperStore {
         Request::begin(&self.session, 0).await?.exists(path).await
     }
 
+    async fn sync_watches(&self) -> Result<(), MetadataError> {
+        self.exists("/").await?;
+        self.session.publish_arrived()
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         self.session.watch(prefix)
     }

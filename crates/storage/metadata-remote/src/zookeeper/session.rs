@@ -222,6 +222,20 @@ impl ZooKeeperSession {
         }
     }
 
+    /// Publishes the events of all writes that came before the last answer, because ZooKeeper sends those first. Fails if the
+    /// watch has been interrupted, and that is not reported yet.
+    pub(super) fn publish_arrived(&self) -> Result<(), MetadataError> {
+        let mut current = self.live.lock();
+        self.drain(&mut current);
+        match &*current {
+            None => Err(MetadataError::SessionLost),
+            Some(live) if live.reconnected || self.session.get().state != SessionState::Alive => {
+                Err(MetadataError::Unreachable { reason: "the watch has not been restored yet".into() })
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
     /// Publishes the events that have already arrived.
     fn drain(&self, current: &mut Option<LiveSession>) {
         while let Some(live) = current {

@@ -36,6 +36,11 @@ impl Server {
         self.0.node.machine().store.take_reads().into_values().map(u64::from).sum()
     }
 
+    /// Like [`Self::take_metadata_reads`], for each path.
+    pub(crate) fn take_metadata_reads_by_path(&self) -> BTreeMap<String, u32> {
+        self.0.node.machine().store.take_reads()
+    }
+
     /// Returns the embedded store of a running standalone, or a new session of the nodes' store.
     pub(crate) fn store(&self) -> Arc<dyn MetadataStore> {
         let machine = self.0.node.machine();

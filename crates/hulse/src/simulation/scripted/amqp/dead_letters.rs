@@ -171,7 +171,10 @@ fn idle_queues_cost_no_reads_of_metadata_and_are_swept_after_their_owner_has_gon
         let _others = (all[1].amqp().await, all[2].amqp().await);
         channel.declare("dead", NONE).await;
         let reads_per_second = async || {
-            let take_reads = || all.iter().map(Server::take_metadata_reads).sum::<u64>();
+            // Each node checks the replicas of new ledgers at some time.
+            let of_brokers = |(path, count): (String, u32)| (!path.starts_with("/ledgers")).then_some(u64::from(count));
+            let take_reads =
+                || all.iter().flat_map(Server::take_metadata_reads_by_path).filter_map(of_brokers).sum::<u64>();
             wait(5 * SECOND).await;
             take_reads();
             wait(10 * SECOND).await;

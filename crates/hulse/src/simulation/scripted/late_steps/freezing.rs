@@ -149,7 +149,7 @@ fn is_periodic(step: &Step) -> bool {
     match step {
         // A ping has no text, and an entry has at least the name of its producer.
         Step::Call { to, text } => to.port() == BOOKIE_PORT && text.is_empty(),
-        Step::Read { operation: "children" | "exists", path } if path.starts_with("/ledgers") => true,
+        Step::Read { operation: "children" | "exists", path } if path == "/" || path.starts_with("/ledgers") => true,
         Step::Read { path, .. } | Step::Write { path, .. } => PERIODIC_PATHS.iter().any(|it| path.starts_with(it)),
     }
 }
