@@ -10,11 +10,12 @@ use crate::steps::Step;
 ///
 /// By themselves, these tests play only their first seeds and those that have failed.
 #[rustfmt::skip]
-const HISTORIES: [(&str, u64, &str); 8] = [
+const HISTORIES: [(&str, u64, &str); 9] = [
     ("platform", 12, "clients_lose_nothing_whatever_fails"),
     ("schedules", 1, "schedules::all_schedules_keep_every_guarantee"),
     ("full disks", 20, "scripted::full_disks::history::full_disks_have_a_way_out"),
     ("conditions", 20, "scripted::conditions::history::conditions_stay_closed_after_the_faults"),
+    ("final answers", 20, "scripted::final_answers::no_final_answer_contradicts_what_was_confirmed"),
     ("held tenants", 20, "scripted::neighbours::a_quiet_tenant_never_waits_a_second_for_held_ones"),
     ("fifty held tenants", 5, "scripted::neighbours::giving_way::a_quiet_tenant_never_waits_a_second_for_fifty_held_ones"),
     ("slow consumers", 5, "scripted::stalled_consumers::history::slow_consumers_of_many_tenants_delay_no_other"),

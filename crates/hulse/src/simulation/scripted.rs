@@ -8,6 +8,7 @@ mod closed_topics;
 mod conditions;
 mod cut_off;
 mod due_messages;
+mod final_answers;
 mod full_disks;
 mod homes;
 mod inactivity;

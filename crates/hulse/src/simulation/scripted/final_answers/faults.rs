@@ -1,0 +1,146 @@
+//! The faults of a history, which come one after the other. Late watches come alone, or together with another fault.
+
+use std::cell::Cell;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use runtime::{clock, simulation};
+use tokio::time::sleep;
+
+use crate::simulation::draw;
+use crate::simulation::faults::cut_from_store;
+use crate::simulation::node::Node;
+
+/// Faults begin for this time divided by the number of nodes, so that all histories cost about the same.
+const FAULTS_TIME: Duration = Duration::from_secs(75);
+
+/// The clients have this time to open their connections and topics.
+const WARM_UP: Duration = Duration::from_secs(2);
+
+/// A fault may end before a proof does, before its node is taken for dead, before its session expires, or after that.
+const LENGTHS_MS: [Range<u64>; 3] = [100..2500, 2500..6000, 6000..10_000];
+const LAGS_MS: [Range<u64>; 3] = [1..100, 100..2000, 2000..6000];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    CutFromSomePeers,
+    CutFromAllPeers,
+    CutFromStore,
+    CutFromPeersAndStore,
+    Freeze,
+    StoreAwayForAll,
+    LateWatches,
+}
+
+const KINDS: [Kind; 7] = [
+    Kind::CutFromSomePeers,
+    Kind::CutFromAllPeers,
+    Kind::CutFromStore,
+    Kind::CutFromPeersAndStore,
+    Kind::Freeze,
+    Kind::StoreAwayForAll,
+    Kind::LateWatches,
+];
+
+/// Nodes are named by their index.
+pub(super) struct Fault {
+    kind: Kind,
+    victim: usize,
+    /// The nodes that the victim does not reach.
+    lost_peers: Vec<usize>,
+    /// A node whose watches are late meanwhile, and by how much.
+    lag: Option<(usize, Duration)>,
+    length: Duration,
+    /// The time until the next fault.
+    pause: Duration,
+}
+
+pub(super) fn draw_all(nodes: usize) -> Vec<Fault> {
+    let mut faults = Vec::<Fault>::new();
+    while faults.iter().map(|fault| fault.length + fault.pause).sum::<Duration>() < FAULTS_TIME / nodes as u32 {
+        faults.push(Fault::draw(nodes));
+    }
+    faults
+}
+
+/// Returns a description of each fault when all are over, and no watch is late any more. It keeps `victim` current.
+pub(super) async fn inject(faults: &[Fault], nodes: &[Node], victim: &Cell<Option<IpAddr>>) -> Vec<String> {
+    sleep(WARM_UP).await;
+    let mut timeline = Vec::new();
+    for fault in faults {
+        let description = fault.describe(nodes);
+        tracing::info!(description, "simulated fault");
+        timeline.push(description);
+        victim.set(Some(nodes[fault.victim].host));
+        fault.play(nodes).await;
+        victim.set(None);
+        sleep(fault.pause).await;
+    }
+    while nodes.iter().any(|node| node.machine().store.late_events() > 0) {
+        sleep(Duration::from_millis(100)).await;
+    }
+    timeline
+}
+
+impl Fault {
+    fn draw(nodes: usize) -> Fault {
+        let kind = KINDS[draw(0..KINDS.len())];
+        let victim = draw(0..nodes);
+        let mut lost_peers = Vec::from_iter((0..nodes).filter(|node| *node != victim));
+        let lost_count = match kind {
+            Kind::CutFromSomePeers => draw(1..lost_peers.len()),
+            Kind::CutFromAllPeers | Kind::CutFromPeersAndStore => lost_peers.len(),
+            Kind::CutFromStore | Kind::Freeze | Kind::StoreAwayForAll | Kind::LateWatches => 0,
+        };
+        while lost_peers.len() > lost_count {
+            lost_peers.remove(draw(0..lost_peers.len()));
+        }
+        // Late watches matter most on a node that the others cannot tell about a change.
+        let late_node = if kind == Kind::LateWatches || draw(0..3) > 0 { victim } else { draw(0..nodes) };
+        let lag = (kind == Kind::LateWatches || draw(0..2) == 0).then(|| (late_node, draw_time(&LAGS_MS)));
+        let pause = Duration::from_millis(draw(0..3000));
+        Fault { kind, victim, lost_peers, lag, length: draw_time(&LENGTHS_MS), pause }
+    }
+
+    async fn play(&self, nodes: &[Node]) {
+        let victim = &nodes[self.victim];
+        if let Some((node, lag)) = self.lag {
+            nodes[node].machine().store.set_watch_lag(lag);
+        }
+        self.lost_peers.iter().for_each(|peer| simulation::partition(victim.host, nodes[*peer].host));
+        match self.kind {
+            Kind::CutFromSomePeers | Kind::CutFromAllPeers | Kind::LateWatches => sleep(self.length).await,
+            Kind::CutFromStore | Kind::CutFromPeersAndStore => cut_from_store(victim, self.length).await,
+            Kind::StoreAwayForAll => drop(join_all(nodes.iter().map(|node| cut_from_store(node, self.length))).await),
+            Kind::Freeze => {
+                victim.process().freeze();
+                cut_from_store(victim, self.length).await;
+                victim.process().resume();
+            }
+        }
+        simulation::heal();
+        // A node that was frozen gets its events only now, and they are to be late too.
+        sleep(Duration::from_millis(1)).await;
+        nodes.iter().for_each(|node| node.machine().store.set_watch_lag(Duration::ZERO));
+    }
+
+    fn describe(&self, nodes: &[Node]) -> String {
+        let mut text = format!("at {:.3?} for {:.3?} {:?}", clock::since_start(), self.length, self.kind);
+        if self.kind != Kind::StoreAwayForAll {
+            text += &format!(" {}", nodes[self.victim].host);
+        }
+        if self.kind == Kind::CutFromSomePeers {
+            text += &format!(" {:?}", Vec::from_iter(self.lost_peers.iter().map(|peer| nodes[*peer].host)));
+        }
+        if let Some((node, lag)) = self.lag {
+            text += &format!(" with the watches of {} late by {lag:?}", nodes[node].host);
+        }
+        text
+    }
+}
+
+fn draw_time(ranges_ms: &[Range<u64>]) -> Duration {
+    Duration::from_millis(draw(ranges_ms[draw(0..ranges_ms.len())].clone()))
+}
