@@ -87,7 +87,8 @@ console:
     annotations: {}
 
 monitoring:
-  # A PodMonitor for the Prometheus Operator that scrapes the Hulse pods of this release.
+  # A PodMonitor for the Prometheus Operator that scrapes the Hulse pods of this release. It comes with a
+  # PrometheusRule that lists those pods, so that one that is missing raises an alert.
   podMonitor: false
   # Fields that replace or add to those of its endpoint for standalone servers, brokers and proxies, such as
   # `authorization`, or `port: https`, `scheme: https` and `tlsConfig` if the plaintext port is closed.

@@ -5,15 +5,31 @@
 groups:
   - name: hulse-servers
     rules:
+      # The series `up` of brokers and bookies. It reads itself, so that a target stays known however long it is down.
+      - record: hulse:server_up
+        expr: >-
+          (up == 1 and on (job, instance) (pulsar_version_info or bookie_SERVER_STATUS))
+          or (up == 0 and on (job, instance) (last_over_time(hulse:server_up[1d])
+          or last_over_time(pulsar_version_info[1d]) or last_over_time(bookie_SERVER_STATUS[1d])))
+
+      # The servers that are no longer targets. Each is remembered for a day, and for as long as it has an alert.
+      - record: hulse:server_vanished
+        expr: >-
+          group without (alertname, alertstate, severity)
+          (last_over_time(hulse:server_up[1d]) or last_over_time(ALERTS{alertname="HulseServerDown"}[1d]))
+          unless on (job, instance) hulse:server_up
+
       - alert: HulseServerDown
         expr: >-
-          up == 0 and on (job, instance)
-          (last_over_time(pulsar_version_info[1d]) or last_over_time(bookie_SERVER_STATUS[1d]))
+          hulse:server_up == 0
+          or (hulse:server_vanished and on (job, instance) hulse:server_expected == 1)
+          or (hulse:server_vanished unless on (job) last_over_time(hulse:server_expected[2d]) unless on (cluster, job)
+          (hulse:server_up unless on (job) hulse_condition{condition="HulseLedgersUnderReplicated"}))
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: 'Prometheus cannot scrape the broker or bookie {{ $labels.instance }}.'
-          description: 'Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have fewer replicas. Start it, or read the last lines of its log. If it runs, check the network, and the error on the targets page of Prometheus.'
+          description: 'Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have fewer replicas. Start it, or read the last lines of its log. If it runs, check the network, and the error on the targets page of Prometheus. If it is missing from that page, find out why its pod or machine is gone.'
           runbook_url: docs/operating/runbooks.md#hulseserverdown
 
       - alert: HulsePeerUnreachable

@@ -37,6 +37,38 @@ spec:
     {{- end }}
 {{- end }}
 
+{{- /*
+The pods that must exist, so that HulseServerDown can tell one that is pending from one that was removed on purpose.
+The alert rules may be those of another release. The Prometheus Operator names a job after its PodMonitor.
+*/}}
+{{- $expected := list }}
+{{- if eq .Values.mode "standalone" }}
+{{- $expected = list (print .Release.Name "-0") }}
+{{- else }}
+{{- range $component := eq .Values.mode "nodes" | ternary (list "node") (list "broker" "bookie") }}
+{{- range until (int (get $.Values $component).replicas) }}
+{{- $expected = append $expected (printf "%s-%s-%d" $.Release.Name $component .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $monitoring.podMonitor $expected (or $monitoring.alerts (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1/PrometheusRule")) }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}-servers
+  labels: {{ toJson $monitoring.labels }}
+spec:
+  groups:
+    - name: hulse-expected-servers
+      rules:
+        {{- range $expected }}
+        - record: hulse:server_expected
+          expr: vector(1)
+          labels: {{ dict "job" (printf "%s/%s" $.Release.Namespace $.Release.Name) "instance" . | toJson }}
+        {{- end }}
+{{- end }}
+
 {{- if $monitoring.alerts }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -116,6 +116,7 @@ CASES = {
     "HulseServerDown": [
         ([series("up", "1x9 0x420"), series("pulsar_version_info", "1x9")], CRITICAL),
         ([series("up", "1x9 0x420"), series("bookie_SERVER_STATUS", "1x9")], CRITICAL),
+        ([series("up", "1x9 stale"), series("pulsar_version_info", "1x9 stale")], CRITICAL),
         ([series("up", 1), series("pulsar_version_info", 1)], QUIET),
         ([series("up", 0)], QUIET),  # Another program.
     ],
@@ -337,9 +338,13 @@ def chart(tmp_path_factory):
     return render_chart(tmp_path_factory.mktemp("chart"), {"mode": "cluster", "monitoring": monitoring})
 
 
+def rules_of(resource, kind):
+    return [rule for group in resource["spec"]["groups"] for rule in group["rules"] if kind in rule]
+
+
 @pytest.fixture
 def rules(chart):
-    return [rule for group in chart["PrometheusRule", "demo"]["spec"]["groups"] for rule in group["rules"]]
+    return rules_of(chart["PrometheusRule", "demo"], "alert")
 
 
 def evaluate(folder, inputs, expected, minutes, rule_files=()):
@@ -391,6 +396,74 @@ def test_each_rule_fires_when_it_should_and_only_then(tmp_path, rules):
             firing = f'ALERTS{{alertname="{alert}", alertstate="firing", cluster="{case}"{matchers}}}'
             expected[f"group by (severity) ({firing})"] = [f'{{severity="{severity}"}}' for severity in fired]
     evaluate(tmp_path, inputs, expected, MINUTES, [str(RULES)])
+
+
+def target(instance, up, metric="pulsar_version_info"):
+    """`up` has a character for each scrape: 1, 0, or `-` while the server is no target. The last one lasts."""
+    return [("up", instance, up), (metric, instance, up.replace("0", "-"))]
+
+
+def listed(**instances):
+    return [("hulse:server_expected", instance, values) for instance, values in instances.items()]
+
+
+# The series of one job, and the servers that are down from the fifth scrape on.
+OUTAGES = {
+    "a server does not answer": (target("a", "10"), "a"),
+    "a bookie does not answer": (target("a", "10", "bookie_SERVER_STATUS") + target("b", "1"), "a"),
+    "the only server vanishes": (target("a", "1-"), "a"),
+    "it fails and then vanishes": (target("a", "10-"), "a"),
+    "it vanishes and then fails": (target("a", "1-0"), "a"),
+    "it comes back": (target("a", "1-1"), ""),
+    "it comes back at another address": (target("a", "1-") + target("b", "--1"), ""),
+    "all servers vanish": (target("a", "1-") + target("b", "1-"), "ab"),
+    "only another program stays": (target("a", "1-") + target("b", "1", "other"), "a"),
+    "another program fails or vanishes": (target("a", "10", "other") + target("b", "1-", "other"), ""),
+    "a server is removed": (target("a", "10-") + target("b", "1"), ""),
+    "a node vanishes with its replicas": (
+        [*target("a", "1-"), *target("b", "1"), ('hulse_condition{condition="HulseLedgersUnderReplicated"}', "b", "1")],
+        "a",
+    ),
+    "a listed server vanishes": (target("a", "1-") + target("b", "1") + listed(a="1", b="1"), "a"),
+    "the only listed server vanishes": (target("a", "1-") + listed(a="1"), "a"),
+    "a release is scaled down": (target("a", "1-") + target("b", "1") + listed(a="1-", b="1"), ""),
+    "a release is uninstalled": (target("a", "1-") + listed(a="1-"), ""),
+    "an operator retires the last server": (target("a", "1-") + listed(a="---000-"), ""),
+}
+
+
+def test_an_outage_alerts_for_as_long_as_it_lasts(tmp_path, chart):
+    step_minutes, steps = 20, 4 * 72
+    inputs, down = [], []
+    for job, (all_series, instances) in OUTAGES.items():
+        for name, instance, values in all_series:
+            metric, _, own = name.removesuffix("}").partition("{")
+            # The label `team` stands for those by which alerts are routed.
+            labels = f'job="{job}",instance="{instance}",team="t",{own}'
+            values = " ".join("_" if value == "-" else value for value in values.ljust(steps + 1, values[-1]))
+            inputs.append({"series": f"{metric}{{{labels}}}", "values": values})
+        down += [{"labels": f'{{job="{job}",instance="{instance}",team="t"}}', "value": 1} for instance in instances]
+    firing = 'count by (job, instance, team) (ALERTS{alertname="HulseServerDown", alertstate="firing"})'
+    checks = [{"expr": firing, "eval_time": f"{step * step_minutes}m", "exp_samples": down} for step in range(4, steps)]
+    (tmp_path / "rules.json").write_text(json.dumps({"groups": chart["PrometheusRule", "demo"]["spec"]["groups"][:1]}))
+    test = {"interval": f"{step_minutes}m", "input_series": inputs, "promql_expr_test": checks}
+    file = {"rule_files": ["rules.json"], "evaluation_interval": f"{step_minutes}m", "tests": [test]}
+    (tmp_path / "test.json").write_text(json.dumps(file))
+    tool("promtool", "test", "rules", tmp_path / "test.json")
+
+
+@pytest.mark.parametrize("mode", ["standalone", "nodes", "cluster"])
+def test_the_chart_lists_the_servers_that_must_exist(tmp_path, mode):
+    values = {"mode": mode, "monitoring": {"podMonitor": True}}
+    assert ("PrometheusRule", "demo-servers") not in render_chart(tmp_path, values)
+    resources = render_chart(tmp_path, values, "--api-versions", "monitoring.coreos.com/v1/PrometheusRule")
+    sets = [name for name in scraped_ports(resources) if name not in ("demo-proxy", "demo-autorecovery")]
+    pods = [f"{name}-{index}" for name in sets for index in range(resources["StatefulSet", name]["spec"]["replicas"])]
+    rule = resources["PrometheusRule", "demo-servers"]
+    found = [(each["labels"]["job"], each["labels"]["instance"]) for each in rules_of(rule, "record")]
+    assert pods and sorted(found) == [("apps/demo", pod) for pod in sorted(pods)]
+    (tmp_path / "rules.json").write_text(json.dumps(rule["spec"]))
+    tool("promtool", "check", "rules", "--lint-fatal", tmp_path / "rules.json")
 
 
 @pytest.fixture
@@ -452,13 +525,13 @@ def selectors(query):
     """The selectors of series in a query, and the labels by which it groups or joins them."""
     grouping = r"\b(?:by|on|without|group_left) \(([^)]*)\)"
     labels = set(re.findall(r"\w+", " ".join(re.findall(grouping, query))))
-    words = re.findall(r"\b[a-zA-Z_]\w*\b(?!\()(?:\{[^}]*\})?|\{[^}]*\}", re.sub(grouping, "()", query))
-    keywords = ("and", "or", "unless", "bool", "sum", "min", "max", "avg", "count")
+    words = re.findall(r"\b[a-zA-Z_][\w:]*\b(?!\()(?:\{[^}]*\})?|\{[^}]*\}", re.sub(grouping, "()", query))
+    keywords = ("and", "or", "unless", "bool", "sum", "min", "max", "avg", "count", "group")
     return [word for word in words if word not in keywords], labels
 
 
 def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(
-    tmp_path, rules, standalone_page, node_page, cluster_pages
+    tmp_path, chart, rules, standalone_page, node_page, cluster_pages
 ):
     inputs = {}
     for instance, page in (cluster_pages | {"standalone": standalone_page, "node": node_page}).items():
@@ -476,11 +549,14 @@ def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(
         query, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
         asked.append((query, [label]))
     queries = [(rule["expr"], annotation_labels(rule)) for rule in rules] + [(one["expr"], set()) for one in targets]
+    queries += [(rule["expr"], set()) for rule in rules_of(chart["PrometheusRule", "demo"], "record")]
     for query, printed in queries:
         (first, *others), grouped = selectors(query)
         asked += [(first, grouped | printed), *((other, grouped - {"le"}) for other in others)]
     # A healthy server has no such series. The tests that cause the conditions look for them.
     asked = [(query, labels) for query, labels in asked if not query.startswith("hulse_condition")]
+    # Prometheus makes these itself.
+    asked = [(query, labels) for query, labels in asked if not query.startswith(("hulse:", "ALERTS"))]
 
     expected = {}
     for query, labels in asked:
@@ -496,7 +572,9 @@ def test_the_chart_ships_the_rules_and_the_dashboard_on_request(tmp_path, chart)
     assert rule["metadata"]["labels"] == chart["PodMonitor", "demo"]["metadata"]["labels"] == {"release": "prometheus"}
     (tmp_path / "rules.json").write_text(json.dumps(rule["spec"]))
     checked = tool("promtool", "check", "rules", "--lint-fatal", tmp_path / "rules.json", RULES)
-    assert re.findall(r"(\d+) rules found", checked) == [str(RULES.read_text().count("- alert:"))] * 2
+    assert (
+        re.findall(r"(\d+) rules found", checked) == [str(len(re.findall("- (alert|record):", RULES.read_text())))] * 2
+    )
     assert chart["ConfigMap", "demo-dashboard"]["data"] == {"hulse.json": DASHBOARD.read_text()}
     assert set(render_chart(tmp_path, {})) == {("ConfigMap", "demo"), ("Service", "demo"), ("StatefulSet", "demo")}
 

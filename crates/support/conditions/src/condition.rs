@@ -14,6 +14,8 @@ pub struct Condition {
     pub name: &'static str,
     /// What is wrong, without a full stop. `{value}` stands for the figure, and `{topic}` for that label of the subject.
     pub summary: &'static str,
+    /// The first sentence of its runbook, which is about no particular subject. `{limit}` stands for the first threshold.
+    pub description: &'static str,
     pub unit: Unit,
     pub warning: Option<Threshold>,
     /// With the same limit as `warning`, only Prometheus uses it, because only the duration differs.

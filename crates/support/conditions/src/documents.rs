@@ -18,13 +18,30 @@ const RULES_HEAD: &str = "\
 groups:
 ";
 
+/// The series that the alert of [`list::SERVER_DOWN`] needs. They come first in its group, whose rules run in order.
+const SERVER_RECORDS: &str = r#"      # The series `up` of brokers and bookies. It reads itself, so that a target stays known however long it is down.
+      - record: hulse:server_up
+        expr: >-
+          (up == 1 and on (job, instance) (pulsar_version_info or bookie_SERVER_STATUS))
+          or (up == 0 and on (job, instance) (last_over_time(hulse:server_up[1d])
+          or last_over_time(pulsar_version_info[1d]) or last_over_time(bookie_SERVER_STATUS[1d])))
+
+      # The servers that are no longer targets. Each is remembered for a day, and for as long as it has an alert.
+      - record: hulse:server_vanished
+        expr: >-
+          group without (alertname, alertstate, severity)
+          (last_over_time(hulse:server_up[1d]) or last_over_time(ALERTS{alertname="HulseServerDown"}[1d]))
+          unless on (job, instance) hulse:server_up
+"#;
+
 #[test]
 fn the_alert_rules_are_current() {
     let mut text = RULES_HEAD.to_owned();
     for group in list::GROUPS {
         let rules =
             group.conditions.iter().flat_map(|condition| Severity::ALL.map(|severity| rule(condition, severity)));
-        let rules = Vec::from_iter(rules.flatten());
+        let has_records = group.conditions.iter().any(|condition| condition.name == list::SERVER_DOWN.name);
+        let rules = Vec::from_iter(has_records.then(|| SERVER_RECORDS.to_owned()).into_iter().chain(rules.flatten()));
         if !rules.is_empty() {
             text += &format!("  - name: {}\n    rules:\n{}", group.name, rules.join("\n"));
         }
@@ -38,7 +55,7 @@ fn the_runbooks_are_current() {
         "# Runbooks
 
 This page has each [condition](operations.md#conditions) with its effect and its cure. It is generated from the source code.
-The times say how long a condition must last until its alert fires and the log tells of it. `hulse health` and the console show it at once.
+`hulse health` and the console show a condition at once. Its alert fires, and the log tells of it, when it has lasted for the time that its runbook gives.
 A server lists the {MAX_CASES} worst subjects of a condition, and at most {MAX_CASES_PER_TENANT} of one tenant.
 "
     );
@@ -66,6 +83,41 @@ fn each_condition_is_complete() {
                 String::new()
             });
         }
+    }
+}
+
+#[test]
+fn each_runbook_names_its_limit_and_has_no_placeholders() {
+    for condition @ Condition { name, description, .. } in list::all() {
+        let has_limit = condition.warning.or(condition.critical).is_some_and(|first| first.limit != 0.0);
+        assert!(description.ends_with('.') && description.contains("{limit}") == has_limit, "{name}");
+        let text = runbook(condition);
+        let outside_code = text.split('`').step_by(2);
+        for word in outside_code.flat_map(|prose| prose.split(|one: char| !one.is_alphanumeric())) {
+            let is_in_capitals = !word.is_empty() && word.chars().all(|one| one.is_ascii_uppercase());
+            assert!(!is_in_capitals || ["A", "CPU", "GB", "MB", "NTP", "TLS", "TTL", "URL"].contains(&word), "{text}");
+        }
+    }
+}
+
+#[test]
+fn the_timing_of_an_alert_is_told_in_sentences() {
+    let warning = "The alert fires as a warning when this has lasted for";
+    for (condition, expected) in [
+        (list::JOB_FAILING, format!("{warning} a minute.")),
+        (list::POSSIBLE_LOSS, "The alert is critical, and fires at once.".to_owned()),
+        (list::SERVER_DOWN, "The alert is critical, and fires when this has lasted for 5 minutes.".to_owned()),
+        (list::UNDER_REPLICATED, format!("{warning} 5 minutes. It becomes critical after 6 hours.")),
+        (
+            list::BACKLOG,
+            format!("{warning} an hour. It becomes critical when the number has been above 100,000 for an hour."),
+        ),
+        (
+            list::DISK_FULL_SOON,
+            format!("{warning} 6 hours. It becomes critical when the time left has been below a day for 30 minutes."),
+        ),
+    ] {
+        assert_eq!(timing(&condition), expected);
     }
 }
 
@@ -158,30 +210,62 @@ fn value_template(unit: Unit) -> &'static str {
 }
 
 fn runbook(condition: &Condition) -> String {
-    let summary = fill(&condition.summary.replace("}{bookie", ""), |name| match name {
-        "value" => "N".to_owned(),
-        "remoteCluster" => "CLUSTER".to_owned(),
-        "broker" | "bookie" => "SERVER".to_owned(),
-        "authMethod" => "METHOD".to_owned(),
-        "fqfn" => "NAME".to_owned(),
-        label => label.to_uppercase(),
-    });
-    let when = |severity: Severity| {
-        let Threshold { limit, duration } = condition.threshold(severity)?;
-        let side = if limit < 0.0 { "below" } else { "above" };
-        let figure = if limit == 0.0 { String::new() } else { format!(" {side} {}", condition.unit.words(limit)) };
-        let time = if duration.is_zero() { String::new() } else { format!(" after {}", short(duration)) };
-        Some(format!("{}{figure}{time}", severity.name()))
-    };
-    let levels = sentence(&Vec::from_iter(Severity::ALL.into_iter().filter_map(when)).join(", and "));
+    let first = condition.warning.or(condition.critical).unwrap();
+    let description = fill(condition.description, |_| amount(condition.unit, first.limit));
     let shown = match condition.evaluation {
-        Evaluation::Always => "",
-        Evaluation::OnRequest => " A broker evaluates it on request, so it is not in the log.",
-        Evaluation::NodeStatus => " Only `hulse node status` shows it.",
+        Evaluation::Always => timing(condition),
+        Evaluation::OnRequest => timing(condition) + " A broker evaluates this on request, so it is not in the log.",
+        Evaluation::NodeStatus => "This warning has no alert. Only `hulse node status` shows it.".to_owned(),
     };
     let details = condition.details.map_or_else(String::new, |page| format!(" See the [details](../{page})."));
     let Condition { name, effect, cure, .. } = condition;
-    format!("\n### {name}\n\n*{}* {effect}\n\n**Cure:** {cure}{details}\n\n{levels}{shown}\n", sentence(&summary))
+    format!("\n### {name}\n\n{description} {effect}\n\n**Cure:** {cure}{details}\n\n{shown}\n")
+}
+
+/// Says when the alert fires. The description before it has named the first limit.
+fn timing(condition: &Condition) -> String {
+    let when = |threshold: Threshold| match threshold.duration {
+        Duration::ZERO => "at once".to_owned(),
+        duration => format!("when this has lasted for {}", spelled(duration)),
+    };
+    let Some(warning) = condition.warning else {
+        return format!("The alert is critical, and fires {}.", when(condition.critical.unwrap()));
+    };
+    let escalation = condition.critical.map_or_else(String::new, |Threshold { limit, duration }| {
+        if limit == warning.limit {
+            return format!(" It becomes critical after {}.", spelled(duration));
+        }
+        let figure = match condition.unit {
+            Unit::Count => "the number has been above",
+            Unit::Bytes => "the size has been above",
+            Unit::Milliseconds | Unit::Seconds => "the time has been above",
+            Unit::SecondsLeft => "the time left has been below",
+            Unit::Share | Unit::Percent => "the share has been above",
+        };
+        format!(" It becomes critical when {figure} {} for {}.", amount(condition.unit, limit), spelled(duration))
+    });
+    format!("The alert fires as a warning {}.{escalation}", when(warning))
+}
+
+/// Words a limit. Unlike a measured figure, it is a round number.
+fn amount(unit: Unit, limit: f64) -> String {
+    const GIB: f64 = (1u64 << 30) as f64;
+    match unit {
+        Unit::Count if limit >= 1000.0 => format!("{},{:03}", limit as u64 / 1000, limit as u64 % 1000),
+        Unit::Bytes if limit >= GIB => format!("{} GB", limit / GIB),
+        Unit::Seconds | Unit::SecondsLeft if limit.abs() >= 1.0 => spelled(Duration::from_secs_f64(limit.abs())),
+        unit => unit.words(limit),
+    }
+}
+
+/// Returns a duration in the largest unit that divides it.
+fn spelled(duration: Duration) -> String {
+    let units = [(86_400, "a", "day"), (3600, "an", "hour"), (60, "a", "minute"), (1, "a", "second")];
+    let (seconds, article, unit) = units.into_iter().find(|unit| duration.as_secs().is_multiple_of(unit.0)).unwrap();
+    match duration.as_secs() / seconds {
+        1 => format!("{article} {unit}"),
+        count => format!("{count} {unit}s"),
+    }
 }
 
 /// Returns a duration as Prometheus writes it.

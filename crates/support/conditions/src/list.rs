@@ -21,6 +21,7 @@ const DAY: u64 = 24 * HOUR;
 const SERVER: Condition = Condition {
     name: "",
     summary: "",
+    description: "",
     unit: Unit::Count,
     warning: None,
     critical: None,

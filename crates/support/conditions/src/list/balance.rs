@@ -7,6 +7,7 @@ conditions! {
     UNBALANCED = Condition {
         name: "HulseBrokersUnbalanced",
         summary: "the busiest broker receives {value} of the average",
+        description: "The busiest broker receives more than {limit} of the average traffic.",
         query_summary: Some("the busiest broker of {cluster} receives {value} of the average"),
         unit: Unit::Share,
         warning: above(1.2, HOUR),
@@ -24,6 +25,7 @@ conditions! {
     BUNDLES_MOVE = Condition {
         name: "HulseBundlesMoveOften",
         summary: "the balancer moved {value} bundles in a day",
+        description: "The balancer has moved more than {limit} bundles in a day.",
         query_summary: Some("the balancer of {cluster} moved {value} bundles in a day"),
         warning: above(10.0, HOUR),
         effect: "Each move makes clients reconnect.",
@@ -37,6 +39,7 @@ conditions! {
     BUNDLE_HOT = Condition {
         name: "HulseBundleHot",
         summary: "{bundle} has {value} of the traffic into {broker}",
+        description: "One bundle has more than {limit} of the traffic into its broker.",
         unit: Unit::Share,
         warning: above(0.25, 30 * MINUTE),
         critical: above(0.5, 30 * MINUTE),

@@ -6,6 +6,7 @@ conditions! {
     FUNCTION_FAILING = Condition {
         name: "HulseFunctionFailing",
         summary: "{value} instances of the {kind} {fqfn} do not work",
+        description: "Some instances of a function, source or sink do not work.",
         warning: after(5 * MINUTE),
         effect: "They cannot start, keep ending, or cannot reach their target, so their input waits.",
         cure: "`hulse admin functions status`, `sources status` or `sinks status` gives the error. Remove its cause; \
@@ -17,6 +18,7 @@ conditions! {
     FUNCTION_STOPPED = Condition {
         name: "HulseFunctionStopped",
         summary: "{value} instances of the {kind} {fqfn} have been stopped",
+        description: "Some instances of a function, source or sink have been stopped.",
         warning: after(HOUR),
         effect: "Their input waits. A subscription keeps its backlog, and a source's database may keep its log.",
         cure: "Run `hulse admin functions start`, `sources start` or `sinks start`, or delete it if nobody needs it.",
@@ -27,6 +29,7 @@ conditions! {
     FUNCTION_ERRORS = Condition {
         name: "HulseFunctionErrors",
         summary: "the {kind} {fqfn} fails {value} times a second",
+        description: "A function, source or sink fails more than {limit} times a second.",
         query_summary: Some("the function {fqfn} fails {value} times a second"),
         warning: above(10.0, MINUTE),
         effect: "Its input is not processed.",

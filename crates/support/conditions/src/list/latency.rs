@@ -10,6 +10,7 @@ conditions! {
     PUBLISH_P99 = Condition {
         name: "HulsePublishLatencyP99High",
         summary: "1 % of the publishes on {broker} take about {value} or longer",
+        description: "The slowest 1 % of the publishes on a broker take more than {limit}.",
         unit: Unit::Seconds,
         warning: above(0.05, 5 * MINUTE),
         critical: above(0.2, 5 * MINUTE),
@@ -26,6 +27,7 @@ conditions! {
     PUBLISH_P95 = Condition {
         name: "HulsePublishLatencyP95High",
         summary: "5 % of the publishes on {broker} take about {value} or longer",
+        description: "The slowest 5 % of the publishes on a broker take more than {limit}.",
         unit: Unit::Seconds,
         warning: above(0.02, 5 * MINUTE),
         critical: above(0.1, 5 * MINUTE),
@@ -42,6 +44,7 @@ conditions! {
     READ_P99 = Condition {
         name: "HulseReadLatencyP99High",
         summary: "1 % of the reads from storage on {broker} take about {value} or longer",
+        description: "The slowest 1 % of a broker's reads from storage take more than {limit}.",
         unit: Unit::Seconds,
         warning: above(0.02, 5 * MINUTE),
         critical: above(0.1, 5 * MINUTE),
@@ -58,6 +61,7 @@ conditions! {
     METADATA_P99 = Condition {
         name: "HulseMetadataLatencyHigh",
         summary: "1 % of the metadata calls of {server} take about {value} or longer",
+        description: "The slowest 1 % of a server's calls to the metadata store take more than {limit}.",
         unit: Unit::Seconds,
         warning: above(0.5, MINUTE),
         effect: "Topics open and move slowly, and the session may expire.",
@@ -73,6 +77,7 @@ conditions! {
     SLOW_WRITES = Condition {
         name: "HulseWritesOverOneSecond",
         summary: "writes to {topic} keep taking more than a second",
+        description: "Writes to a topic keep taking more than a second.",
         critical: after(HOUR),
         effect: "Producers are likely to time out. The server shows this once it has lasted five minutes.",
         cure: "Find the topic's bookies with `hulse admin topics stats-internal`, and check their disks and network. \
@@ -84,6 +89,7 @@ conditions! {
     BOOKIE_ADD = Condition {
         name: "HulseBookieAddLatencyHigh",
         summary: "1 % of the writes on the bookie {bookie} take over {value}",
+        description: "The slowest 1 % of the writes on a bookie take more than {limit}.",
         unit: Unit::Milliseconds,
         warning: above(100.0, 5 * MINUTE),
         critical: above(500.0, 5 * MINUTE),
@@ -100,6 +106,7 @@ conditions! {
     BOOKIE_READ = Condition {
         name: "HulseBookieReadLatencyHigh",
         summary: "1 % of the reads on the bookie {bookie} take over {value}",
+        description: "The slowest 1 % of the reads on a bookie take more than {limit}.",
         unit: Unit::Milliseconds,
         warning: above(1000.0, 5 * MINUTE),
         effect: "Consumers with a backlog catch up slowly.",
@@ -117,6 +124,7 @@ conditions! {
     JOURNAL_SYNC = Condition {
         name: "HulseJournalSyncSlow",
         summary: "1 % of the fsyncs on {bookie} take over {value}",
+        description: "The slowest 1 % of the fsyncs on a server take more than {limit}.",
         unit: Unit::Milliseconds,
         warning: above(20.0, 5 * MINUTE),
         critical: above(100.0, 5 * MINUTE),

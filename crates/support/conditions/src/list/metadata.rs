@@ -11,6 +11,7 @@ conditions! {
     STORE_UNREACHABLE = Condition {
         name: "HulseMetadataStoreUnreachable",
         summary: "{server} has no contact with the metadata store",
+        description: "A server has no contact with the metadata store.",
         critical: after(MINUTE),
         effect: "Open topics are served for a while. No other topic opens or moves, no ledger is created, and no \
             server can start.",
@@ -23,6 +24,7 @@ conditions! {
     ETCD_MEMBER_DOWN = Condition {
         name: "HulseEtcdMemberDown",
         summary: "the etcd member {member} does not serve",
+        description: "A member of etcd does not serve requests.",
         warning: after(5 * MINUTE),
         effect: "The others still do, but the loss of another may stop the store. Hulse knows only the members in its \
             `metadataStoreUrl`.",
@@ -36,6 +38,7 @@ conditions! {
     COMPACTION_REFUSED = Condition {
         name: "HulseEtcdCompactionRefused",
         summary: "etcd does not let {server} compact its history",
+        description: "A server is not allowed to compact the history of etcd.",
         warning: after(5 * MINUTE),
         effect: "A recent etcd lets only the role `root` compact. Unless etcd does it by itself, the history grows until \
             the store is full.",
@@ -49,6 +52,7 @@ conditions! {
     STORE_FILLING = Condition {
         name: "HulseMetadataStoreFilling",
         summary: "etcd has used {value} of its quota",
+        description: "The data of etcd takes more than {limit} of its quota.",
         unit: Unit::Percent,
         warning: above(75.0, HOUR),
         critical: above(90.0, 5 * MINUTE),
@@ -64,6 +68,7 @@ conditions! {
     STORE_FULL_SOON = Condition {
         name: "HulseMetadataStoreFullSoon",
         summary: "etcd will be full in {value} at the present rate",
+        description: "At the present rate, etcd will be full in less than {limit}.",
         unit: Unit::SecondsLeft,
         warning: within(30 * DAY, 2 * HOUR),
         critical: within(3 * DAY, 15 * MINUTE),

@@ -8,6 +8,7 @@ conditions! {
     NODE_SILENT = Condition {
         name: "HulseNodeSilent",
         summary: "{bookie} does not answer checks",
+        description: "A node does not answer the checks of `hulse node status`.",
         effect: "It is registered, but it may have ended, or be frozen or overloaded.",
         cure: "Look at its process and its log.",
         ..NODE_STATUS
@@ -16,6 +17,7 @@ conditions! {
     NODE_UNREACHABLE = Condition {
         name: "HulseNodeUnreachable",
         summary: "{bookie} cannot reach {peer} at {addresses}",
+        description: "A node cannot reach another node at its registered addresses.",
         effect: "Replicas or lookups between these two nodes fail.",
         cure: "Check that the node runs, that its name has its present address, and the firewall.",
         ..NODE_STATUS
@@ -24,6 +26,7 @@ conditions! {
     LOOPBACK_ADDRESS = Condition {
         name: "HulseLoopbackAddress",
         summary: "{bookie} has a loopback address, which leads every machine to itself",
+        description: "A node advertises a loopback address, which leads every machine to itself.",
         effect: "The nodes on other machines cannot reach it.",
         cure: "Restart it with an advertisedAddress that all machines reach.",
         ..NODE_STATUS
@@ -32,6 +35,7 @@ conditions! {
     RELEASES_DIFFER = Condition {
         name: "HulseReleasesDiffer",
         summary: "the releases differ",
+        description: "The nodes run different releases.",
         effect: "An upgrade is under way, and cannot be finalized yet.",
         cure: "Finish the upgrade, one node at a time.",
         details: Some("operating/upgrading.md"),
@@ -41,6 +45,7 @@ conditions! {
     SETTING_DIFFERS = Condition {
         name: "HulseSettingDiffers",
         summary: "{key} differs",
+        description: "A setting that all nodes should share differs between them.",
         effect: "What happens to a topic depends on the node that owns it.",
         cure: "Give all nodes the same value, and restart those that change.",
         ..NODE_STATUS
@@ -50,6 +55,7 @@ conditions! {
     CLOCKS_DIFFER = Condition {
         name: "HulseClocksDiffer",
         summary: "the clock of {bookie} is {value} ahead of that of {peer}",
+        description: "The clocks of two nodes differ by more than {limit}.",
         unit: Unit::Seconds,
         warning: above(10.0, 0),
         effect: "Retention, delays and tokens go by the clocks.",
@@ -60,6 +66,7 @@ conditions! {
     TOO_FEW_NODES = Condition {
         name: "HulseTooFewNodes",
         summary: "the cluster does not survive the loss of a node",
+        description: "The cluster does not survive the loss of a node.",
         effect: "With fewer than three nodes, the loss of one stops publishing or loses messages.",
         cure: "Run at least three nodes.",
         ..NODE_STATUS
@@ -68,6 +75,7 @@ conditions! {
     RECOVERY_OFF = Condition {
         name: "HulseAutoRecoveryOff",
         summary: "no replicas are being restored",
+        description: "No replicas are being restored.",
         effect: "Auto-recovery is switched off, so the replicas of a lost node stay missing.",
         cure: "Run `hulse shell autorecovery -e`.",
         ..NODE_STATUS

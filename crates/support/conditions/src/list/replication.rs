@@ -6,6 +6,7 @@ conditions! {
     REPLICATION_DELAY = Condition {
         name: "HulseReplicationDelayed",
         summary: "{remoteCluster} is {value} behind on {topic}",
+        description: "A remote cluster is more than {limit} behind on a replicated topic.",
         unit: Unit::Seconds,
         warning: above(60.0, 5 * MINUTE),
         critical: above(600.0, 5 * MINUTE),
@@ -19,6 +20,7 @@ conditions! {
     REPLICATION_CUT = Condition {
         name: "HulseReplicationDisconnected",
         summary: "{topic} cannot send its messages to {remoteCluster}",
+        description: "A topic cannot send its messages to a remote cluster.",
         critical: after(5 * MINUTE),
         effect: "The replicator is not connected, and the messages pile up here.",
         cure: "`hulse admin topics stats` gives the `reason` under `replication`. Restore the link, or correct the \

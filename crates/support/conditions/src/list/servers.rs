@@ -3,18 +3,23 @@
 use super::*;
 
 conditions! {
+    // The recording rules that the query uses are in `documents.rs`. A target that has vanished may have been removed on
+    // purpose. Where nobody lists the expected servers, it counts if it was the last one, or while replicas are missing.
     SERVER_DOWN = Condition {
         name: "HulseServerDown",
         summary: "{broker}{bookie} is down, or does not answer",
+        description: "A broker or bookie is down, does not answer, or has vanished from the targets of Prometheus.",
         critical: after(5 * MINUTE),
         effect: "Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have \
             fewer replicas.",
         cure: "Start it, or read the last lines of its log. If it runs, check the network, and the error on the \
-            targets page of Prometheus.",
+            targets page of Prometheus. If it is missing from that page, find out why its pod or machine is gone.",
         details: Some("operating/troubleshooting.md#a-node-is-down"),
         query: Some(
-            "up == 0 and on (job, instance)
-            (last_over_time(pulsar_version_info[1d]) or last_over_time(bookie_SERVER_STATUS[1d]))",
+            r#"hulse:server_up == 0
+            or (hulse:server_vanished and on (job, instance) hulse:server_expected == 1)
+            or (hulse:server_vanished unless on (job) last_over_time(hulse:server_expected[2d]) unless on (cluster, job)
+            (hulse:server_up unless on (job) hulse_condition{condition="HulseLedgersUnderReplicated"}))"#,
         ),
         query_summary: Some("Prometheus cannot scrape the broker or bookie {instance}"),
         ..ON_REQUEST
@@ -23,6 +28,7 @@ conditions! {
     PEER_UNREACHABLE = Condition {
         name: "HulsePeerUnreachable",
         summary: "{broker} cannot connect to the broker {peer}",
+        description: "A broker cannot connect to another broker.",
         warning: after(MINUTE),
         effect: "Both are registered, but requests for the other's topics, groups and sessions fail. A broker tries \
             nine others a minute.",
@@ -34,6 +40,7 @@ conditions! {
     CHECK_FAILED = Condition {
         name: "HulseCheckFailed",
         summary: "{server} cannot check {check}",
+        description: "A server cannot complete one of its health checks.",
         warning: after(10 * MINUTE),
         effect: "The conditions of that check are unknown, so their absence proves nothing.",
         cure: "Cure the other open conditions first. If this one stays, `hulse health` gives its reason.",
@@ -43,6 +50,7 @@ conditions! {
     JOB_FAILING = Condition {
         name: "HulseJobFailing",
         summary: "{server} has been unable to {task} for {value}",
+        description: "A background job of a server has been failing for more than {limit}.",
         unit: Unit::Seconds,
         warning: above(runtime::BackgroundJob::PATIENCE.as_secs_f64(), MINUTE),
         effect: "That background job is not done, and the server goes on with what it has read before.",
@@ -55,6 +63,7 @@ conditions! {
     CERTIFICATE_EXPIRING = Condition {
         name: "HulseCertificateExpiring",
         summary: "the certificate {file} of {server} expires in {value}",
+        description: "A certificate of a server expires in less than {limit}.",
         unit: Unit::SecondsLeft,
         warning: within(30 * DAY, 5 * MINUTE),
         critical: within(3 * DAY, 5 * MINUTE),
@@ -70,6 +79,7 @@ conditions! {
     CERTIFICATE_EXPIRED = Condition {
         name: "HulseCertificateExpired",
         summary: "the certificate {file} of {server} has expired",
+        description: "A certificate of a server has expired.",
         critical: after(MINUTE),
         effect: "New connections that need it fail. If it is that of a bookie, brokers cannot store messages there.",
         cure: "Replace the file and its key. The server reloads them within seconds.",
@@ -81,6 +91,7 @@ conditions! {
     AUTHENTICATION = Condition {
         name: "HulseAuthenticationFailures",
         summary: "{value} authentications a second fail with the method {authMethod}",
+        description: "The failed authentications with one method exceed {limit} a second.",
         warning: above(1.0, 5 * MINUTE),
         effect: "A client retries with wrong or expired credentials, or somebody guesses them.",
         cure: "The log lines `authentication failed` name the peer and the reason. Renew the credentials, or block the \
@@ -93,6 +104,7 @@ conditions! {
     NOT_FINALIZED = Condition {
         name: "HulseUpgradeNotFinalized",
         summary: "the upgrade is not finalized",
+        description: "The servers have been upgraded, but the upgrade is not finalized.",
         warning: after(6 * HOUR),
         effect: "The new release's formats and defaults are off, so you can still go back.",
         cure: "When you no longer need that, run `hulse admin cluster-version finalize`. Until then, silence this \

@@ -11,6 +11,7 @@ conditions! {
     DISK_FULL = Condition {
         name: "HulseDiskFull",
         summary: "the disk of {bookie} is full",
+        description: "The disk of a server is full.",
         critical: after(MINUTE),
         effect: "It takes no new messages. Reading, acknowledging and deleting still work.",
         cure: "Consume or clear the largest backlogs, delete topics, or enlarge the disk. Writes resume by themselves. \
@@ -24,6 +25,7 @@ conditions! {
     DISK_FILLING = Condition {
         name: "HulseBookieDiskFilling",
         summary: "the disk of {bookie} is {value} full",
+        description: "The disk of a server is more than {limit} full.",
         unit: Unit::Percent,
         warning: above(75.0, HOUR),
         critical: above(90.0, 5 * MINUTE),
@@ -38,6 +40,7 @@ conditions! {
     DISK_FULL_SOON = Condition {
         name: "HulseDiskFullSoon",
         summary: "the disk of {bookie} will be full in {value} at the present rate",
+        description: "At the present rate, the disk of a server will be full in less than {limit}.",
         unit: Unit::SecondsLeft,
         warning: within(7 * DAY, 6 * HOUR),
         critical: within(DAY, 30 * MINUTE),
@@ -51,6 +54,7 @@ conditions! {
     STANDALONE_READ_ONLY = Condition {
         name: "HulseStandaloneReadOnly",
         summary: "the standalone server accepts no messages",
+        description: "A standalone server accepts no messages.",
         critical: after(MINUTE),
         effect: "Its disk is full or failing, and its log says which.",
         cure: "Free space by deleting topics or clearing backlogs, or replace the disk.",
@@ -64,6 +68,7 @@ conditions! {
     NOT_WRITABLE = Condition {
         name: "HulseBookieNotWritable",
         summary: "{bookie} takes no new entries",
+        description: "A node or bookie takes no new entries.",
         warning: after(5 * MINUTE),
         effect: "It is read-only because of a full or failed disk, a removal or a setting, or it is not registered in \
             the metadata store.",
@@ -77,6 +82,7 @@ conditions! {
     TOO_FEW_WRITABLE = Condition {
         name: "HulseTooFewWritableBookies",
         summary: "too few bookies are writable for a new ledger",
+        description: "Too few bookies are writable for a new ledger.",
         critical: after(MINUTE),
         effect: "Publishing stops.",
         cure: "Bring back the nodes or bookies that are down or read-only, or add new ones.",
@@ -92,6 +98,7 @@ conditions! {
     BOOKIES_UNREACHABLE = Condition {
         name: "HulseBookiesUnreachable",
         summary: "{broker} reaches too few of the writable bookies",
+        description: "A broker reaches too few of the writable bookies.",
         critical: after(MINUTE),
         effect: "It cannot store messages. If another broker can, it hands its topics over.",
         cure: "Check the network to the bookies, and that they are not frozen. With TLS, check their certificates and \
@@ -105,6 +112,7 @@ conditions! {
     UNDER_REPLICATED = Condition {
         name: "HulseLedgersUnderReplicated",
         summary: "replicas of {value} ledgers are missing",
+        description: "Some ledgers lack replicas.",
         warning: after(5 * MINUTE),
         critical: after(6 * HOUR),
         effect: "These ledgers survive fewer failures until auto-recovery has copied them.",
@@ -123,6 +131,7 @@ conditions! {
     REPLICA_LAG = Condition {
         name: "HulseReplicaLagging",
         summary: "the node {bookie} lacks {value} of confirmed messages",
+        description: "A node lacks more than {limit} of confirmed messages.",
         unit: Unit::Bytes,
         warning: above(TOLERATED_LAG_BYTES as f64, 10 * MINUTE),
         effect: "These messages have one replica fewer until the node has copied them.",
@@ -136,6 +145,7 @@ conditions! {
     GARBAGE_STOPPED = Condition {
         name: "HulseGarbageCollectionStopped",
         summary: "the bookie {bookie} does not free the space of deleted ledgers",
+        description: "A bookie does not free the space of deleted ledgers.",
         warning: after(30 * MINUTE),
         effect: "Its garbage collection fails, so its disks will fill.",
         cure: "Its log names the cause. Check the metadata store, and `gcMaxShareOfLedgersAtOnce` if you have set it.",
@@ -146,6 +156,7 @@ conditions! {
     COMPACTION_FAILED = Condition {
         name: "HulseTopicCompactionFailed",
         summary: "the last compaction of {topic} has failed",
+        description: "The last compaction of a topic has failed.",
         warning: after(15 * MINUTE),
         effect: "The topic grows until a compaction succeeds.",
         cure: "The broker's log has its name and the cause under `cannot compact the topic`. Remove the cause, and run \
@@ -158,6 +169,7 @@ conditions! {
     POSSIBLE_LOSS = Condition {
         name: "HulseMessagesPossiblyLost",
         summary: "{topic} may have lost messages that were confirmed from memory",
+        description: "A topic may have lost messages that were confirmed from memory.",
         critical: after(0),
         effect: "Several bookies crashed while the topic had a write cache. A loaded topic counts for a day after that \
             was noticed.",

@@ -14,6 +14,7 @@ conditions! {
     BACKLOG = Condition {
         name: "HulseBacklogHigh",
         summary: "{subscription} on {topic} is {value} messages behind",
+        description: "A subscription is more than {limit} messages behind.",
         warning: above(5000.0, HOUR),
         critical: above(100_000.0, HOUR),
         effect: "Its consumers are absent, stuck or too slow. Delayed messages do not count.",
@@ -31,6 +32,7 @@ conditions! {
     BACKLOG_SIZE = Condition {
         name: "HulseBacklogSizeHigh",
         summary: "the backlog of {topic} takes {value}",
+        description: "The backlog of a topic takes more than {limit}.",
         unit: Unit::Bytes,
         warning: above(5.0 * GIB, HOUR),
         critical: above(20.0 * GIB, HOUR),
@@ -45,6 +47,7 @@ conditions! {
     TIME_QUOTA = Condition {
         name: "HulseBacklogNearTimeQuota",
         summary: "the backlog of {topic} is at {value} of its time quota",
+        description: "The age of a topic's backlog is more than {limit} of its time quota.",
         unit: Unit::Share,
         warning: above(0.5, 10 * MINUTE),
         critical: above(0.8, 10 * MINUTE),
@@ -61,6 +64,7 @@ conditions! {
     SIZE_QUOTA = Condition {
         name: "HulseBacklogNearSizeQuota",
         summary: "the backlog of {topic} is at {value} of its size quota",
+        description: "The backlog of a topic takes more than {limit} of its size quota.",
         unit: Unit::Share,
         warning: above(0.5, 10 * MINUTE),
         critical: above(0.8, 10 * MINUTE),
@@ -78,6 +82,7 @@ conditions! {
     UNACKED = Condition {
         name: "HulseUnackedMessagesHigh",
         summary: "{subscription} on {topic} is at {value} of the default limit of unacknowledged messages",
+        description: "The unacknowledged messages of a subscription are at more than {limit} of the default limit.",
         unit: Unit::Share,
         warning: above(0.5, MINUTE),
         critical: above(0.9, MINUTE),
@@ -94,6 +99,7 @@ conditions! {
     BLOCKED = Condition {
         name: "HulseSubscriptionBlocked",
         summary: "delivery to {subscription} on {topic} has stopped",
+        description: "Delivery to a subscription has stopped.",
         critical: after(MINUTE),
         effect: "The subscription has reached its limit of unacknowledged messages.",
         cure: "Fix or restart the consumers that do not acknowledge, or raise `maxUnackedMessagesPerSubscription`.",
@@ -107,6 +113,7 @@ conditions! {
     REDELIVERY = Condition {
         name: "HulseRedeliveryHigh",
         summary: "{value} of the deliveries to {subscription} on {topic} are redeliveries",
+        description: "More than {limit} of the deliveries to a subscription are redeliveries.",
         unit: Unit::Share,
         warning: above(0.05, 10 * MINUTE),
         critical: above(0.25, 10 * MINUTE),
@@ -122,6 +129,7 @@ conditions! {
     DEAD_LETTERS_UNREAD = Condition {
         name: "HulseDeadLettersUnread",
         summary: "{topic} has {value} entries of dead letters that nobody reads",
+        description: "A topic has dead letters that nobody reads.",
         warning: above(0.0, 10 * MINUTE),
         effect: "Consumers have given up on these messages. Without a subscription, they are deleted after \
             `deadLetterRetentionDays`.",
@@ -134,6 +142,7 @@ conditions! {
     DELAYS_EXCEED_TTL = Condition {
         name: "HulseDelaysExceedTtl",
         summary: "{topic} has a message that is delayed by {value}, which is longer than its TTL",
+        description: "A topic has a message whose delay is longer than the topic's TTL.",
         unit: Unit::Seconds,
         warning: above(0.0, MINUTE),
         effect: "Such messages expire before they are due, and are never delivered.",
@@ -145,6 +154,7 @@ conditions! {
     KAFKA_LAG = Condition {
         name: "HulseKafkaLagHigh",
         summary: "the Kafka group {group} on {topic} is {value} records behind",
+        description: "A Kafka group is more than {limit} records behind on a topic.",
         warning: above(5000.0, HOUR),
         critical: above(100_000.0, HOUR),
         effect: "Retention deletes records whether the group has read them or not.",
@@ -157,6 +167,7 @@ conditions! {
     KAFKA_STALL = Condition {
         name: "HulseKafkaGroupStalled",
         summary: "the Kafka group {group} stands still on {topic}, at a record that is {value} old",
+        description: "A Kafka group stands still at a record that is more than {limit} old.",
         unit: Unit::Seconds,
         warning: above(300.0, 10 * MINUTE),
         effect: "Its lag grows until the cause is removed.",
@@ -170,6 +181,7 @@ conditions! {
     TENANT_LIMIT = Condition {
         name: "HulseTenantNearLimit",
         summary: "tenant {tenant} is at {value} of its limit {resource}",
+        description: "A tenant uses more than {limit} of its limit on storage, connections or topics.",
         unit: Unit::Share,
         warning: above(0.8, 10 * MINUTE),
         critical: above(0.99, MINUTE),
@@ -186,6 +198,7 @@ conditions! {
     TENANT_RATE = Condition {
         name: "HulseTenantRateLimited",
         summary: "the clients of tenant {tenant} wait for its limit {resource}",
+        description: "The clients of a tenant wait for one of its rate limits.",
         warning: after(15 * MINUTE),
         effect: "Its producers or consumers fall behind.",
         cure: "Find the busiest topics in the console, or raise the limit with `hulse admin tenants set-limits`.",
@@ -197,6 +210,7 @@ conditions! {
     TENANT_BUFFER = Condition {
         name: "HulseTenantWaitsForBuffer",
         summary: "the publishers of tenant {tenant} wait for the publish buffer",
+        description: "The publishers of a tenant wait for the publish buffer more than {limit} of the time.",
         unit: Unit::Share,
         warning: above(0.9, 10 * MINUTE),
         effect: "A backlog quota, a rate limit or a lack of bookies blocks one of its topics, or it publishes faster \
