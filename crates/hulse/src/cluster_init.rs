@@ -115,7 +115,7 @@ pub(crate) async fn initialize(args: Args, machine: &dyn Machine) -> Result<(), 
     let options = |config_path| ConnectOptions {
         config_path,
         session_timeout: Duration::from_millis(args.zookeeper_session_timeout_ms.into()),
-        watch_scope: metadata::WatchScope::OnDemand,
+        watch_scope: metadata::WatchScope::ON_DEMAND,
         ..ConnectOptions::default()
     };
     let local = machine.connect_store(&address, &options(args.metadata_store_config_path)).await?;

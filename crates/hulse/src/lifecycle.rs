@@ -58,8 +58,12 @@ pub(crate) fn vouch(network: &Network) -> Option<Listener> {
 pub(crate) fn take_announcements(network: &Network, view: Option<Arc<metadata::View>>) -> Option<Listener> {
     let view = view?;
     Listener::serve_calls(network, &peers::CHANGES, Offer::default(), move |paths| {
-        String::from_utf8_lossy(&paths).split('\0').for_each(|path| view.note_announcement(path));
-        ready(Ok(Bytes::new()))
+        let view = view.clone();
+        async move {
+            let paths = String::from_utf8_lossy(&paths);
+            view.take_announcement(&Vec::from_iter(paths.split('\0'))).await;
+            Ok(Bytes::new())
+        }
     })
 }
 

@@ -211,7 +211,7 @@ impl Store {
             max_packet_bytes: keys.max_packet_bytes.0 as usize,
             config_path: Some(&keys.metadata_store_config_path).filter(|path| !path.is_empty()).map(PathBuf::from),
             private_nodes: keys.zk_enable_security,
-            watch_scope: WatchScope::OnDemand,
+            watch_scope: WatchScope::ON_DEMAND,
             ..ConnectOptions::default()
         };
         Ok(Store { nodes: metadata_remote::connect(&address, &options).await?, embedded: None })

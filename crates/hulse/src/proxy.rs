@@ -206,7 +206,7 @@ fn store(keys: &Keys) -> Result<Option<(Address, ConnectOptions)>, AnyError> {
     let options = ConnectOptions {
         session_timeout: milliseconds(keys.session_timeout_ms),
         config_path,
-        watch_scope: metadata::WatchScope::OnDemand,
+        watch_scope: metadata::WatchScope::ON_DEMAND,
         ..Default::default()
     };
     Ok(Some((address, options)))

@@ -94,36 +94,30 @@ impl Broker {
         let namespace = if let Resource::Namespace(name) = resource { Some(name) } else { topic_namespace.as_ref() };
         let tenant =
             if let Resource::Tenant(name) = resource { Some(name) } else { namespace.map(NamespaceName::tenant) };
+        let tenancy = &self.inner().tenancy;
+        let tenant = match tenant {
+            Some(name) => tenancy.cached_tenant(name).await?,
+            None => None,
+        };
+        let namespace_name = namespace.map(NamespaceName::as_str);
+        let namespace = match namespace {
+            Some(name) => tenancy.namespace(name).await?,
+            None => None,
+        };
         // A delayed AMQP message names the role with which it enters its queues.
         let writes_delayed =
             permission == Permission::Topic(TopicOperation::Produce) && topic.is_some_and(is_amqp_delayed);
-        let is_system_topic = writes_delayed
-            || topic.is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE);
-        let (tenancy, mut is_compared) = (&self.inner().tenancy, false);
-        loop {
-            let info = match tenant {
-                Some(name) => tenancy.cached_tenant(name).await?,
-                None => None,
-            };
-            let known = match namespace {
-                Some(name) => tenancy.namespace(name).await?,
-                None => None,
-            };
-            let context = ResourceContext {
-                tenant: info.as_deref(),
-                namespace: namespace.map(NamespaceName::as_str),
-                grants: known.as_deref().and_then(|namespace| namespace.grants()),
-                topic,
-                is_system_topic,
-                subscription,
-                exchange,
-            };
-            let decision = authorization.decide(caller, permission, context);
-            match tenant.filter(|_| decision.is_err() && !is_compared) {
-                Some(tenant) if Box::pin(tenancy.drop_outdated(tenant, namespace)).await => is_compared = true,
-                Some(_) | None => return Ok(decision?),
-            }
-        }
+        let context = ResourceContext {
+            tenant: tenant.as_deref(),
+            namespace: namespace_name,
+            grants: namespace.as_deref().and_then(|namespace| namespace.grants()),
+            topic,
+            is_system_topic: writes_delayed
+                || topic.is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
+            subscription,
+            exchange,
+        };
+        Ok(authorization.decide(caller, permission, context)?)
     }
 
     /// Returns Kafka's ACLs in a namespace, from the cache that [`Self::authorize`] uses.
@@ -200,7 +194,7 @@ impl Broker {
     /// and a client that lost its permission must not stay connected for that long.
     pub(crate) async fn follow_permission_changes(self) {
         let tenancy = &self.inner().tenancy;
-        let mut changes = tenancy.watch_policies();
+        let mut changes = tenancy.watch_policies().with_announcements();
         while let Some(event) = changes.next().await {
             tenancy.on_event(&event);
             self.inner().permission_changes.send_replace(());

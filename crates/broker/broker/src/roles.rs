@@ -53,7 +53,7 @@ impl Roles {
             read_order: tokio::sync::Mutex::default(),
         });
         if resources.config.authorization.is_some() {
-            let watch = roles.tenancy.watch_below(HOMES);
+            let watch = roles.tenancy.watch_below(HOMES).with_announcements();
             roles.read_all().await?;
             let follower = roles.clone();
             resources.shards.spawn(TaskKind::Critical("homes of roles"), move || follower.follow(watch));

@@ -16,7 +16,6 @@
 //! - To change resource groups, start in `resource_groups`, and for the stored limits of tenants in `tenant_limits`.
 
 mod acl_pages;
-mod cached;
 mod failover;
 mod homes;
 mod init;
@@ -46,7 +45,6 @@ use rustc_hash::FxHashMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::cached::Cached;
 use self::resource_groups::GroupLimits;
 
 pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
@@ -66,9 +64,9 @@ pub struct Tenancy {
     cluster: String,
     limits: RwLock<TenancyLimits>,
     /// Cache of the namespaces, by `tenant/namespace`.
-    namespaces: RwLock<FxHashMap<String, Cached<Namespace>>>,
+    namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
-    cached_tenants: RwLock<FxHashMap<String, Cached<TenantInfo>>>,
+    cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
     /// Cache of the pages of ACLs, by namespace. Pages never change, so it needs no invalidation.
     paged_acls: Mutex<FxHashMap<String, acl_pages::PagedAcls>>,
     /// The rate limiters of each resource group, by group name.

@@ -14,7 +14,6 @@ use metadata::{Event, Expected, Guard, MetadataStore, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
 
-use super::cached::Cached;
 use super::resource_groups::{RESOURCE_GROUPS, group_of};
 use super::{Tenancy, metadata_error, unless_superseded};
 
@@ -30,6 +29,11 @@ pub enum ChangedNamespaces {
 pub struct PoliciesWatch([Watch; 3]);
 
 impl PoliciesWatch {
+    /// See [`Watch::with_announcements`].
+    pub fn with_announcements(self) -> PoliciesWatch {
+        PoliciesWatch(self.0.map(Watch::with_announcements))
+    }
+
     /// Returns the next change, to be passed to [`Tenancy::on_event`], or `None` once a store is closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         poll_fn(|cx| {
@@ -86,8 +90,8 @@ impl Tenancy {
     /// Returns a namespace, from the cache if possible. A namespace that is being deleted is returned too (see its
     /// policies), because its topics and bundles still have to be removed one by one.
     pub async fn namespace(&self, name: &NamespaceName) -> Result<Option<Arc<Namespace>>, BrokerError> {
-        if let Some(cached) = self.namespaces.read().get(name.as_str()) {
-            return Ok(Some(cached.value.clone()));
+        if let Some(namespace) = self.namespaces.read().get(name.as_str()) {
+            return Ok(Some(namespace.clone()));
         }
         self.load_namespace(name).await
     }
@@ -98,9 +102,9 @@ impl Tenancy {
         name: &'a NamespaceName,
     ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
         Box::pin(async move {
-            let (epoch, announcements) = (self.cache_epoch.load(Ordering::Acquire), self.store.announcements());
+            let epoch = self.cache_epoch.load(Ordering::Acquire);
             let found = self.read_from_view(&policies_path(name)).await?;
-            let Some((policies, revision, _)) = self.with_all_acls(name, found).await? else {
+            let Some((policies, ..)) = self.with_all_acls(name, found).await? else {
                 return Ok(None);
             };
             let (local, bundles) = self.local_policies(name, &policies).await?;
@@ -114,7 +118,7 @@ impl Tenancy {
             let mut cache = self.namespaces.write();
             // An event that arrived in the meantime may have invalidated what was read above.
             if self.cache_epoch.load(Ordering::Acquire) == epoch {
-                cache.insert(name.as_str().to_owned(), Cached { value: namespace.clone(), revision, announcements });
+                cache.insert(name.as_str().to_owned(), namespace.clone());
             }
             Ok(Some(namespace))
         })
@@ -185,7 +189,7 @@ impl Tenancy {
     }
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.
-    pub(super) fn invalidate_namespace(&self, namespace: &NamespaceName) {
+    fn invalidate_namespace(&self, namespace: &NamespaceName) {
         let mut cache = self.namespaces.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(namespace.as_str());
@@ -197,7 +201,7 @@ impl Tenancy {
         cache.clear();
     }
 
-    pub(super) fn invalidate_tenant(&self, tenant: &str) {
+    fn invalidate_tenant(&self, tenant: &str) {
         let mut cache = self.cached_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(tenant);
@@ -331,16 +335,16 @@ impl Tenancy {
 
     /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
     pub async fn cached_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
-        if let Some(cached) = self.cached_tenants.read().get(tenant) {
-            return Ok(Some(cached.value.clone()));
+        if let Some(info) = self.cached_tenants.read().get(tenant) {
+            return Ok(Some(info.clone()));
         }
-        let (epoch, announcements) = (self.cache_epoch.load(Ordering::Acquire), self.store.announcements());
+        let epoch = self.cache_epoch.load(Ordering::Acquire);
         let found = self.read_from_view::<TenantInfo>(&tenant_path(tenant)).await?;
-        let Some((info, revision)) = found.map(|(info, revision)| (Arc::new(info), revision)) else { return Ok(None) };
+        let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
         let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {
-            cache.insert(tenant.to_owned(), Cached { value: info.clone(), revision, announcements });
+            cache.insert(tenant.to_owned(), info.clone());
         }
         Ok(Some(info))
     }

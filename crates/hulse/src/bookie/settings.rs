@@ -235,7 +235,7 @@ impl ClusterSettings {
                 max_packet_bytes: keys.max_packet_bytes.0 as usize,
                 config_path: non_empty(&keys.metadata_store_config_path).map(Into::into),
                 private_nodes: keys.zk_enable_security,
-                watch_scope: metadata::WatchScope::OnDemand,
+                watch_scope: metadata::WatchScope::ON_DEMAND,
                 ..ConnectOptions::default()
             },
             metadata,

@@ -17,7 +17,7 @@ use metadata::{
 use thiserror::Error;
 
 use super::settings::ClusterSettings;
-use super::view::{SPARE_WITH_ABSENCE, SUBTREES};
+use super::view::{SPARE_WITH_ABSENCE, SUBTREES, WATCHED};
 use crate::capacity::etcd::EtcdForecast;
 use crate::machine::Machine;
 use crate::metadata_command::{Access, reconcile_at_start};
@@ -76,6 +76,7 @@ impl Stores {
             operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
             max_packet_bytes: keys.max_packet_bytes.0 as usize,
             private_nodes: keys.zk_enable_security,
+            watch_scope: WATCHED,
             ..ConnectOptions::default()
         };
         let mut open: Vec<(Address, Arc<dyn MetadataStore>)> = Vec::new();

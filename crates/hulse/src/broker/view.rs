@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::{LEASE, MetadataStore as _, Remember, Trust, Unannounced, View};
+use metadata::{LEASE, MetadataStore as _, Remember, Trust, Unannounced, View, WatchScope};
 use peers::{CHANGES, Peers};
 use rate_limit::aligned_pause;
 use runtime::TaskKind;
@@ -26,6 +26,22 @@ pub(super) const SPARE_WITH_ABSENCE: Remember = Remember { absence: true, ..SPAR
 const ANNOUNCED: Remember = Remember { trust: Trust::Announced, ..SPARE };
 const ANNOUNCED_WITH_ABSENCE: Remember = Remember { absence: true, ..ANNOUNCED };
 
+/// The subtrees in which a broker watches many paths. They leave out the ledgers and their repair.
+pub(super) const WATCHED: WatchScope = WatchScope(&[
+    "/admin",
+    "/amqp",
+    "/hulse",
+    broker::ACL_PAGES,
+    "/kafka",
+    "/ledgers/available",
+    "/loadbalance",
+    "/managed-ledgers",
+    "/namespace",
+    "/schema-subjects",
+    "/schemas",
+    "/topics",
+]);
+
 /// The metadata that clients need to find and use topics, the most urgent first.
 pub(super) const SUBTREES: &[(&str, Remember)] = &[
     ("/hulse/brokers", SPARE),
@@ -33,6 +49,9 @@ pub(super) const SUBTREES: &[(&str, Remember)] = &[
     // A client that is sent to a former owner looks its topic up again.
     ("/namespace", Remember { trust: Trust::Watched, ..SPARE }),
     ("/admin/policies", ANNOUNCED),
+    // These two have parsed copies, which read the store.
+    (authentication::USERS, Remember { all: false, ..ANNOUNCED }),
+    (broker::HOMES, Remember { all: false, ..ANNOUNCED }),
     (broker::ACL_PAGES, SPARE),
     ("/admin/local-policies", SPARE),
     ("/admin/resourcegroups", SPARE),
@@ -90,6 +109,27 @@ async fn announce_round(view: Arc<View>, peers: Peers, writes: Vec<Unannounced>)
         Ok(Err(error)) => {
             tracing::debug!(%error, "cannot announce a change of the metadata");
             sleep_until(leases_end).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::backend::path::is_covered;
+
+    use super::*;
+
+    /// The lease says nothing about a watch outside the scope.
+    #[test]
+    fn the_view_is_watched_and_the_ledgers_are_not() {
+        for (root, _) in SUBTREES {
+            assert!(WATCHED.covers(root), "{root}");
+        }
+        for root in WATCHED.0 {
+            assert_eq!(WATCHED.0.iter().filter(|other| is_covered(root, other)).count(), 1, "{root}");
+        }
+        for path in ["/ledgers/00/0000/L0001", "/ledgers/idgen", "/ledgers/underreplication/ledgers"] {
+            assert!(!WATCHED.covers(path), "{path}");
         }
     }
 }

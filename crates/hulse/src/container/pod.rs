@@ -63,7 +63,7 @@ async fn assign_rack(args: &Args) -> Result<(), AnyError> {
     let rack = format!("/{}", label_of_host(url, account, label).await?);
     let options = ConnectOptions {
         config_path: args.metadata_store_config_path.clone(),
-        watch_scope: metadata::WatchScope::OnDemand,
+        watch_scope: metadata::WatchScope::ON_DEMAND,
         ..ConnectOptions::default()
     };
     let store = metadata_remote::connect(address, &options).await?;

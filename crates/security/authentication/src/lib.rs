@@ -57,7 +57,7 @@ pub use tls::Reloaded;
 pub use token::{IssueError, TokenSettings, own_tokens};
 pub use users::revocations::Revocations;
 pub use users::user::{Credential, User, new_password};
-pub use users::{UserError, UserStore};
+pub use users::{USERS, UserError, UserStore};
 pub use validity::Validity;
 
 use crate::validity::Proof;

@@ -96,7 +96,7 @@ impl<T: Record> Mirror<T> {
 
     /// Call this before [`Self::load`], so that no change is missed.
     pub(crate) fn watch(&self) -> Watch {
-        self.store.watch(T::ROOT)
+        self.store.watch(T::ROOT).with_announcements()
     }
 
     /// Keeps the copy up to date until the store is closed. While the store is away, the copy stays as it is.

@@ -21,6 +21,9 @@ use crate::scram::{self, Hash, Verifier};
 use crate::validity::Proof;
 use crate::{AuthenticationError, Authenticator, Identity, Origin};
 
+/// The parent of the node of each user.
+pub const USERS: &str = "/kafka/scram";
+
 /// So many connections may wait for their first password check, as a fleet of devices does after a restart.
 const WAITING_CONNECTIONS: usize = 16_384;
 

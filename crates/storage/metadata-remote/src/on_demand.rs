@@ -1,9 +1,9 @@
-//! Server-side watches that exist only for the paths that a process watches ([`WatchScope::OnDemand`]).
+//! Server-side watches for paths outside the [`WatchScope`], which exist only while a process watches them.
 //!
 //! Each watched path has its own task and its own server-side watch, and delivers only to the watches of exactly that
 //! path. So paths may overlap without an event arriving twice.
 //!
-//! [`WatchScope::OnDemand`]: metadata::WatchScope::OnDemand
+//! [`WatchScope`]: metadata::WatchScope
 
 use std::sync::Arc;
 

@@ -32,7 +32,7 @@ async fn until_watched(writer: &Arc<dyn MetadataStore>, watch: &mut Watch, path:
 fn on_demand_the_server_sends_only_what_is_watched() {
     on_every_server(async |server: Server| {
         let proxy = Proxy::to(server.port()).await;
-        let on_demand = ConnectOptions { watch_scope: WatchScope::OnDemand, ..options() };
+        let on_demand = ConnectOptions { watch_scope: WatchScope::ON_DEMAND, ..options() };
         let store = connect(&server.address_through(proxy.port), &on_demand).await.unwrap();
         let writer = connect(&server.address(), &options()).await.unwrap();
         let (mut inner, mut outer) = (store.watch("/a/b"), store.watch("/a"));
@@ -71,6 +71,35 @@ fn on_demand_the_server_sends_only_what_is_watched() {
         store.close().await;
         while inner.next().await.is_some() {}
         assert_eq!(store.watch("/later").next().await, None);
+    });
+}
+
+#[test]
+#[ignore = "needs etcd and ZooKeeper; `cargo xtask test` runs it"]
+fn a_sync_covers_each_subtree_of_the_scope_also_after_a_cut() {
+    on_every_server(async |server: Server| {
+        let proxy = Proxy::to(server.port()).await;
+        let scoped = ConnectOptions { watch_scope: WatchScope(&["/a", "/a-2", "/b/c"]), ..options() };
+        let store = connect(&server.address_through(proxy.port), &scoped).await.unwrap();
+        let writer = connect(&server.address(), &options()).await.unwrap();
+        let mut watches = scoped.watch_scope.0.iter().map(|root| (root, store.watch(root))).collect::<Vec<_>>();
+        for round in 0..200 {
+            if round == 100 {
+                proxy.set(NetworkCondition::Cut);
+                proxy.set(NetworkCondition::Healthy);
+                until(async || store.sync_watches().await.is_ok()).await;
+                watches.iter_mut().for_each(|(_, watch)| while watch.try_next().is_some() {});
+            }
+            let (root, watch) = &mut watches[round % 3];
+            let path = format!("{root}/{round}");
+            for path in [&path, "/b/unwatched"] {
+                writer.put(path, value("x"), Expected::Any).await.unwrap();
+            }
+            store.sync_watches().await.unwrap();
+            let events = std::iter::from_fn(|| watch.try_next());
+            assert_eq!(events.filter(|event| *event == created(&path)).count(), 1, "{path}");
+        }
+        assert_eq!(proxy.has_answered("/b/unwatched"), server.sends_the_whole_tree());
     });
 }
 

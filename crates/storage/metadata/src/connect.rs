@@ -29,15 +29,21 @@ pub struct ConnectOptions {
     pub watch_scope: WatchScope,
 }
 
-/// Which changes the servers send to this client. A watch works for any path with either.
+/// The roots of the subtrees whose changes the servers always send to this client. None may contain another.
+///
+/// A watch inside them costs no request. For any other path, the servers send changes while it is watched, which suits a
+/// few paths that are watched for a long time. On ZooKeeper, the first watch of such a path starts with an
+/// [`Event::Resync`](crate::Event::Resync).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WatchScope {
-    /// All changes, so a watch costs no request. This suits a broker, which watches many paths.
-    WholeTree,
-    /// Only the changes below paths that are being watched. This suits a process that watches a few paths for a long
-    /// time, and would otherwise receive every cursor update of the cluster. On ZooKeeper, the first watch of a path
-    /// starts with an [`Event::Resync`](crate::Event::Resync).
-    OnDemand,
+pub struct WatchScope(pub &'static [&'static str]);
+
+impl WatchScope {
+    pub const WHOLE_TREE: WatchScope = WatchScope(&["/"]);
+    pub const ON_DEMAND: WatchScope = WatchScope(&[]);
+
+    pub fn covers(self, path: &str) -> bool {
+        self.0.iter().any(|root| crate::path::is_covered(path, root))
+    }
 }
 
 impl Default for ConnectOptions {
@@ -49,7 +55,7 @@ impl Default for ConnectOptions {
             max_packet_bytes: 10 << 20,
             config_path: None,
             private_nodes: false,
-            watch_scope: WatchScope::WholeTree,
+            watch_scope: WatchScope::WHOLE_TREE,
         }
     }
 }

@@ -75,7 +75,7 @@ pub mod backend {
 
     /// The checks of paths and values that every backend makes.
     pub mod path {
-        pub use crate::path::{check, check_created, check_size, check_writable};
+        pub use crate::path::{check, check_created, check_size, check_writable, is_covered};
     }
 }
 
@@ -177,14 +177,8 @@ pub trait MetadataStore: Send + Sync {
         true
     }
 
-    /// Counts the times that another process has [announced](View::note_announcement) a change. A cache that follows a watch
-    /// may lack such a change for a moment.
-    fn announcements(&self) -> u64 {
-        0
-    }
-
-    /// Makes one read, and returns when every watch has been given the changes that were acknowledged to any client before
-    /// the call. A store that watches [on demand](WatchScope::OnDemand) makes only the read.
+    /// Makes one read, and returns when every watch in the [`WatchScope`] has been given the changes that were acknowledged
+    /// to any client before the call.
     ///
     /// A wrapper around a remote store must forward this call.
     async fn sync_watches(&self) -> Result<(), MetadataError> {

@@ -20,6 +20,11 @@ pub(crate) fn covering(path: &str) -> impl Iterator<Item = &str> {
     above.chain((path != "/").then_some(path))
 }
 
+/// Whether `path` is the node `prefix` or one of its descendants.
+pub fn is_covered(path: &str, prefix: &str) -> bool {
+    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix == "/")
+}
+
 /// Checks that a path is valid for reading.
 pub fn check(path: &str) -> Result<(), MetadataError> {
     let reason = if !path.starts_with('/') {
@@ -123,6 +128,7 @@ mod tests {
             ("/a/b", "/a", false),
         ] {
             assert_eq!(covering(path).any(|one| one == prefix), expected, "{prefix} {path}");
+            assert_eq!(is_covered(path, prefix), expected, "{prefix} {path}");
         }
     }
 

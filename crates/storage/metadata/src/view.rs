@@ -53,6 +53,10 @@ const PATIENCE: Duration = Duration::from_millis(300);
 /// How long a read waits for silent servers if memory may not stand in. Its client can then try another broker.
 const VOUCHING_PATIENCE: Duration = Duration::from_millis(2500);
 
+/// How long an announcement waits for a parsed copy, which may need servers that do not answer. This is shorter than a
+/// lease, so that the writer learns that the view has the change.
+const COPY_PATIENCE: Duration = Duration::from_secs(1);
+
 /// The delay after a failed read in the background.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -77,7 +81,6 @@ struct Shared {
     has_work: Notify,
     /// Wakes the reads that wait for memory to stand in.
     was_vouched_for: Notify,
-    announcements: AtomicU64,
     /// Each entry has a writer that waits for it.
     unannounced: Mutex<Option<mpsc::UnboundedSender<Unannounced>>>,
     /// Counts the calls of [`MetadataStore::sync_watches`].
@@ -100,7 +103,6 @@ impl View {
             roots: roots.iter().map(|(root, _)| (*root).to_owned()).collect(),
             has_work: Notify::new(),
             was_vouched_for: Notify::new(),
-            announcements: AtomicU64::new(0),
             unannounced: Mutex::default(),
             syncs_asked: AtomicU64::new(0),
             syncs_served: tokio::sync::Mutex::default(),
@@ -140,15 +142,21 @@ impl View {
         self.shared.memory.lock().lease.do_all_announce = do_all_announce;
     }
 
-    /// Records that another process has written or deleted a node.
-    pub fn note_announcement(&self, path: &str) {
-        self.shared.forget(path);
-        self.shared.announcements.fetch_add(1, Ordering::Release);
+    /// Records that another process has written or deleted these nodes, and waits for the
+    /// [parsed copies](Watch::with_announcements) of them.
+    pub async fn take_announcement(&self, paths: &[&str]) {
+        let mut copies = Vec::new();
+        for path in paths {
+            self.shared.forget(path);
+            let announce = |memory: &mut Memory, index: usize| Some(memory.subtrees[index].watchers.announce(path));
+            copies.extend(self.shared.with_memory_of(path, announce).into_iter().flatten());
+        }
+        let _ = timeout(COPY_PATIENCE, join_all(copies)).await;
     }
 
     /// Returns the writes to announced nodes from now on. Without a receiver, they wait for nothing.
     ///
-    /// Drop each one when all other views have [noted](Self::note_announcement) it, or their leases have ended.
+    /// Drop each one when all other views have [taken](Self::take_announcement) it, or their leases have ended.
     pub fn writes_to_announce(&self) -> mpsc::UnboundedReceiver<Unannounced> {
         let (sender, receiver) = mpsc::unbounded_channel();
         *self.shared.unannounced.lock() = Some(sender);
@@ -182,9 +190,7 @@ impl Shared {
 
     /// Like [`Self::with_memory`], for the subtree that contains `path`, if there is one. `act` gets its index.
     fn with_memory_of<T>(&self, path: &str, act: impl FnOnce(&mut Memory, usize) -> Option<T>) -> Option<T> {
-        let is_below =
-            |root| path.strip_prefix(root).is_some_and(|rest: &str| rest.is_empty() || rest.starts_with('/'));
-        let index = self.roots.iter().position(is_below)?;
+        let index = self.roots.iter().position(|root| crate::path::is_covered(path, root))?;
         let memory = &mut *self.memory.lock();
         self.take_in(memory, index..index + 1, None);
         act(memory, index)
@@ -451,10 +457,6 @@ impl MetadataStore for View {
     async fn is_answering(&self) -> bool {
         let read = async { self.shared.inner.exists("/").await.map(|_| true) };
         self.shared.read_or(("/", 0), read, |_| Some(false)).await.unwrap_or(true)
-    }
-
-    fn announcements(&self) -> u64 {
-        self.shared.announcements.load(Ordering::Acquire)
     }
 
     async fn sync_watches(&self) -> Result<(), MetadataError> {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::path;
 
@@ -67,7 +68,8 @@ impl Watch {
     /// The polling form of [`Watch::next`], for hand-written futures.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         let mut state = self.queue.state.lock();
-        if let Some(event) = state.events.pop_front() {
+        state.release_announcements();
+        if let Some(event) = state.pop() {
             return Poll::Ready(Some(event));
         }
         if state.closed {
@@ -78,6 +80,15 @@ impl Watch {
         Poll::Pending
     }
 
+    /// Makes this watch also report the changes that other processes [announce](crate::View::take_announcement), as
+    /// [`Event::Modified`]. Their writers wait until the owner of the watch waits for the next event.
+    ///
+    /// This is for a task that keeps a parsed copy of nodes. A change that was confirmed anywhere is then in that copy.
+    pub fn with_announcements(self) -> Watch {
+        self.queue.state.lock().announcements = Some(VecDeque::new());
+        self
+    }
+
     /// Replaces [`WATCH_QUEUE_EVENTS`] for this watch.
     pub(crate) fn set_capacity(&self, events: usize) {
         self.queue.state.lock().capacity = Some(events);
@@ -85,7 +96,7 @@ impl Watch {
 
     /// Returns the next event if one is already queued.
     pub fn try_next(&mut self) -> Option<Event> {
-        self.queue.state.lock().events.pop_front()
+        self.queue.state.lock().pop()
     }
 }
 
@@ -103,6 +114,12 @@ struct QueueState {
     capacity: Option<usize>,
     waker: Option<Waker>,
     closed: bool,
+    /// The number of the last event that was queued.
+    pushed: u64,
+    /// The number of the last event that the owner has taken, or that a [`Event::Resync`] which it has taken stands for.
+    taken: u64,
+    /// For each announcement whose writer waits, the number of its event. `None` if the watch gets no announcements.
+    announcements: Option<VecDeque<(u64, oneshot::Sender<()>)>>,
 }
 
 /// The publishing side of all watches on one store.
@@ -165,6 +182,29 @@ impl Watchers {
         wakers.into_iter().for_each(Waker::wake);
     }
 
+    /// Delivers an announced change to the watches that [want it](Watch::with_announcements). Each receiver resolves when
+    /// the owner of one has handled it.
+    pub(crate) fn announce(&self, path: &str) -> Vec<oneshot::Receiver<()>> {
+        let event = Event::Modified { path: path.into() };
+        let (mut receivers, mut wakers) = (Vec::new(), Vec::new());
+        let all = self.state.lock();
+        for queue in
+            path::covering(path).filter_map(|prefix| all.queues.get(prefix)).flatten().filter_map(Weak::upgrade)
+        {
+            let state = &mut *queue.state.lock();
+            let Some(announcements) = &mut state.announcements else { continue };
+            // The owner may be stuck for longer than writers wait.
+            while announcements.pop_front_if(|(_, writer)| writer.is_closed()).is_some() {}
+            let (writer, handled) = oneshot::channel();
+            announcements.push_back((state.pushed + 1, writer));
+            receivers.push(handled);
+            wakers.extend(state.push(&event));
+        }
+        drop(all);
+        wakers.into_iter().for_each(Waker::wake);
+        receivers
+    }
+
     /// Returns whether any watch has not been dropped yet.
     pub fn is_used(&self) -> bool {
         self.state.lock().sweep() > 0
@@ -206,7 +246,20 @@ impl QueueState {
         } else {
             self.events.push_back(event.clone());
         }
+        self.pushed += 1;
         self.waker.take()
+    }
+
+    fn pop(&mut self) -> Option<Event> {
+        let event = self.events.pop_front()?;
+        self.taken = self.pushed - self.events.len() as u64;
+        Some(event)
+    }
+
+    fn release_announcements(&mut self) {
+        if let Some(announcements) = &mut self.announcements {
+            while announcements.pop_front_if(|(number, _)| *number <= self.taken).is_some() {}
+        }
     }
 }
 
@@ -229,6 +282,30 @@ mod tests {
         assert_eq!(watch.try_next(), Some(Event::Resync));
         assert_eq!(watch.try_next(), Some(created(8888)));
         assert_eq!(watch.try_next(), None);
+    }
+
+    #[test]
+    fn an_announcement_is_handled_when_the_owner_comes_back_after_its_event() {
+        let watchers = Watchers::default();
+        let mut plain = watchers.watch("/a");
+        let mut watch = watchers.watch("/a").with_announcements();
+        let mut next = || watch.poll_next(&mut Context::from_waker(Waker::noop()));
+        let is_handled = |receivers: &mut [oneshot::Receiver<()>]| {
+            receivers.iter_mut().all(|receiver| receiver.try_recv() == Err(oneshot::error::TryRecvError::Closed))
+        };
+        watchers.publish(&[created(1)]);
+        let mut first = watchers.announce("/a/2");
+        assert_eq!(next(), Poll::Ready(Some(created(1))));
+        assert_eq!(next(), Poll::Ready(Some(Event::Modified { path: "/a/2".into() })));
+        assert!(!is_handled(&mut first));
+        assert_eq!([plain.try_next(), plain.try_next()], [Some(created(1)), None]);
+
+        let mut replaced = watchers.announce("/a/3");
+        watchers.publish(&[Event::Resync]);
+        assert_eq!(next(), Poll::Ready(Some(Event::Resync)));
+        assert_eq!([is_handled(&mut first), is_handled(&mut replaced)], [true, false]);
+        assert_eq!(next(), Poll::Pending);
+        assert!(is_handled(&mut replaced));
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl Settings {
             connect_options: ConnectOptions {
                 config_path,
                 private_nodes,
-                watch_scope: metadata::WatchScope::OnDemand,
+                watch_scope: metadata::WatchScope::ON_DEMAND,
                 ..ConnectOptions::default()
             },
             metadata,

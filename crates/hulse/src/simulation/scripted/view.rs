@@ -61,6 +61,7 @@ const REQUESTS: &[(&str, Request)] = requests! {
     "AMQP passive declaration": |node| node.amqp().await.ready("q").await,
     "AMQP exchange": |node| node.amqp().await.declare_exchange("x", "fanout", 0, Value::Null).await.unwrap(),
     "AMQP get": |node| node.amqp().await.get("full").await.unwrap(),
+    "AMQP get of an empty queue": |node| node.amqp().await.get_nothing("q").await,
     "AMQP consumer": |node| node.amqp().await.consume("q").await,
     "AMQP publish": |node| node.amqp().await.try_publish("x", "", &Content::new("m")).await.unwrap(),
     "MQTT publish": |node| node.mqtt(Login::clean("sender")).await.publish("state", "on").await,
@@ -129,6 +130,7 @@ fn requests_that_change_nothing_do_not_reach_the_store() {
             failures.extend((!reads.is_empty()).then(|| format!("{name}: {reads:?}")));
         }
         assert!(failures.is_empty(), "{failures:#?}");
+        announce_the_final_stop();
     });
 }
 
@@ -166,6 +168,24 @@ fn a_grant_holds_on_all_nodes_at_once() {
         assert_eq!(status().await, 401);
         all[0].post("namespaces/public/default/permissions/app", ["produce"]).await;
         assert_eq!(status().await, 200);
+    });
+}
+
+#[test]
+fn a_new_user_logs_in_on_all_nodes_at_once_and_has_its_home() {
+    script(async || {
+        announce("make the store demand credentials");
+        delay_watches();
+        let all: [Server; 3] = nodes(&format!("{TOKENS} --mqtt brokerClientTokenRole=admin")).await;
+        all[0].put("namespaces/public/team", ()).await;
+        wait(2 * metadata::LEASE).await;
+        all[1].node().machine().store.set_watch_lag(SECOND / 2);
+        all[0].put("users/joe?namespace=public/team", json!({"password": "open sesame"})).await;
+        let mut device = all[1].mqtt(Login::clean("").with_password("basic:joe:open sesame".to_owned())).await;
+        device.publish("state", "on").await;
+        let topics = all[0].get("namespaces/public/team/topics").await;
+        assert!(topics.to_string().contains("public/team/state"), "{topics}");
+        announce_the_final_stop();
     });
 }
 

@@ -126,7 +126,7 @@ impl PartialEq for Credential {
 }
 
 impl Record for User {
-    const ROOT: &str = "/kafka/scram";
+    const ROOT: &str = super::USERS;
     const PREFIX: &str = "user-";
 
     fn decode(bytes: &[u8]) -> Option<Self> {

@@ -68,12 +68,12 @@ impl EtcdStore {
         let (session, revision) = EtcdSession::connect(endpoints, options).await?;
         let session = Arc::new(session);
         let mut tasks = vec![runtime::spawn(TaskKind::Critical("etcd session"), session.clone().maintain())];
-        if session.on_demand.is_none() {
-            let (etcd, watchers) = (session.etcd.clone(), session.watchers.clone());
-            tasks.push(runtime::spawn(
-                TaskKind::Critical("etcd watch"),
-                changes::follow(etcd, "/".to_owned(), watchers, revision + 1, session.delivery.clone()),
-            ));
+        if !session.scope.0.is_empty() {
+            let roots = Vec::from_iter(session.scope.0.iter().map(|root| (*root).to_owned()));
+            let delivery = Some(session.delivery.clone());
+            let following =
+                changes::follow(session.etcd.clone(), roots, session.watchers.clone(), revision + 1, delivery);
+            tasks.push(runtime::spawn(TaskKind::Critical("etcd watch"), following));
         }
         Ok(EtcdStore { session, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
     }
@@ -156,11 +156,11 @@ impl MetadataStore for EtcdStore {
         let session = &self.session;
         self.exists("/").await?;
         let revision = session.revision();
-        if session.on_demand.is_some() || timeout(WATCH_PATIENCE, session.delivery.until(revision)).await.is_ok() {
+        if session.scope.0.is_empty() || timeout(WATCH_PATIENCE, session.delivery.until(revision)).await.is_ok() {
             return Ok(());
         }
-        // The last revision may have changed only keys of another program, which are not below `/`. A request for a
-        // progress notification would tell that too, but old servers answer it before they have sent all events.
+        // The last revision may have changed only keys of another program, which are not below `/`. An old server cannot
+        // be asked about that.
         let marking = async {
             if let Err(error) = self.put(WATCH_MARK, Bytes::new(), Expected::Any).await {
                 tracing::debug!(%error, "cannot write the key that advances the etcd watch");

@@ -41,10 +41,11 @@ pub(super) struct EtcdSession {
     pub(super) attempts: Attempts,
     pub(super) in_flight: InFlightLimit,
     pub(super) batcher: Batcher,
-    /// The watches if the whole tree is watched. Otherwise they are in `on_demand`.
+    pub(super) scope: WatchScope,
+    /// The watches inside the scope. The others are in `on_demand`.
     pub(super) watchers: Arc<Watchers>,
     pub(super) delivery: Arc<Delivery>,
-    pub(super) on_demand: Option<OnDemand>,
+    on_demand: OnDemand,
     /// The current lease, or `None` between sessions and after the store is closed.
     lease: Mutex<Option<Lease>>,
     /// The highest etcd revision seen in any response.
@@ -83,7 +84,8 @@ impl EtcdSession {
             batcher: Batcher::new(),
             watchers: Arc::default(),
             delivery: Arc::default(),
-            on_demand: (options.watch_scope == WatchScope::OnDemand).then(OnDemand::new),
+            scope: options.watch_scope,
+            on_demand: OnDemand::new(),
             lease: Mutex::new(None),
             revision: AtomicI64::new(0),
             is_behind: watch::Sender::new(false),
@@ -170,7 +172,7 @@ impl EtcdSession {
             // Publish `Resync` only once reads and writes work again.
             self.session.set(Session { state: SessionState::Alive, generation: generation + 1, timeout: next.ttl });
             self.watchers.publish(&[Event::Resync]);
-            self.on_demand.iter().for_each(OnDemand::resync);
+            self.on_demand.resync();
             drop(current);
             tracing::info!(endpoints = self.endpoints, "new metadata session");
         }
@@ -285,12 +287,11 @@ impl EtcdSession {
     /// Starts a watch that receives only changes newer than every response seen so far.
     pub(super) fn watch(&self, prefix: &str) -> Watch {
         let after = self.revision();
-        let follow =
-            |watchers| changes::follow(self.etcd.clone(), prefix.to_owned(), watchers, after + 1, Arc::default());
-        match &self.on_demand {
-            Some(on_demand) => on_demand.watch(prefix, after, follow),
-            None => self.watchers.watch_after(prefix, after),
+        if self.scope.covers(prefix) {
+            return self.watchers.watch_after(prefix, after);
         }
+        let follow = |watchers| changes::follow(self.etcd.clone(), vec![prefix.to_owned()], watchers, after + 1, None);
+        self.on_demand.watch(prefix, after, follow)
     }
 
     /// Marks the store as closed, and returns the lease that the caller must still revoke.
@@ -300,7 +301,7 @@ impl EtcdSession {
         let session = self.session.get();
         self.session.set(Session { state: SessionState::Lost, ..session });
         self.watchers.close();
-        self.on_demand.iter().for_each(OnDemand::close);
+        self.on_demand.close();
         lease.map(|lease| lease.id)
     }
 

@@ -344,7 +344,7 @@ const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
 /// Some releases of etcd tell their status only to root. The history is then compacted by time alone.
 async fn status(etcd: &Etcd) -> Result<StatusResponse, Status> {
-    match in_time(etcd.unary("/etcdserverpb.Maintenance/Status", Empty {})).await {
+    match in_time(etcd.status()).await {
         Err(status) if Failure::of(&status) == Failure::Refused => Ok(StatusResponse::default()),
         answer => answer,
     }

@@ -6,10 +6,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream;
 use runtime::TaskKind;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
@@ -28,9 +27,9 @@ pub(super) mod proto {
 use proto::compare::{Result as Is, Target, TargetUnion};
 use proto::request_op::Request as Op;
 use proto::{
-    AuthenticateRequest, AuthenticateResponse, Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest,
+    AuthenticateRequest, AuthenticateResponse, Compare, DeleteRangeRequest, Empty, KeyValue, LeaseGrantRequest,
     LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-    PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, StatusResponse, TxnRequest, TxnResponse,
     WatchRequest, WatchResponse,
 };
 
@@ -98,20 +97,16 @@ impl Etcd {
         Ok(answer.ttl.max(0))
     }
 
-    /// Watches the node `prefix` and its descendants, starting at `start_revision`. The range also covers siblings such
-    /// as `prefix-2`, which sort between the two.
-    pub(super) async fn watch(&self, prefix: &str, start_revision: i64) -> Result<Streaming<WatchResponse>, Status> {
-        let create = WatchCreateRequest {
-            key: key(prefix),
-            range_end: below(prefix).1,
-            start_revision,
-            progress_notify: true,
-            // Otherwise a watch that is behind gets up to 1000 revisions with their values in one response.
-            fragment: true,
-        };
-        let request_union = Some(proto::watch_request::RequestUnion::CreateRequest(create));
-        // The watch lasts as long as the request stream stays open.
-        let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
+    pub(super) async fn status(&self) -> Result<StatusResponse, Status> {
+        self.unary("/etcdserverpb.Maintenance/Status", Empty {}).await
+    }
+
+    /// Starts a stream of watches, which lasts as long as the sender of `requests`.
+    pub(super) async fn watch(
+        &self,
+        mut requests: mpsc::Receiver<WatchRequest>,
+    ) -> Result<Streaming<WatchResponse>, Status> {
+        let requests = stream::poll_fn(move |cx| requests.poll_recv(cx));
         // etcd merely cancels a watch whose token has expired, so every watch gets a fresh token.
         let token = match &self.user {
             Some(user) => self.log_in(&user.login).await?,

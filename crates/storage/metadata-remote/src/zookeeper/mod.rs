@@ -4,8 +4,8 @@
 //! what they would have written. `session` keeps a session alive and replaces a lost one. `requests` interprets
 //! responses and, above all, missing responses.
 //!
-//! **Watches.** There is one recursive watch on the whole tree, as in Pulsar's metadata store, or one on each watched
-//! path ([`metadata::WatchScope`]). ZooKeeper does not replay what a recursive watch missed while its connection was down,
+//! **Watches.** There is one recursive watch on each root of the [`metadata::WatchScope`], and one on each other path
+//! that is watched. ZooKeeper does not replay what a recursive watch missed while its connection was down,
 //! so every reconnection is reported as [`Event::Resync`].
 //!
 //! **Reads** are preceded by a ZooKeeper `sync` on the same connection, so that a lagging server never returns a state

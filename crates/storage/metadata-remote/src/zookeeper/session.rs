@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use metadata::backend::{SessionCell, Watchers};
 use metadata::{
     ConnectError, ConnectOptions, Event, MIGRATION_STATE, MetadataError, Migrated, Session, SessionState, Watch,
@@ -33,7 +34,7 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// A path at which no node is created. The library reports the session's events only to watches, in order with the
-/// changes, so a store that watches on demand watches this path instead of the root.
+/// changes, so a store with an empty scope watches this path.
 const QUIET_PATH: &str = "/hulse-session-events";
 
 /// The ZooKeeper client and its current session, shared by requests and the background task.
@@ -50,19 +51,20 @@ pub(super) struct ZooKeeperSession {
     pub(super) in_flight: InFlightLimit,
     pub(super) batcher: Batcher,
     pub(super) sizes: SizeLimits,
-    /// The watches if the whole tree is watched. Otherwise they are in `on_demand`.
+    scope: WatchScope,
+    /// The watches inside the scope. The others are in `on_demand`.
     watchers: Watchers,
-    on_demand: Option<OnDemand>,
+    on_demand: OnDemand,
     /// The current session, or `None` between sessions. Events are received and published under this lock, so that they
     /// stay in order.
     live: Mutex<Option<LiveSession>>,
     closed: AtomicBool,
 }
 
-/// A session with its recursive watch.
+/// A session with a recursive watch for each root of the scope. Each of them also reports the session's events.
 struct LiveSession {
     client: Client,
-    events: PersistentWatcher,
+    events: Vec<PersistentWatcher>,
     /// Set when the connection is back after a loss but the watch has not been restored yet.
     reconnected: bool,
     /// Waker of the background task that waits for events.
@@ -94,7 +96,8 @@ impl ZooKeeperSession {
             in_flight: InFlightLimit::new("zookeeper"),
             batcher: Batcher::new(),
             watchers: Watchers::default(),
-            on_demand: (options.watch_scope == WatchScope::OnDemand).then(OnDemand::new),
+            scope: options.watch_scope,
+            on_demand: OnDemand::new(),
             live: Mutex::new(None),
             closed: AtomicBool::new(false),
         };
@@ -127,7 +130,7 @@ impl ZooKeeperSession {
             client.mkdir(chroot, &self.connector.new_node(CreateMode::Persistent)).await?;
             client = client.chroot(chroot.clone()).expect("the path of the chroot was checked");
         }
-        let events = client.watch(self.session_watch_path(), AddWatchMode::PersistentRecursive).await?;
+        let events = self.watch_scope(&client).await?;
         let state = match client.get_data(MIGRATION_STATE).await {
             Ok((state, _)) => state,
             // A node that this client may not read belongs to another cluster.
@@ -137,8 +140,10 @@ impl ZooKeeperSession {
         Ok(is_preparing(&state).map(|_| LiveSession { client, events, reconnected: false, task_waker: None }))
     }
 
-    fn session_watch_path(&self) -> &'static str {
-        if self.on_demand.is_some() { QUIET_PATH } else { "/" }
+    async fn watch_scope(&self, client: &Client) -> Result<Vec<PersistentWatcher>, ZkError> {
+        let roots = if self.scope.0.is_empty() { &[QUIET_PATH] } else { self.scope.0 };
+        try_join_all(Vec::from_iter(roots.iter().map(|root| client.watch(root, AddWatchMode::PersistentRecursive))))
+            .await
     }
 
     /// Background task that runs for the lifetime of the store, unless a new session finds it migrated.
@@ -158,7 +163,7 @@ impl ZooKeeperSession {
     /// Restores the recursive watch. After a reconnection, `zookeeper-client` 0.11 restores one-time watches but not
     /// recursive ones.
     async fn watch_again(&self, client: &Client) {
-        match client.watch(self.session_watch_path(), AddWatchMode::PersistentRecursive).await {
+        match self.watch_scope(client).await {
             Ok(events) => {
                 let mut current = self.live.lock();
                 let Some(live) = &mut *current else { return };
@@ -241,9 +246,8 @@ impl ZooKeeperSession {
         while let Some(live) = current {
             // The channel stores only one waker, so every caller must register the background task's waker.
             let waker = live.task_waker.clone().unwrap_or_else(|| Waker::noop().clone());
-            let Poll::Ready(event) = pin!(live.events.changed()).poll(&mut Context::from_waker(&waker)) else {
-                return;
-            };
+            let poll = |events: &mut PersistentWatcher| pin!(events.changed()).poll(&mut Context::from_waker(&waker));
+            let Some(Poll::Ready(event)) = live.events.iter_mut().map(poll).find(Poll::is_ready) else { return };
             if event.event_type == EventType::Session {
                 match event.session_state {
                     ZkState::Disconnected | ZkState::ConnectedReadOnly => self.set(SessionState::Suspended),
@@ -303,8 +307,9 @@ impl ZooKeeperSession {
     }
 
     pub(super) fn watch(self: &Arc<Self>, prefix: &str) -> Watch {
-        if let Some(on_demand) = &self.on_demand {
-            return on_demand.watch(prefix, i64::MIN, |watchers| self.clone().follow_path(prefix.to_owned(), watchers));
+        if !self.scope.covers(prefix) {
+            let follow = |watchers| self.clone().follow_path(prefix.to_owned(), watchers);
+            return self.on_demand.watch(prefix, i64::MIN, follow);
         }
         // The event of a write arrives before its response. Draining first therefore publishes all acknowledged writes
         // before the new watch exists, and the watch receives only later changes.
@@ -319,7 +324,7 @@ impl ZooKeeperSession {
         let live = self.live.lock().take();
         self.set(SessionState::Lost);
         self.watchers.close();
-        self.on_demand.iter().for_each(OnDemand::close);
+        self.on_demand.close();
         live.map(|live| live.client)
     }
 

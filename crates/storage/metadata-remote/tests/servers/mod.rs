@@ -58,6 +58,17 @@ impl Server {
         self.port
     }
 
+    /// Whether this is an etcd that cannot be asked for the progress of a watch, such as Debian 12's.
+    pub(crate) fn sends_the_whole_tree(&self) -> bool {
+        let is_old = || {
+            let text = String::from_utf8(Command::new("etcd").arg("--version").output().unwrap().stdout).unwrap();
+            let version = text.split_whitespace().nth(2).unwrap();
+            let numbers = Vec::from_iter(version.split('.').map(|number| number.parse::<u32>().unwrap()));
+            matches!((numbers[1], numbers[2]), (4, ..31) | (5, ..13))
+        };
+        self.kind == Kind::Etcd && is_old()
+    }
+
     pub(crate) fn address(&self) -> Address {
         self.address_through(self.port)
     }

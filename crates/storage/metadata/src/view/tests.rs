@@ -261,11 +261,11 @@ async fn memory_answers_until_the_lease_ends() {
 async fn an_announced_change_is_seen_before_its_event() {
     let (other, late, view) = current_stores().await;
     other.put("/all/new/child", "2".into(), Expected::Any).await.unwrap();
-    view.note_announcement("/all/new/child");
+    view.take_announcement(&["/all/new/child"]).await;
     assert_eq!(view.children_from_view("/all").await.unwrap(), ["a", "new"]);
     assert_eq!(values(&view, "/all/new/child").await, "2");
     other.delete_recursive("/all/a").await.unwrap();
-    view.note_announcement("/all/a");
+    view.take_announcement(&["/all/a"]).await;
     assert_eq!(values(&view, "/all/a/b").await, "-");
     settle().await;
     late.take_reads();

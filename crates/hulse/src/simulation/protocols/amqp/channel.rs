@@ -179,6 +179,12 @@ impl Channel {
         Ok(self.read_delivery(&mut answer).await)
     }
 
+    /// Sends `basic.get`, and requires `basic.get-empty`.
+    pub(crate) async fn get_nothing(&mut self, queue: &str) {
+        self.socket.write_all(&method(1, [60, 70], &[&[0, 0], &*short(queue), &[0]].concat())).await.unwrap();
+        self.answer([60, 72]).await.unwrap();
+    }
+
     /// Waits for a message, and does not acknowledge it.
     pub(crate) async fn delivery(&mut self) -> Delivery {
         while self.early.is_empty() {

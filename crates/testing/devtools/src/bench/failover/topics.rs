@@ -44,7 +44,7 @@ impl Topics {
             let url = format!("pulsar://{}", hosts.join(",")).parse().map_err(failed)?;
             clients.push(Client::new(url, ClientOptions { longest_backoff: LONGEST_BACKOFF, ..Default::default() }));
         }
-        let options = ConnectOptions { watch_scope: WatchScope::OnDemand, ..Default::default() };
+        let options = ConnectOptions { watch_scope: WatchScope::ON_DEMAND, ..Default::default() };
         let store =
             metadata_remote::connect(&nodes.store_url.parse().map_err(failed)?, &options).await.map_err(failed)?;
         Ok(Topics { payload: incompressible(plan.size as usize), namespaces, clients, store })
