@@ -10,6 +10,7 @@ pub(super) mod mqtt;
 mod queue_moves;
 pub(super) mod rocketmq;
 mod socket;
+pub(super) mod web_socket;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -55,6 +55,7 @@ pub(crate) struct Session {
 struct EndSignals {
     /// Becomes true when the service shuts down.
     stop: watch::Receiver<bool>,
+    is_left_behind: watch::Receiver<bool>,
     termination: Termination,
     stall: Stall,
     /// Set once the session has to end.
@@ -86,6 +87,7 @@ impl Session {
     ) -> Self {
         let stalled = memory.clone().stalled(matches!(socket.incoming, Incoming::Publishes));
         let (now, stall) = (now(), Stall(Some(Box::pin(stalled))));
+        let is_left_behind = network.broker().proof().watch_left_behind();
         Self {
             socket,
             memory,
@@ -95,7 +97,7 @@ impl Session {
             last_frame: now,
             next_ping: settings.ping_every.map(|every| now + every),
             is_broken: false,
-            ending: EndSignals { stop, termination, stall, reason: None },
+            ending: EndSignals { stop, is_left_behind, termination, stall, reason: None },
             counter,
         }
     }
@@ -306,6 +308,7 @@ impl EndSignals {
             // Any signal ends the session. A dropped sender also means shutdown.
             self.reason = Some(runtime::select! {
                 _ = self.stop.wait_for(|stop| *stop) => going_away(),
+                _ = self.is_left_behind.wait_for(|is_left_behind| *is_left_behind) => going_away(),
                 reason = &mut self.termination => EndReason::ByServer(Close::new(POLICY_VIOLATION, reason)),
                 () = self.stall.wait() => {
                     EndReason::ByServer(Close::new(1013, "This session made no progress while others needed its memory"))

@@ -6,11 +6,13 @@ use kafka_protocol::messages::{
     FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, TopicName,
     metadata_request::MetadataRequestTopic,
 };
+use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use crate::simulation::protocols::amqp::{Content, EXCLUSIVE};
 use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::protocols::rocketmq::{MAX_OFFSET, ROUTE, of_queue};
+use crate::simulation::protocols::web_socket;
 use crate::simulation::script::*;
 use crate::simulation::store::delay_watches;
 
@@ -292,9 +294,12 @@ fn a_node_that_is_left_behind_is_not_ready_and_closes_its_clients_until_it_is_ba
         let (owner, other) = owner_and_other(&all, "public/default/q").await;
         let (mut consumer, mut device) = (owner.amqp().await, owner.mqtt(Login::clean("device")).await);
         consumer.consume("q").await;
+        let mut reader = web_socket::open(owner, "reader", "public/default/q").await.unwrap();
         let began = Instant::now();
         cut_off(owner, &all).await;
         assert_eq!(consumer.bodies_until_end().await, [""; 0]);
+        // A close frame.
+        assert_eq!(reader.read_u8().await.unwrap(), 0x88);
         // `DISCONNECT`
         device.expect(0xe0).await;
         assert!(began.elapsed() < 30 * SECOND, "{:?}", began.elapsed());

@@ -5,21 +5,11 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::buffer::check_is_prompt;
 use super::*;
+use crate::simulation::protocols::web_socket;
 
 /// Opens a session of this kind on the topic of a tenant, unless the server refuses it.
 async fn open(server: &Server, kind: &str, tenant: &str) -> Option<TcpStream> {
-    let mut socket = TcpStream::connect(SocketAddr::new(server.host(), 8080)).await.unwrap();
-    let request = format!(
-        "GET /ws/v2/{kind}/persistent/{tenant}/ns/t HTTP/1.1\r\nhost: {}\r\nconnection: upgrade\r\n\
-         upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: MDEyMzQ1Njc4OWFiY2RlZg==\r\n\r\n",
-        server.host()
-    );
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(socket.read_u8().await.unwrap());
-    }
-    head.starts_with(b"HTTP/1.1 101").then_some(socket)
+    web_socket::open(server, kind, &format!("{tenant}/ns/t")).await
 }
 
 /// Returns the next frame, which must be text.
