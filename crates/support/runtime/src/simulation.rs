@@ -105,6 +105,11 @@ pub fn partition(one: IpAddr, other: IpAddr) {
     World::entered().network.lock().cuts.extend([(one, other), (other, one)]);
 }
 
+/// Holds back what one host sends to another, until [`heal`]. The other direction works.
+pub fn partition_one_way(from: IpAddr, to: IpAddr) {
+    World::entered().network.lock().cuts.insert((from, to));
+}
+
 /// Gives every connection a delay of a millisecond and no limit on its bandwidth. Otherwise it carries about 4 MB a second,
 /// in small pieces that take up to three milliseconds each.
 pub fn speed_up_network() {

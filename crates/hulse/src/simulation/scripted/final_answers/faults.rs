@@ -44,12 +44,21 @@ const KINDS: [Kind; 7] = [
     Kind::LateWatches,
 ];
 
+/// What a cut between the victim and its peers holds back.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Direction {
+    Both,
+    ToVictim,
+    FromVictim,
+}
+
 /// Nodes are named by their index.
 pub(super) struct Fault {
     kind: Kind,
     victim: usize,
     /// The nodes that the victim does not reach.
     lost_peers: Vec<usize>,
+    direction: Direction,
     /// A node whose watches are late meanwhile, and by how much.
     lag: Option<(usize, Duration)>,
     length: Duration,
@@ -62,6 +71,10 @@ pub(super) fn draw_all(nodes: usize) -> Vec<Fault> {
     while faults.iter().map(|fault| fault.length + fault.pause).sum::<Duration>() < FAULTS_TIME / nodes as u32 {
         faults.push(Fault::draw(nodes));
     }
+    // Each history ends with a cut in one direction.
+    let cut = std::iter::repeat_with(|| Fault::draw(nodes)).find(|fault| !fault.lost_peers.is_empty());
+    let direction = [Direction::ToVictim, Direction::FromVictim][draw(0..2)];
+    faults.extend(cut.map(|cut| Fault { direction, ..cut }));
     faults
 }
 
@@ -101,7 +114,7 @@ impl Fault {
         let late_node = if kind == Kind::LateWatches || draw(0..3) > 0 { victim } else { draw(0..nodes) };
         let lag = (kind == Kind::LateWatches || draw(0..2) == 0).then(|| (late_node, draw_time(&LAGS_MS)));
         let pause = Duration::from_millis(draw(0..3000));
-        Fault { kind, victim, lost_peers, lag, length: draw_time(&LENGTHS_MS), pause }
+        Fault { kind, victim, lost_peers, direction: Direction::Both, lag, length: draw_time(&LENGTHS_MS), pause }
     }
 
     async fn play(&self, nodes: &[Node]) {
@@ -109,7 +122,13 @@ impl Fault {
         if let Some((node, lag)) = self.lag {
             nodes[node].machine().store.set_watch_lag(lag);
         }
-        self.lost_peers.iter().for_each(|peer| simulation::partition(victim.host, nodes[*peer].host));
+        for peer in self.lost_peers.iter().map(|peer| nodes[*peer].host) {
+            match self.direction {
+                Direction::Both => simulation::partition(victim.host, peer),
+                Direction::ToVictim => simulation::partition_one_way(peer, victim.host),
+                Direction::FromVictim => simulation::partition_one_way(victim.host, peer),
+            }
+        }
         match self.kind {
             Kind::CutFromSomePeers | Kind::CutFromAllPeers | Kind::LateWatches => sleep(self.length).await,
             Kind::CutFromStore | Kind::CutFromPeersAndStore => cut_from_store(victim, self.length).await,
@@ -133,6 +152,9 @@ impl Fault {
         }
         if self.kind == Kind::CutFromSomePeers {
             text += &format!(" {:?}", Vec::from_iter(self.lost_peers.iter().map(|peer| nodes[*peer].host)));
+        }
+        if self.direction != Direction::Both {
+            text += &format!(" {:?}", self.direction);
         }
         if let Some((node, lag)) = self.lag {
             text += &format!(" with the watches of {} late by {lag:?}", nodes[node].host);
