@@ -26,6 +26,8 @@ PARTITIONS = 1000
 TOPICS = 5
 DECLARATIONS = 240
 ROUND_TRIP_SECONDS = 0.02
+# An idle cluster makes fewer calls than this in two seconds.
+QUIET_CALLS = 60
 
 
 def etcd_calls(reference: Reference) -> int:
@@ -33,6 +35,16 @@ def etcd_calls(reference: Reference) -> int:
         page = response.read().decode()
     counts = re.findall(r'^grpc_server_started_total\{.*grpc_service="etcdserverpb.KV".*\} (\S+)$', page, re.MULTILINE)
     return int(sum(map(float, counts)))
+
+
+def wait_until_quiet(reference: Reference) -> None:
+    """Opening thousands of partitions leaves work for the background, which must not count for the next request."""
+    deadline = time.monotonic() + ANSWER_SECONDS
+    while time.monotonic() < deadline:
+        before = etcd_calls(reference)
+        time.sleep(2)
+        if etcd_calls(reference) - before < QUIET_CALLS:
+            return
 
 
 def measure(reference: Reference, name: str, repeats: int, request: Callable[[int], object]) -> None:
@@ -47,6 +59,7 @@ def measure(reference: Reference, name: str, repeats: int, request: Callable[[in
 
     for turn in range(len(pids)):
         request(turn)
+    wait_until_quiet(reference)
     calls, cpu, seconds = cost(lambda: [request(turn) for turn in range(repeats)])
     idle_calls, idle_cpu, _ = cost(lambda: time.sleep(seconds))
     figures = f"{(calls - idle_calls) / repeats:8.2f} calls {(cpu - idle_cpu) / repeats * 1000:8.2f} ms of CPU"
