@@ -78,6 +78,12 @@ def test_the_console_through_a_proxy(tmp_path, compose):
     in_container(steps, tmp_path)
 
 
+def test_each_service_keeps_its_temporary_files_on_a_disk():
+    units = [path.read_text().splitlines() for path in PACKAGING.glob("*.service")]
+    # With ProtectSystem=strict, only PrivateTmp makes that directory writable.
+    assert units and all({"Environment=TMPDIR=/var/tmp", "PrivateTmp=yes"} <= set(lines) for lines in units)
+
+
 def test_the_service_of_a_broker_keeps_functions_in_its_writable_directory(tmp_path):
     unit = dict(re.findall(r"^(\w+)=(.*)", (PACKAGING / "hulse-broker.service").read_text(), re.MULTILINE))
     assert unit["WorkingDirectory"] == "/var/lib/" + unit["StateDirectory"]

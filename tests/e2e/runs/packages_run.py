@@ -13,6 +13,7 @@ import pathlib
 import re
 import shlex
 import shutil
+import string
 import sys
 import tarfile
 import tempfile
@@ -176,6 +177,7 @@ def debian(packages: Packages, folder: pathlib.Path) -> None:
         files = list(root.glob("usr/lib/systemd/system/hulse*"))
         output("systemd-analyze", "verify", f"--root={root}", "--recursive-errors=no", *files)
         units = {file.stem: dict(re.findall(r"^(\w+)=(.*)", file.read_text(), re.MULTILINE)) for file in files}
+        variables = {file.stem: dict(re.findall(r"^Environment=(\w+)=(.*)", file.read_text(), re.M)) for file in files}
         users = dict(re.findall(r"^(\w+):x:(\d+:\d+)", (root / "etc/passwd").read_text(), re.MULTILINE))
         state = f"/var/lib/{units['hulse']['StateDirectory']}"
         output("buildah", "run", container, "install", "--directory", "--owner=hulse", "--mode=700", state)
@@ -190,8 +192,7 @@ def debian(packages: Packages, folder: pathlib.Path) -> None:
     def service(name: str) -> str:
         unit = units[name]
         run = f"docker run --network host --user {users[unit['User']]} --workdir {unit.get('WorkingDirectory', '/')}"
-        variable, _, value = unit.get("Environment", "").partition("=")
-        return f"{run} debian-package {unit['ExecStart'].replace(f'${{{variable}}}', value)}"
+        return f"{run} debian-package {string.Template(unit['ExecStart']).substitute(variables[name])}"
 
     steps = server(service("hulse")) + first_messages() + function() + sh(f"{STOP}server=") + etcd()
     steps += background(service("hulse-node"), "curl -sf localhost:18080/status.html")
