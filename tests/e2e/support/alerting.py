@@ -28,7 +28,8 @@ class Prometheus:
         """The pending and firing alerts, each with the `duration` of its rule. Fails if a rule cannot be evaluated."""
         rules = [rule for group in self.get("rules")["groups"] for rule in group["rules"]]
         assert not (broken := [rule for rule in rules if rule["health"] == "err"]), broken
-        return [alert | {"duration": rule["duration"]} for rule in rules for alert in rule["alerts"]]
+        alerting = [rule for rule in rules if rule["type"] == "alerting"]
+        return [alert | {"duration": rule["duration"]} for rule in alerting for alert in rule["alerts"]]
 
     def scrapes_all(self) -> bool:
         time.sleep(1)
