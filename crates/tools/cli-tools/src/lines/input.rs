@@ -61,11 +61,19 @@ impl<R: Read> Lines<R> {
             return Ok(None);
         }
         self.count += 1;
-        if line.len() > MAX_LINE_BYTES {
-            return Err(io::Error::other(format!("line {} is longer than {} MiB", self.count, MAX_LINE_BYTES >> 20)));
-        }
         if self.count == 1 && matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
             return Err(io::Error::other("it is UTF-16: convert it with `iconv -f UTF-16 -t UTF-8`"));
+        }
+        // In a line that ends with a line feed, a carriage return is data, as between the segments of HL7.
+        if line.split_last().is_some_and(|(last, rest)| *last != b'\n' && rest.contains(&b'\r')) {
+            return Err(io::Error::other(format!(
+                "from line {} on, lines end in a carriage return (CR) alone: convert them with `tr '\\r' '\\n'`, or add a \
+                 line feed to publish them as one message",
+                self.count
+            )));
+        }
+        if line.len() > MAX_LINE_BYTES {
+            return Err(io::Error::other(format!("line {} is longer than {} MiB", self.count, MAX_LINE_BYTES >> 20)));
         }
         // Windows programs end a line with a carriage return, and may begin a file with a byte order mark.
         line.pop_if(|byte| *byte == b'\n');
@@ -93,6 +101,16 @@ mod tests {
         assert_eq!(read(&b"\xef\xbb\xbfa\r\n\r\n b \n\n\xff"[..]).unwrap(), ["1 a", "3  b ", r"5 \xff"]);
         assert_eq!(read(&b"a\n\n"[..]).unwrap(), ["1 a"]);
         assert!(read(&b""[..]).unwrap().is_empty());
+    }
+
+    #[test]
+    fn lines_that_end_in_a_carriage_return_alone_are_refused() {
+        for (input, line) in [("a\rb\rc\r", 1), ("a\rb", 1), ("title\na\rb\r", 2)] {
+            let error = read(input.as_bytes()).unwrap_err();
+            assert!(error.starts_with(&format!("from line {line} on, lines end in a carriage return")), "{error}");
+        }
+        assert!(read(io::repeat(b'\r')).unwrap_err().contains("carriage return"));
+        assert_eq!(read(&b"a\rb\r\nc\r"[..]).unwrap(), [r"1 a\rb", "2 c"]);
     }
 
     #[test]
