@@ -1,4 +1,4 @@
-//! `/admin/v2/roles`: the home namespaces of roles. Pulsar does not have these endpoints.
+//! `/admin/v2/roles` and `/admin/v2/whoami`: the home namespaces of roles. Pulsar does not have these endpoints.
 //!
 //! A role belongs to the tenant of its home, or to that of its stored user. Nothing tells whose any other role is, so a
 //! superuser gives it its first home.
@@ -11,6 +11,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::api::{AuthorizationError, HomeGiver, NamespaceName, Resource};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::Admin;
 use crate::permission_checks::{Routes, get};
@@ -25,8 +26,15 @@ struct Home {
 pub(crate) fn routes() -> Routes {
     use Permission::Open;
     Routes::new()
+        .route("/admin/v2/whoami", get(Open, describe_caller))
         .route("/admin/v2/roles/{role}/home", get(Open, read).put(Open, write).delete(Open, remove))
         .route("/admin/v2/tenants/{tenant}/homes", get(Permission::Tenant(TenantOperation::GetTenant), list))
+}
+
+/// The home is the one that the listeners apply to the caller's connections.
+async fn describe_caller(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
+    let home = admin.broker.roles().home_of(&caller).map(|home| home.to_string());
+    reply::json(json!({ "role": caller.original_principal().or(caller.role()), "home": home }))
 }
 
 async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
