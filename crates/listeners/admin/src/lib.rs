@@ -57,6 +57,7 @@ mod header_case;
 mod health;
 mod last_hour;
 mod log_filter;
+mod log_offsets;
 mod lookup;
 mod message_traces;
 mod message_views;
@@ -291,6 +292,7 @@ fn topic_routes(domain: Domain) -> Routes {
         .merge(tiered_storage::topic_routes())
         .merge(compaction::topic_routes())
         .merge(last_hour::topic_routes())
+        .merge(log_offsets::topic_routes())
         .merge(message_traces::topic_routes())
         .merge(topic_policies::routes())
         .with_domain(domain)
