@@ -119,11 +119,11 @@ pub fn main(commit: &str) -> ExitCode {
         Command::Node(args) => exit_code(node::run(args)),
         Command::Tail(arguments) => {
             logging::start_for_tool();
-            cli_tools::lines::tail(&arguments)
+            admin_cli::tail(&arguments)
         }
         Command::Publish(arguments) => {
             logging::start_for_tool();
-            cli_tools::lines::publish(&arguments)
+            admin_cli::publish(&arguments)
         }
         Command::Lag(arguments) => {
             logging::start_for_tool();

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use pulsar_proto::TopicName;
+use cli_tools::{is_short_name, topic_in_home};
+use pulsar_proto::{NamespaceName, TopicName};
 use serde_json::Value;
 
 use crate::failure::Failure;
@@ -93,6 +94,10 @@ pub(crate) struct Invocation {
     pub(crate) verb: Verb,
     /// The values by option or argument name. Only those that were given or have a default are present.
     pub(crate) values: BTreeMap<&'static str, Value>,
+    /// The topics among the values that were given without a namespace, as they were typed.
+    pub(crate) short_topics: BTreeMap<&'static str, String>,
+    /// The namespace of short topic names, unless it is `public/default`.
+    pub(crate) home: Option<NamespaceName>,
 }
 
 impl Invocation {
@@ -110,6 +115,28 @@ impl Invocation {
     pub(crate) fn topic(&self) -> Result<TopicName, Failure> {
         let name = if self.values.contains_key("persistent") { "persistent" } else { "topic" };
         values::topic(self.text(name)).map_err(Failure::Usage)
+    }
+
+    /// Returns the topic that a name means for the caller.
+    pub(crate) fn named(&self, typed: &str) -> Result<TopicName, Failure> {
+        topic_in_home(typed, self.home.as_ref()).map_err(|error| Failure::Usage(error.to_string()))
+    }
+
+    /// Returns whether a topic of the verb may depend on the caller's home.
+    pub(crate) fn has_short_topic(&self) -> bool {
+        // The argument of `topics delete` is a name, a pattern or a file of names.
+        let deleted = self.values.get("topics").and_then(Value::as_str);
+        !self.short_topics.is_empty() || deleted.is_some_and(|text| self.flag("from-file") || is_short_name(text))
+    }
+
+    /// Makes the short topic names mean the topics in the caller's home.
+    pub(crate) fn move_into(&mut self, home: NamespaceName) -> Result<(), Failure> {
+        self.home = Some(home);
+        for (key, typed) in &self.short_topics {
+            let topic = self.named(typed)?;
+            self.values.insert(key, topic.as_str().into());
+        }
+        Ok(())
     }
 }
 
@@ -166,8 +193,11 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, 
     if words.iter().take_while(|word| **word != "--").any(|word| matches!(*word, "-h" | "--help") && !is_own(word)) {
         return Ok(ParsedCommand::Help(help::text(Some(&group), Some(&verb))));
     }
-    let values = VerbParser { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words, &mut global_options)?;
-    Ok(ParsedCommand::Run(global_options, Box::new(Invocation { group: group.names[0], verb, values })))
+    let mut parser = VerbParser { verb: &verb, now_ms, values: BTreeMap::new(), short_topics: BTreeMap::new() };
+    parser.run(&words, &mut global_options)?;
+    let VerbParser { values, short_topics, .. } = parser;
+    let invocation = Invocation { group: group.names[0], verb, values, short_topics, home: None };
+    Ok(ParsedCommand::Run(global_options, Box::new(invocation)))
 }
 
 /// An option matched on the command line.
@@ -184,14 +214,11 @@ struct VerbParser<'a> {
     verb: &'a Verb,
     now_ms: i64,
     values: BTreeMap<&'static str, Value>,
+    short_topics: BTreeMap<&'static str, String>,
 }
 
 impl<'a> VerbParser<'a> {
-    fn run(
-        mut self,
-        words: &[&str],
-        global_options: &mut GlobalOptions,
-    ) -> Result<BTreeMap<&'static str, Value>, Failure> {
+    fn run(&mut self, words: &[&str], global_options: &mut GlobalOptions) -> Result<(), Failure> {
         let mut words = words.iter().copied();
         let mut arguments = Vec::new();
         while let Some(word) = words.next() {
@@ -221,8 +248,13 @@ impl<'a> VerbParser<'a> {
             self.set(&found, word, text)?;
         }
         self.arguments(&arguments)?;
-        self.defaults()?;
-        Ok(self.values)
+        self.defaults()
+    }
+
+    fn note_short_topic(&mut self, key: &'static str, kind: Kind, text: &str) {
+        if matches!(kind, Kind::Topic | Kind::Persistent) && is_short_name(text) {
+            self.short_topics.insert(key, text.to_owned());
+        }
     }
 
     /// Matches `--name`, `--name=value`, and for one-letter names `-nvalue`.
@@ -247,6 +279,7 @@ impl<'a> VerbParser<'a> {
         let name = option_name(word);
         let value = option.kind.read(text, self.now_ms);
         let value = value.map_err(|reason| Failure::Usage(format!("invalid value in `{name} {text}`: {reason}")))?;
+        self.note_short_topic(key, option.kind, text);
         let value = match (option.kind, value) {
             (Kind::Either, Value::Bool(yes)) => Value::Bool(yes == *is_on),
             (_, value) => value,
@@ -281,6 +314,7 @@ impl<'a> VerbParser<'a> {
             let value = kind.read(text, self.now_ms);
             let value = value.map_err(|reason| Failure::Usage(format!("invalid argument `{text}`: {reason}")))?;
             self.values.insert(name, value);
+            self.note_short_topic(name, kind, text);
         }
         Ok(())
     }

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use clap::Args;
 use cli_tools::connection_args::ConnectionArgs;
-use cli_tools::{chain, print_error, topic_name_note};
+use cli_tools::{chain, print_error, topic_in_home, topic_name_note};
 use http_client::StatusCode;
-use pulsar_proto::{Domain, TopicName};
+use pulsar_proto::{Domain, NamespaceName, TopicName};
 use serde_json::Value;
 
 pub use self::lag::LagArguments;
@@ -22,7 +22,7 @@ pub use self::replay::ReplayArguments;
 use crate::failure::Failure;
 use crate::request::Request;
 use crate::server::{HttpServer, Server, is_missing};
-use crate::{hints, values};
+use crate::{hints, home};
 
 /// The cluster whose REST API is asked.
 #[derive(Debug, Args)]
@@ -45,22 +45,24 @@ struct Topic {
 
 /// Runs `hulse lag`. The exit code is 1 if it has failed or its list is incomplete.
 pub fn lag(arguments: &LagArguments) -> ExitCode {
-    run("lag", &arguments.connection, async |server| lag::run(arguments, server).await)
+    run("lag", &arguments.connection, async |server, home| lag::run(arguments, server, home).await)
 }
 
 /// Runs `hulse replay`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn replay(arguments: &ReplayArguments) -> ExitCode {
-    run("replay", &arguments.connection, async |server| replay::run(arguments, server).await)
+    run("replay", &arguments.connection, async |server, home| replay::run(arguments, server, home).await)
 }
 
+/// `work` gets the caller's home, if it has one.
 fn run(
     command: &str,
     connection: &Connection,
-    work: impl AsyncFnOnce(&mut HttpServer) -> Result<(), Failure>,
+    work: impl AsyncFnOnce(&mut HttpServer, Option<&NamespaceName>) -> Result<(), Failure>,
 ) -> ExitCode {
     let done = connection.server().and_then(|mut server| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
-        runtime.block_on(work(&mut server))
+        let home = runtime.block_on(home::of_caller(&mut server))?;
+        runtime.block_on(work(&mut server, home.as_ref()))
     });
     let Err(failure) = done else { return ExitCode::SUCCESS };
     print_error(&format!("hulse {command}: {}", chain(&failure)));
@@ -87,13 +89,16 @@ impl Connection {
 
 impl Topic {
     /// Looks up the topic that the user has named, without creating it.
-    async fn find(server: &mut impl Server, typed: &str) -> Result<Topic, Failure> {
-        let name = classic_name(values::topic(typed).map_err(Failure::Usage)?);
+    async fn find(server: &mut impl Server, typed: &str, home: Option<&NamespaceName>) -> Result<Topic, Failure> {
+        let name = classic_name(topic_in_home(typed, home).map_err(|error| Failure::Usage(error.to_string()))?);
         match get(server, path(&name, "partitions")).await {
             Ok(metadata) => Ok(Topic { partitions: metadata["partitions"].as_u64().unwrap_or(0) as u32, name }),
             Err(failure) if is_missing(&failure) => {
                 let list = || format!("`hulse admin topics list {}` lists the topics.", name.namespace_str());
-                Err(Failure::Usage(format!("{name} does not exist\n{}", topic_name_note(typed).unwrap_or_else(list))))
+                Err(Failure::Usage(format!(
+                    "{name} does not exist\n{}",
+                    topic_name_note(typed, home).unwrap_or_else(list)
+                )))
             }
             Err(failure) => Err(failure),
         }
@@ -123,11 +128,11 @@ async fn get(server: &mut impl Server, path: String) -> Result<Value, Failure> {
     server.request(Request::get(path)).await?.json()
 }
 
-/// Returns the shortest name of a topic that the commands take for the same topic.
-fn short_name(topic: &str) -> &str {
-    let shortened = ["persistent://public/default/", "persistent://"].map(|prefix| topic.strip_prefix(prefix));
-    let is_same = |short: &&str| values::topic(short).is_ok_and(|name| name.as_str() == topic);
-    shortened.into_iter().flatten().find(is_same).unwrap_or(topic)
+/// Returns a short name of a topic that the commands take for the same topic. A user with a home sees every namespace.
+fn short_name<'a>(topic: &'a str, home: Option<&NamespaceName>) -> &'a str {
+    let bare = topic.strip_prefix("persistent://public/default/").filter(|_| home.is_none());
+    let is_same = |short: &&str| topic_in_home(short, home).is_ok_and(|name| name.as_str() == topic);
+    [bare, topic.strip_prefix("persistent://")].into_iter().flatten().find(is_same).unwrap_or(topic)
 }
 
 /// Formats a figure that may be unknown.
@@ -147,7 +152,10 @@ mod tests {
             ("persistent://shop/east/orders/placed", "persistent://shop/east/orders/placed"),
             ("non-persistent://public/default/t", "non-persistent://public/default/t"),
         ] {
-            assert_eq!(short_name(topic), expected);
+            assert_eq!(short_name(topic, None), expected);
+        }
+        for name in ["public/default/orders", "red/n/orders"] {
+            assert_eq!(short_name(&format!("persistent://{name}"), Some(&"red/n".parse().unwrap())), name);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Suggests the next step after a failure, as a `hulse` command where there is one.
+//! Suggests the next step after a failure or a partial success, as a `hulse` command where there is one.
 //!
 //! Servers word their errors differently, and Pulsar answers "not found" for a partitioned topic. So the cause is
 //! established with a few read-only requests instead of being guessed from the text, where that is possible.
@@ -11,7 +11,6 @@ use crate::command_line::Invocation;
 use crate::failure::Failure;
 use crate::request::Request;
 use crate::server::{Server, is_missing};
-use crate::values;
 
 /// The verbs of `topics` for a topic without partitions, each with its counterpart for a partitioned topic.
 const COUNTERPARTS: [(&str, &str); 5] = [
@@ -31,11 +30,33 @@ pub(crate) async fn next_step(invocation: &Invocation, failure: &Failure, server
     }
 }
 
-/// Says which topic a verb creates, if its name in `arguments` can be misread.
-pub(crate) fn note_on_new_topic(invocation: &Invocation, arguments: &[String]) -> Option<String> {
-    let topic = invocation.topic().ok().filter(|_| invocation.verb.names[0].starts_with("create"))?;
-    let typed = arguments.iter().find(|word| values::topic(word).is_ok_and(|named| named == topic))?;
-    cli_tools::topic_name_note(typed)
+/// Returns what a verb has left undone although it has succeeded.
+pub(crate) async fn after_success(invocation: &Invocation, server: &mut impl Server) -> Option<String> {
+    if (invocation.group, invocation.verb.names[0].as_str()) != ("revocations", "revoke-role") {
+        return None;
+    }
+    let role = shell_word(invocation.text("role"));
+    let user = match server.request(Request::get(invocation.path("/users/{role}"))).await {
+        Ok(reply) => reply.json().ok()?,
+        Err(failure) if is_missing(&failure) => return None,
+        Err(_) => {
+            return Some(format!("warning: a password is not revoked. Check with `hulse admin users get {role}`."));
+        }
+    };
+    let passwords = user["passwords"].as_array().filter(|passwords| !passwords.is_empty())?;
+    let removals = passwords.iter().map(|one| format!("\nhulse admin users remove-password {role} {}", one["id"]));
+    Some(format!(
+        "warning: only tokens are revoked, and the user {role} can still log in with a password. To revoke that too, \
+         run:{}",
+        String::from_iter(removals)
+    ))
+}
+
+/// Says which topic a verb creates, if its name can be misread.
+pub(crate) fn note_on_new_topic(invocation: &Invocation) -> Option<String> {
+    let typed = invocation.short_topics.get("topic").or(invocation.short_topics.get("persistent"))?;
+    cli_tools::topic_name_note(typed, invocation.home.as_ref())
+        .filter(|_| invocation.verb.names[0].starts_with("create"))
 }
 
 /// Returns the advice that does not depend on what was requested.
@@ -82,7 +103,7 @@ async fn refusal_hint(
     server: &mut impl Server,
 ) -> Option<String> {
     let reason = reason.to_lowercase();
-    let topic = invocation.topic().ok().or_else(|| values::topic(invocation.values.get("topics")?.as_str()?).ok());
+    let topic = invocation.topic().ok().or_else(|| invocation.named(invocation.values.get("topics")?.as_str()?).ok());
     let namespace = topic.as_ref().map_or(invocation.text("namespace"), TopicName::namespace_str);
     let is_missing = status == StatusCode::NOT_FOUND;
     if is_missing && let Some(hint) = missing_parent(invocation, namespace, server).await {

@@ -12,6 +12,7 @@
 //! - To change a verb's options, request or output, start in `verbs/`.
 //! - To change `hulse verify`, which shares the connection options, start in `verify.rs`.
 //! - To change `hulse lag` or `hulse replay`, start in `consumers.rs`.
+//! - To change what a short topic name means, start in `home.rs`.
 //! - To change a verb that makes several requests, start in `special.rs`.
 //! - To change the advice that follows an error, start in `hints.rs`.
 //! - To change how verbs are compared with `pulsar-admin`, start in `tests/e2e/admin_cases.py` and
@@ -26,7 +27,9 @@ mod finalizing;
 mod functions;
 mod help;
 mod hints;
+mod home;
 mod json;
+mod lines;
 mod load;
 mod local_run;
 mod message;
@@ -59,6 +62,7 @@ use crate::server::{HttpServer, Server, now_ms};
 use crate::special::VerbContext;
 use crate::table::Action;
 
+pub use crate::lines::{publish, tail};
 pub use crate::read_only::{ReadError, ReadOnlyClient};
 pub use crate::trace::trace;
 pub use crate::verify::verify;
@@ -73,18 +77,19 @@ pub fn run(arguments: &[String]) -> ExitCode {
     if !out.is_empty() {
         cli_tools::print_line(out.strip_suffix('\n').unwrap_or(&out));
     }
-    let Err(failure) = done else { return ExitCode::SUCCESS };
-    cli_tools::print_error(&match &failure {
-        // Scripts look for the `Reason:` line of `pulsar-admin`. Further lines are indented, because they may come
-        // from a name and must not pass for our own.
-        Failure::Refused { reason, .. } => format!("Reason: {}", reason.trim().replace('\n', "\n  ")),
-        Failure::Usage(_) => format!("hulse admin: {failure}\nadd `--help` after a group or a verb for its usage"),
-        _ => format!("hulse admin: {}", cli_tools::chain(&failure)),
-    });
+    if let Err(failure) = &done {
+        cli_tools::print_error(&match failure {
+            // Scripts look for the `Reason:` line of `pulsar-admin`. Further lines are indented, because they may come
+            // from a name and must not pass for our own.
+            Failure::Refused { reason, .. } => format!("Reason: {}", reason.trim().replace('\n', "\n  ")),
+            Failure::Usage(_) => format!("hulse admin: {failure}\nadd `--help` after a group or a verb for its usage"),
+            _ => format!("hulse admin: {}", cli_tools::chain(failure)),
+        });
+    }
     if let Some(hint) = hint {
         cli_tools::print_error(&hint);
     }
-    ExitCode::FAILURE
+    if done.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Returns the groups, verbs or options that may follow `arguments`, for shell completion.
@@ -92,9 +97,9 @@ pub fn next_words(arguments: &[String]) -> Vec<String> {
     command_line::next_words(arguments)
 }
 
-/// Appends the output to `out`. After a failure, `hint` is the next step for the user, if one is known.
+/// Appends the output to `out`. Afterwards, `hint` is the next step for the user, if one is known.
 fn parse_and_execute(arguments: &[String], out: &mut String, hint: &mut Option<String>) -> Result<(), Failure> {
-    let (global_options, invocation) = match command_line::parse(arguments, now_ms())? {
+    let (global_options, mut invocation) = match command_line::parse(arguments, now_ms())? {
         ParsedCommand::Help(text) => {
             out.push_str(&text);
             return Ok(());
@@ -110,7 +115,16 @@ fn parse_and_execute(arguments: &[String], out: &mut String, hint: &mut Option<S
     if invocation.verb.names[0] == "localrun" {
         local_run::check_cluster(arguments, &global_options.conf()?)?;
     }
-    if let Some(note) = hints::note_on_new_topic(&invocation, arguments) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
+    if invocation.has_short_topic() {
+        let home = runtime.block_on(home::of_caller(&mut server));
+        let home = home.inspect_err(|failure| *hint = hints::for_any_request(failure).map(str::to_owned))?;
+        if let Some(home) = home {
+            cli_tools::print_error(&format!("note: a short topic name is in your home {home}"));
+            invocation.move_into(home)?;
+        }
+    }
+    if let Some(note) = hints::note_on_new_topic(&invocation) {
         cli_tools::print_error(&format!("note: {note}"));
     }
     if let Some(question) = invocation.verb.question.filter(|_| !invocation.flag("force"))
@@ -121,12 +135,12 @@ fn parse_and_execute(arguments: &[String], out: &mut String, hint: &mut Option<S
         }
         return Ok(());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
     let done = runtime.block_on(execute(&invocation, &mut server, out, format));
-    if let Err(failure) = &done {
-        server.limit_timeout(HINT_TIMEOUT);
-        *hint = runtime.block_on(hints::next_step(&invocation, failure, &mut server));
-    }
+    server.limit_timeout(HINT_TIMEOUT);
+    *hint = match &done {
+        Ok(()) => runtime.block_on(hints::after_success(&invocation, &mut server)),
+        Err(failure) => runtime.block_on(hints::next_step(&invocation, failure, &mut server)),
+    };
     done
 }
 

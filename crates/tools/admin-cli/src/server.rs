@@ -123,6 +123,11 @@ impl HttpServer {
         Ok(HttpServer::new(url, credentials, timeout, tls))
     }
 
+    /// Returns the header `Authorization` of the requests.
+    pub(crate) async fn authorization(&self) -> Result<Option<String>, Failure> {
+        Ok(self.credentials.authorization().await?)
+    }
+
     pub(crate) fn limit_timeout(&mut self, limit: Duration) {
         self.timeout = self.timeout.min(limit);
     }
@@ -148,7 +153,7 @@ impl HttpServer {
     async fn send(&self, request: &Request, url: &str) -> Result<HttpResponse, Failure> {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-        if let Some(text) = self.credentials.authorization().await? {
+        if let Some(text) = self.authorization().await? {
             let text = HeaderValue::from_str(&text)
                 .map_err(|_| Failure::Usage("the credentials contain a line break".to_owned()))?;
             headers.insert(header::AUTHORIZATION, text);

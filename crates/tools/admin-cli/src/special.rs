@@ -243,12 +243,12 @@ impl<S: Server> VerbContext<'_, S> {
         };
         let (mut deleted, mut failed) = (Vec::new(), BTreeMap::new());
         for name in &topics {
-            let done = match values::topic(name) {
+            let done = match self.invocation.named(name) {
                 Ok(topic) => {
                     let path = format!("/admin/v2/{}?force={}", topic.rest_path(), self.invocation.flag("force"));
                     self.send("DELETE", path, None).await.map(|_| ())
                 }
-                Err(reason) => Err(Failure::Usage(reason)),
+                Err(failure) => Err(failure),
             };
             match done {
                 Ok(()) => deleted.push(name),
@@ -271,7 +271,10 @@ impl<S: Server> VerbContext<'_, S> {
 
     /// Returns the topics of the pattern's namespace whose full name matches the pattern.
     async fn matching(&mut self, pattern: &str) -> Result<Vec<String>, Failure> {
-        let topic = pulsar_proto::TopicName::parse(pattern).map_err(|error| Failure::Usage(error.to_string()))?;
+        let topic = match pattern.contains('/') {
+            true => pulsar_proto::TopicName::parse(pattern).map_err(|error| Failure::Usage(error.to_string()))?,
+            false => self.invocation.named(pattern)?,
+        };
         let wrong = |error| Failure::Usage(format!("cannot parse the regular expression: {error}"));
         let regex = regex::Regex::new(&format!("^(?:{topic})$")).map_err(wrong)?;
         let mut found = Vec::new();

@@ -80,7 +80,7 @@ fn run(arguments: &[String]) -> Result<String, Failure> {
             return Err(Failure::Usage(format!("unknown option `{}`", word.split('=').next().unwrap_or(word))));
         }
     }
-    let (topic, rest) = match operands[..] {
+    let (typed, rest) = match operands[..] {
         [topic] => (topic, format!("?notable={only_slow}")),
         [topic, id] if !only_slow => {
             let invalid =
@@ -90,9 +90,12 @@ fn run(arguments: &[String]) -> Result<String, Failure> {
         }
         _ => return Err(Failure::Usage("expected a topic, and either a message id or --slow or neither".to_owned())),
     };
-    let topic = values::topic(topic).map_err(Failure::Usage)?;
+    values::topic(typed).map_err(Failure::Usage)?;
     let (format, mut server) = (options.format()?, options.server()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
+    let home =
+        if cli_tools::is_short_name(typed) { runtime.block_on(crate::home::of_caller(&mut server))? } else { None };
+    let topic = cli_tools::topic_in_home(typed, home.as_ref()).map_err(|error| Failure::Usage(error.to_string()))?;
     let root = if topic.cluster().is_some() { "/admin" } else { "/admin/v2" };
     let reply = runtime.block_on(server.request(Request::get(format!("{root}/{}/traces{rest}", topic.rest_path()))))?;
     if format == Format::Json {

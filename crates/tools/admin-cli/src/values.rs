@@ -221,8 +221,9 @@ impl Kind {
     }
 }
 
+/// Parses a topic name. A short one is in `public/default`.
 pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
-    TopicName::parse(&cli_tools::stored_topic_name(text)).map_err(|error| error.to_string())
+    cli_tools::topic_in_home(text, None).map_err(|error| error.to_string())
 }
 
 fn point_in_time(text: &str, now_ms: i64) -> Result<Value, String> {

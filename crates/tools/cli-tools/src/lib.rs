@@ -11,7 +11,7 @@
 //!
 //! - To change an option or an output line, start in the module of that command under `client`, `perf` or `tokens`.
 //! - To change the JSON lines of `hulse tail` and `hulse publish`, start in `lines::format`. These commands and
-//!   `hulse context` are tested in `tests/e2e/operations/test_everyday.py`.
+//!   `hulse context` are tested in `tests/e2e/operations/test_everyday.py` and `test_everyday_records.py`.
 //! - To add a single-dash option with several letters (`-xy`), start in `options`.
 //! - To change the connection, TLS and authentication options, including those that are rejected, start in `cli-common`.
 
@@ -40,7 +40,7 @@ pub use cli_common::{chain, connection_args, contexts, sql};
 pub use options::{expand_program_name, long_options};
 pub use output::Output;
 pub use terminal::{ContentOutput, aligned, escape_value, print_error, print_line, shell_word};
-pub use topic_argument::{stored_topic_name, topic_name_note};
+pub use topic_argument::{is_short_name, topic_in_home, topic_name_note};
 
 #[cfg(test)]
 mod tests {

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use authentication::signing::{self, SigningKey, VerifyingKey};
 use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
@@ -302,6 +302,16 @@ fn header(text: &str) -> Result<(String, String), &'static str> {
 #[expect(clippy::disallowed_methods, reason = "token expiry is a wall-clock time")]
 fn now() -> SystemTime {
     SystemTime::now()
+}
+
+/// Returns the role that an `Authorization` header most likely has: the user's name, or the subject of a JWT. Nothing is
+/// verified.
+pub fn claimed_role(authorization: &str) -> Option<String> {
+    if let Some(login) = authorization.strip_prefix("Basic ") {
+        return Some(String::from_utf8(BASE64_STANDARD.decode(login).ok()?).ok()?.split_once(':')?.0.to_owned());
+    }
+    let claims = BASE64_URL_SAFE_NO_PAD.decode(authorization.strip_prefix("Bearer ")?.split('.').nth(1)?).ok()?;
+    Some(serde_json::from_slice::<serde_json::Value>(&claims).ok()?["sub"].as_str()?.to_owned())
 }
 
 #[cfg(test)]

@@ -39,10 +39,14 @@ pub struct LagArguments {
     pub(super) connection: Connection,
 }
 
-pub(super) async fn run(arguments: &LagArguments, server: &mut impl Server) -> Result<(), Failure> {
+pub(super) async fn run(
+    arguments: &LagArguments,
+    server: &mut impl Server,
+    home: Option<&NamespaceName>,
+) -> Result<(), Failure> {
     let Survey { mut rows, gaps } = match &arguments.topic {
         Some(typed) => {
-            let topic = Topic::find(server, typed).await?;
+            let topic = Topic::find(server, typed, home).await?;
             let mut survey = Survey::of_topic(server, &topic).await?;
             survey.add_routed_sessions(server, Some(&topic.name)).await;
             survey
@@ -55,7 +59,7 @@ pub(super) async fn run(arguments: &LagArguments, server: &mut impl Server) -> R
         Output::Json => {
             json!({ "consumers": Vec::from_iter(rows.iter().map(Row::to_json)), "missing": gaps }).to_string()
         }
-        Output::Table if !rows.is_empty() || !gaps.is_empty() => table(&rows),
+        Output::Table if !rows.is_empty() || !gaps.is_empty() => table(&rows, home),
         Output::Table if arguments.topic.is_some() => "The topic has no subscription or group.".to_owned(),
         Output::Table => "Nobody is behind on the topics that you may list.".to_owned(),
     };
@@ -154,11 +158,11 @@ async fn scalable_topics(arguments: &LagArguments, server: &mut impl Server) -> 
     Ok(topics)
 }
 
-fn table(rows: &[Row]) -> String {
+fn table(rows: &[Row], home: Option<&NamespaceName>) -> String {
     let head = ["TOPIC", "KIND", "NAME", "MESSAGES", "SECONDS", "REASON"].map(str::to_owned).to_vec();
     let cells = |row: &Row| {
         vec![
-            short_name(&row.topic).to_owned(),
+            short_name(&row.topic, home).to_owned(),
             row.kind.as_str().to_owned(),
             row.name.clone(),
             format!("{:>8}", row.messages_text()),

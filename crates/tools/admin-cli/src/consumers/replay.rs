@@ -2,8 +2,8 @@
 
 use clap::Args;
 use cli_tools::{Output, aligned, escape_value, print_line, shell_word, time};
-use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::encode_form;
+use pulsar_proto::{NamespaceName, TopicName};
 use serde_json::json;
 
 use super::survey::{Kind, Row, Survey, items, optional};
@@ -52,13 +52,17 @@ struct Part {
     first_ms: Option<u64>,
 }
 
-pub(super) async fn run(arguments: &ReplayArguments, server: &mut impl Server) -> Result<(), Failure> {
+pub(super) async fn run(
+    arguments: &ReplayArguments,
+    server: &mut impl Server,
+    home: Option<&NamespaceName>,
+) -> Result<(), Failure> {
     let from_ms = arguments.from;
     let Some(age_ms) = now_ms().cast_unsigned().checked_sub(from_ms) else {
         let why = "is in the future; to skip all waiting messages, give `--from now`";
         return Err(Failure::Usage(format!("{} {why}", time::text(from_ms))));
     };
-    let topic = Topic::find(server, &arguments.topic).await?;
+    let topic = Topic::find(server, &arguments.topic, home).await?;
     let mut survey = Survey::of_topic(server, &topic).await?;
     // A missing row could be the one that is meant.
     if let Some(gap) = survey.gaps.first().filter(|_| arguments.kind.is_none() || arguments.name.is_none()) {
@@ -87,7 +91,9 @@ pub(super) async fn run(arguments: &ReplayArguments, server: &mut impl Server) -
             });
             answer.to_string()
         }
-        Output::Table => format!("{}\n{}", table(&parts), sentences(arguments, row, messages, may_skip).join("\n")),
+        Output::Table => {
+            format!("{}\n{}", table(&parts, home), sentences(arguments, row, messages, may_skip).join("\n"))
+        }
     };
     print_line(&said);
     Ok(())
@@ -197,11 +203,11 @@ impl Part {
     }
 }
 
-fn table(parts: &[Part]) -> String {
+fn table(parts: &[Part], home: Option<&NamespaceName>) -> String {
     let head = ["TOPIC", "MESSAGES", "FIRST MESSAGE"].map(str::to_owned).to_vec();
     let cells = |part: &Part| {
         let first = part.first_ms.map_or_else(|| "-".to_owned(), time::text);
-        vec![short_name(part.topic.as_str()).to_owned(), format!("{:>8}", figure(part.messages)), first]
+        vec![short_name(part.topic.as_str(), home).to_owned(), format!("{:>8}", figure(part.messages)), first]
     };
     aligned(&Vec::from_iter([head].into_iter().chain(parts.iter().map(cells))))
 }

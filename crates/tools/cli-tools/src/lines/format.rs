@@ -21,10 +21,20 @@ use crate::{chain, time};
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct Line {
-    /// Where and when the message was published. These three are ignored in the input.
+    /// Where and when the message was published. These five are ignored in the input.
     pub(super) topic: Option<String>,
     pub(super) id: Option<Scalar>,
     pub(super) time: Option<Scalar>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) partition: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) offset: Option<u64>,
+    /// Set if the line does not have the stored bytes, so that a copy may differ from the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) decoded_by: Option<DecodedBy>,
+    /// Whether the payload is published without the topic's schema.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) raw: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) event_time: Option<Scalar>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,6 +53,16 @@ pub(super) struct Line {
     pub(super) value_base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) encrypted: bool,
+}
+
+/// What has turned the stored bytes into the JSON of a line.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum DecodedBy {
+    /// The schema of a Pulsar producer. A topic with that schema encodes the value again.
+    Schema,
+    /// The broker, with the schema registry. The schema ids and the bytes of the key are gone.
+    Registry,
 }
 
 /// Text, which the input may also give as a number or a boolean.
@@ -122,6 +142,22 @@ impl Line {
     pub(super) fn into_message(self, payloads: &Payloads) -> Result<OutgoingMessage, String> {
         if self.encrypted {
             return Err("the message is encrypted, and its copy could not be decrypted".to_owned());
+        }
+        let payloads = if self.raw { &Payloads::Plain } else { payloads };
+        match (self.decoded_by, payloads) {
+            (Some(DecodedBy::Registry), _) => {
+                return Err(
+                    "the record was decoded with the schema registry, so its copy would have other bytes: copy \
+                            it with `hulse tail --raw`, or remove the field `decodedBy` to publish what the line shows"
+                        .to_owned(),
+                );
+            }
+            (Some(DecodedBy::Schema), Payloads::Plain) => {
+                return Err("the value was written with a schema, and this topic has none, so consumers could not decode its \
+                            copy: give the topic that schema first, or remove the field `decodedBy` to publish what the line shows"
+                    .to_owned());
+            }
+            (Some(DecodedBy::Schema) | None, _) => {}
         }
         let bytes = self.value_base64.as_deref().map(|text| from_base64("valueBase64", text)).transpose()?;
         let payload = match (self.value.as_deref(), bytes) {
@@ -366,6 +402,8 @@ mod tests {
             (r#"{"key":"k","keyBase64":"aw==","value":1}"#, "both given"),
             (r#"{"valueBase64":"?"}"#, "not Base64"),
             (r#"{"eventTime":"today","value":1}"#, "`eventTime`"),
+            (r#"{"decodedBy":"registry","value":{"a":1}}"#, "`hulse tail --raw`"),
+            (r#"{"decodedBy":"schema","value":{"a":1}}"#, "this topic has none"),
             (r#"{"encrypted":true,"valueBase64":""}"#, "encrypted"),
         ] {
             let error = message(line, &Payloads::Plain).unwrap_err();
@@ -378,6 +416,9 @@ mod tests {
         let record = r#"{"type":"record","name":"R","fields":[{"name":"a","type":["null","int"]}]}"#;
         for (kind, line, expected) in [
             (SchemaType::Avro, r#"{"value":{"a":1}}"#, Ok(&b"\x02\x02"[..])),
+            (SchemaType::Avro, r#"{"decodedBy":"schema","value":{"a":1}}"#, Ok(&b"\x02\x02"[..])),
+            (SchemaType::Avro, r#"{"decodedBy":"registry","value":{"a":1}}"#, Err("--raw")),
+            (SchemaType::Avro, r#"{"raw":true,"valueBase64":"/w=="}"#, Ok(&b"\xff"[..])),
             (SchemaType::Avro, r#"{"value":{"A":1}}"#, Err("no field `A`")),
             (SchemaType::Avro, r#"{"value":{"a":"x"}}"#, Err("does not match")),
             (SchemaType::Avro, r#"{"valueBase64":"/w=="}"#, Err("does not match")),

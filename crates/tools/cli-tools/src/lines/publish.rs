@@ -5,19 +5,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use client::{OutgoingMessage, Producer, ProducerOptions, Receipt, SendError};
+use client::{OutgoingMessage, ProducerOptions, Receipt, SendError};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
 use super::format::{Line, Payloads};
 use super::input::{InputLine, standard_input};
-use super::{Target, parts_of};
+use super::partitioner::{Key, Partitioner};
+use super::producers::{Producers, Record};
+use super::rest::{ConnectRest, Rules};
+use super::{Reached, Target, parts_of};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::runtime::StopSignal;
-use crate::terminal::{print_error, print_line};
-use crate::topic_argument::topic_name_note;
+use crate::terminal::{print_error, print_line, shell_word};
 
 #[derive(Debug, Args)]
 #[command(
@@ -29,7 +31,7 @@ Examples:
   hulse publish orders -k ann -H source=import < orders.txt
   printf 'ann:tea\nbob:coffee\n' | hulse publish orders -K :
   echo '{"key":"ann","headers":{"a":"1"},"value":{"item":"tea"}}' | hulse publish orders --input json
-  hulse tail orders --no-follow | hulse publish orders-copy"#
+  hulse tail orders --no-follow --raw | hulse publish orders-copy"#
 )]
 pub struct PublishArguments {
     /// Key of each message that has none of its own
@@ -44,6 +46,10 @@ pub struct PublishArguments {
     /// What a line is [default: json if `hulse tail` has printed the first line, else text]
     #[arg(short, long, value_name = "FORMAT", value_enum)]
     input: Option<Input>,
+    /// The hash that selects the partition of a key [default: on a Kafka topic the one that fits its stored keys, or else
+    /// murmur2; on other topics pulsar]
+    #[arg(long, value_name = "HASH", value_enum)]
+    partitioner: Option<Partitioner>,
     /// Split messages that are larger than the server's limit into chunks, which consumers put together again
     #[arg(long)]
     chunking: bool,
@@ -62,6 +68,9 @@ enum Input {
     Json,
 }
 
+const WITHOUT_REST: &str = "a short name is shown in public/default even if you have a home, an empty Kafka topic is not \
+                            recognised, and nothing checks whether the messages will be kept";
+
 /// What the server has answered so far.
 #[derive(Default)]
 struct Receipts {
@@ -76,10 +85,11 @@ struct Outcomes {
     failure: Option<(u64, SendError)>,
 }
 
-pub(super) async fn run(arguments: &PublishArguments) -> Result<(), Failure> {
-    let topic = arguments.target.name()?;
-    let client = arguments.target.client()?;
-    if let Some(note) = topic_name_note(&arguments.target.topic)
+pub(super) async fn run(arguments: &PublishArguments, connect: ConnectRest) -> Result<(), Failure> {
+    let mut reached = arguments.target.reach(connect, WITHOUT_REST).await?;
+    let topic = reached.topic.clone();
+    let client = reached.client.clone();
+    if let Some(note) = &reached.note
         && parts_of(&client, &topic).await?.is_none()
     {
         return Err(Failure::Usage(format!("{topic} does not exist, and was not created\n{note}")));
@@ -96,18 +106,20 @@ pub(super) async fn run(arguments: &PublishArguments) -> Result<(), Failure> {
         on_receipt: Some(Arc::new(move |receipt: &Receipt| noting.note(receipt))),
         ..ProducerOptions::default()
     };
-    let producer = client.producer(topic.as_str(), options).await?;
+    let mut producers = Producers::open(&client, &topic, options).await?;
+    let rules = reached.rest.rules(&topic).await;
+    warn_unless_kept(&mut reached, &rules).await?;
     let mut stop = StopSignal::listen()?;
     if std::io::stdin().is_terminal() {
         print_error("Type one message in each line, and end with Ctrl+D.");
     }
     // When the first branch is dropped, only lines that were not yet queued are left out.
     let queued = tokio::select! {
-        queued = queue_lines(arguments, &payloads, &producer) => queued,
+        queued = queue_lines(arguments, &payloads, &mut producers, &mut reached, &rules) => queued,
         () = receipts.failed.notified() => Ok(()),
         () = stop.requested() => Err(Failure::Run("interrupted before the end of the input".to_owned())),
     };
-    producer.close().await;
+    producers.close().await;
     client.close().await;
 
     let Outcomes { confirmed, failure } = std::mem::take(&mut *receipts.outcomes.lock());
@@ -122,8 +134,46 @@ pub(super) async fn run(arguments: &PublishArguments) -> Result<(), Failure> {
     }
 }
 
+async fn warn_unless_kept(reached: &mut Reached, rules: &Rules) -> Result<(), Failure> {
+    let Reached { topic, client, rest, .. } = reached;
+    if rules.retains != Some(false) {
+        return Ok(());
+    }
+    let is_partitioned =
+        parts_of(client, topic).await?.is_some_and(|parts| parts[0] != *topic && parts[0].is_partition());
+    if rest.has_durable_reader(topic, is_partitioned).await == Some(false) {
+        print_error(&format!(
+            "warning: nothing will keep these messages, because {topic} has neither a subscription nor a retention. \
+             They may be deleted within minutes, and the topic with them. To keep them, run this now:\n\
+             hulse admin topics create-subscription {} --subscription NAME --messageId earliest",
+            shell_word(topic.as_str())
+        ));
+    }
+    Ok(())
+}
+
+/// Returns how the other producers of the topic choose the partitions of their keys.
+async fn partitioner_of(reached: &mut Reached, rules: &Rules, partitions: u32) -> Partitioner {
+    let Reached { topic, client, rest, .. } = reached;
+    let usual = match rules.is_kafka {
+        _ if partitions == 1 => return Partitioner::Pulsar,
+        Some(false) => return Partitioner::Pulsar,
+        Some(true) => Partitioner::Murmur2,
+        None if rest.has_kafka_id(topic).await => Partitioner::Murmur2,
+        None => Partitioner::Pulsar,
+    };
+    usual.unless_topic_has_another(client, topic, partitions, rules.is_compacted).await
+}
+
 /// Stops at the first line that cannot be published.
-async fn queue_lines(arguments: &PublishArguments, payloads: &Payloads, producer: &Producer) -> Result<(), Failure> {
+async fn queue_lines(
+    arguments: &PublishArguments,
+    payloads: &Payloads,
+    producers: &mut Producers,
+    reached: &mut Reached,
+    rules: &Rules,
+) -> Result<(), Failure> {
+    let mut has_seen_key = false;
     let unreadable = |source| Failure::File { doing: "read", path: "standard input".to_owned(), source };
     let mut groups = standard_input().map_err(Failure::Start)?;
     let mut input = arguments.input.or(arguments.key_separator.as_ref().map(|_| Input::Text));
@@ -139,18 +189,31 @@ async fn queue_lines(arguments: &PublishArguments, payloads: &Payloads, producer
                     "it is from `hulse tail`, but the first line is not: give `--input text` or `--input json`";
                 return Err(at_line(number, reason));
             }
-            let message = arguments.message(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
-            let queued = producer.queue(OutgoingMessage { tag: Some(number), ..message }).await;
-            queued.map_err(|error| at_line(number, &Failure::Send(error).explain()))?;
+            let mut record = arguments.record(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
+            record.message.tag = Some(number);
+            if !has_seen_key && Key::of_outgoing(&record.message).is_some() {
+                has_seen_key = true;
+                let partitioner = match arguments.partitioner {
+                    Some(given) => given,
+                    None => partitioner_of(reached, rules, producers.partitions()).await,
+                };
+                producers.set_partitioner(partitioner).await;
+            }
+            producers.queue(record).await.map_err(|failure| at_line(number, &failure.explain()))?;
         }
     }
     Ok(())
 }
 
 impl PublishArguments {
-    fn message(&self, input: Input, text: Bytes, payloads: &Payloads) -> Result<OutgoingMessage, String> {
+    fn record(&self, input: Input, text: Bytes, payloads: &Payloads) -> Result<Record, String> {
+        let mut is_raw = false;
         let mut message = match (input, &self.key_separator) {
-            (Input::Json, _) => Line::parse(&text)?.into_message(payloads)?,
+            (Input::Json, _) => {
+                let line = Line::parse(&text)?;
+                is_raw = line.raw;
+                line.into_message(payloads)?
+            }
             (Input::Text, None) => payloads.of_text(text)?.into(),
             (Input::Text, Some(separator)) => {
                 let at = text.windows(separator.len()).position(|part| part == separator.as_bytes());
@@ -166,7 +229,7 @@ impl PublishArguments {
         let is_new = |(name, _): &&(String, String)| message.properties.iter().all(|(own, _)| own != name);
         let added: Vec<_> = self.headers.iter().filter(is_new).cloned().collect();
         message.properties.extend(added);
-        Ok(message)
+        Ok(Record { message, is_raw })
     }
 }
 
@@ -227,8 +290,10 @@ mod tests {
             ),
         ] {
             let arguments = Only::parse_from(["publish", "t"].into_iter().chain(options.split(' '))).arguments;
-            let shown = match arguments.message(input, Bytes::from(line), &Payloads::Plain) {
-                Ok(message) => format!("{:?} {:?} {:?}", message.key, message.properties, message.payload),
+            let shown = match arguments.record(input, Bytes::from(line), &Payloads::Plain) {
+                Ok(Record { message, .. }) => {
+                    format!("{:?} {:?} {:?}", message.key, message.properties, message.payload)
+                }
                 Err(reason) => reason,
             };
             assert_eq!(shown, expected, "{options}");

@@ -15,18 +15,21 @@ use client::{
 };
 use pulsar_proto::TopicName;
 
-use super::format::{Headers, Line, Payloads, Scalar};
-use super::{Target, parts_of};
+use super::format::{DecodedBy, Headers, Line, Payloads, Scalar};
+use super::offsets::{Offsets, Place};
+use super::originals::{Originals, Reading};
+use super::rest::{ConnectRest, Rest};
+use super::{Reached, Target, parts_of};
 use crate::failure::Failure;
 use crate::runtime::wall_clock_ms;
 use crate::terminal::{ContentOutput, print_error};
-use crate::topic_argument::topic_name_note;
 use crate::{chain, time};
 
 #[derive(Debug, Args)]
 #[command(after_help = r#"Each message is one line, which `hulse publish` accepts as input:
   {"topic":"…","id":"12:0:-1","time":"2030-06-28T16:53:08.120Z","key":"ann","headers":{"a":"1"},"value":{"item":"tea"}}
 The value is JSON if the message has a schema or holds JSON, and else a string. Other bytes are in `valueBase64`.
+The lines of a Kafka topic also have `partition` and `offset`.
 
 Examples:
   hulse tail orders                             new messages, until Ctrl+C
@@ -44,12 +47,18 @@ pub struct TailArguments {
     /// Stop after this many messages
     #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
+    /// Print the records of the schema registry's serializers as they are stored, so that `hulse publish` copies them exactly
+    #[arg(long)]
+    raw: bool,
     /// Start of the temporary subscription's name. A namespace may require it to be your role
     #[arg(long, value_name = "TEXT", default_value = "hulse-tail")]
     subscription_prefix: String,
     #[command(flatten)]
     target: Target,
 }
+
+const WITHOUT_REST: &str = "a short name is shown in public/default even if you have a home, and a Kafka topic is shown \
+                            without offsets, with its deleted records and without its compacted ones";
 
 /// About how many bytes are in flight or buffered.
 const BUFFER_BYTES: usize = 8 << 20;
@@ -61,6 +70,13 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Prints messages, and decodes each with the version of the schema that it carries.
 struct Printer {
     client: Client,
+    rest: Rest,
+    /// Only a Kafka topic has them.
+    offsets: Option<Offsets>,
+    originals: Originals,
+    is_raw: bool,
+    /// Messages that were published before this time, in Unix milliseconds, are left out.
+    not_before_ms: u64,
     /// The decoders of the payloads, keyed by the version of their schema.
     payloads: BTreeMap<i64, Payloads>,
     /// The number of messages that are still wanted. It is 0 once standard output is closed.
@@ -69,20 +85,59 @@ struct Printer {
     has_warned: bool,
 }
 
-pub(super) async fn run(arguments: &TailArguments) -> Result<(), Failure> {
-    let topic = arguments.target.name()?;
-    let client = arguments.target.client()?;
+/// Where the consumer begins.
+#[derive(Clone, Copy)]
+struct Start {
+    /// A publish time in Unix milliseconds, with 0 for the oldest message. `None` is the end of the topic.
+    from_ms: Option<u64>,
+    read_compacted: bool,
+}
+
+pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Result<(), Failure> {
+    let Reached { topic, note, client, mut rest } = arguments.target.reach(connect, WITHOUT_REST).await?;
+    if arguments.no_follow && topic.is_classic() && !topic.is_persistent() {
+        return Err(Failure::Usage(format!("{topic} stores no messages: leave out --no-follow")));
+    }
+    let note = note.map(|note| format!("\n{note}")).unwrap_or_default();
+    let mut from_ms = arguments.from.or(arguments.no_follow.then_some(0));
+    // Subscribing would create the topic, even a misspelled one.
+    if !arguments.no_follow && topic.is_persistent() && parts_of(&client, &topic).await?.is_none() {
+        print_error(&format!("{topic} does not exist yet; waiting for it{note}"));
+        while parts_of(&client, &topic).await?.is_none() {
+            tokio::time::sleep(CREATION_INTERVAL).await;
+        }
+        from_ms = from_ms.or(Some(0));
+    }
+    let mut parts = Vec::new();
+    if arguments.no_follow {
+        let missing = || Failure::Run(format!("{topic} does not exist{note}"));
+        parts = parts_of(&client, &topic).await?.ok_or_else(missing)?;
+    }
+    let rules = rest.rules(&topic).await;
+    // A compacted ledger cannot be searched by time, so it is read from its start.
+    let read_compacted = rules.is_compacted && from_ms.is_some();
+    let start = Start { from_ms: if read_compacted { Some(0) } else { from_ms }, read_compacted };
+    let reading = Reading {
+        subscription_prefix: arguments.subscription_prefix.clone(),
+        read_compacted,
+        is_from_earliest: start.from_ms == Some(0),
+    };
     let mut printer = Printer {
         client: client.clone(),
+        rest,
+        offsets: (rules.is_kafka == Some(true)).then(|| Offsets::new(!read_compacted)),
+        originals: Originals::new(client.clone(), reading),
+        is_raw: arguments.raw,
+        not_before_ms: from_ms.filter(|_| read_compacted).unwrap_or(0),
         payloads: BTreeMap::new(),
         left: arguments.count.unwrap_or(u64::MAX),
         unreadable: 0,
         has_warned: false,
     };
     if arguments.no_follow {
-        print_stored(arguments, &client, &topic, &mut printer).await?;
+        print_stored(arguments, &client, &parts, start, &mut printer).await?;
     } else {
-        follow(arguments, &client, &topic, &mut printer).await?;
+        follow(arguments, &client, &topic, start, &mut printer).await?;
     }
     client.close().await;
     match printer.unreadable {
@@ -94,35 +149,34 @@ pub(super) async fn run(arguments: &TailArguments) -> Result<(), Failure> {
 async fn print_stored(
     arguments: &TailArguments,
     client: &Client,
-    topic: &TopicName,
+    parts: &[TopicName],
+    start: Start,
     printer: &mut Printer,
 ) -> Result<(), Failure> {
-    if topic.is_classic() && !topic.is_persistent() {
-        return Err(Failure::Usage(format!("{topic} stores no messages: leave out --no-follow")));
-    }
-    let parts = parts_of(client, topic).await?.ok_or_else(|| Failure::Run(missing(arguments, topic, "")))?;
     let options = ScanOptions {
         name: arguments.subscription_prefix.clone(),
-        published_from_ms: arguments.from.filter(|unix_ms| *unix_ms > 0),
+        published_from_ms: start.from_ms.filter(|unix_ms| *unix_ms > 0),
         published_within_ms: None,
-        read_compacted: false,
+        read_compacted: start.read_compacted,
         buffer_bytes: BUFFER_BYTES,
     };
     let mut messages = Vec::new();
     for part in parts {
         let mut scan = client.scan(part.as_str(), options.clone()).await?;
         loop {
-            match scan.next_entry(&mut messages).await {
-                Ok(true) => {}
+            let error = match scan.next_entry(&mut messages).await {
+                Ok(true) => None,
                 Ok(false) => break,
-                Err(ScanError::Receive(error)) => printer.skip(error)?,
+                Err(ScanError::Receive(error)) => Some(error),
                 Err(error @ ScanError::Stalled { .. }) => return Err(Failure::Run(error.to_string())),
-            }
+            };
             printer.print(&messages).await?;
+            error.map_or(Ok(()), |error| printer.skip(error))?;
             if printer.left == 0 {
                 return Ok(());
             }
         }
+        printer.originals.close_readers().await;
     }
     Ok(())
 }
@@ -131,21 +185,14 @@ async fn follow(
     arguments: &TailArguments,
     client: &Client,
     topic: &TopicName,
+    start: Start,
     printer: &mut Printer,
 ) -> Result<(), Failure> {
-    let mut from = arguments.from;
-    // Subscribing would create the topic, even a misspelled one.
-    if topic.is_persistent() && parts_of(client, topic).await?.is_none() {
-        print_error(&missing(arguments, topic, " yet; waiting for it"));
-        while parts_of(client, topic).await?.is_none() {
-            tokio::time::sleep(CREATION_INTERVAL).await;
-        }
-        from = from.or(Some(0));
-    }
-    let seek = from.filter(|unix_ms| *unix_ms > 0).map(SeekTarget::PublishTime);
+    let seek = start.from_ms.filter(|unix_ms| *unix_ms > 0).map(SeekTarget::PublishTime);
     let options = ConsumerOptions {
         durability: Durability::NonDurable,
-        initial_position: if from.is_some() { InitialPosition::Earliest } else { InitialPosition::Latest },
+        initial_position: if start.from_ms.is_some() { InitialPosition::Earliest } else { InitialPosition::Latest },
+        read_compacted: start.read_compacted,
         defers_prefetch: seek.is_some(),
         receiver_queue_bytes: Some(BUFFER_BYTES),
         schema: Some(auto_consume()),
@@ -163,10 +210,9 @@ async fn follow(
     let mut messages = Vec::new();
     while printer.left > 0 {
         messages.clear();
-        if let Err(error) = consumer.receive_entry(&mut messages).await {
-            printer.skip(error)?;
-        }
+        let received = consumer.receive_entry(&mut messages).await;
         printer.print(&messages).await?;
+        received.or_else(|error| printer.skip(error))?;
         if let Some(last) = messages.last() {
             // This lets the broker trim what is printed. If it fails, so does the next attempt to receive.
             let _ = consumer.acknowledge_cumulative(last.id());
@@ -176,16 +222,24 @@ async fn follow(
     Ok(())
 }
 
-fn missing(arguments: &TailArguments, topic: &TopicName, consequence: &str) -> String {
-    let note = topic_name_note(&arguments.target.topic).map(|note| format!("\n{note}"));
-    format!("{topic} does not exist{consequence}{}", note.unwrap_or_default())
-}
-
 impl Printer {
+    /// Prints the messages of one entry.
     async fn print(&mut self, messages: &[Message]) -> Result<(), Failure> {
+        let places = match &mut self.offsets {
+            Some(offsets) => offsets.of_entry(&mut self.rest, messages).await,
+            None => vec![Place::Unknown; messages.len()],
+        };
         let mut text = String::new();
-        for message in messages.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
-            let line = self.line(message).await?;
+        for (message, place) in messages.iter().zip(places) {
+            if self.left == 0 || place == Place::Deleted || message.publish_time_ms() < self.not_before_ms {
+                continue;
+            }
+            let mut line = self.line_as_wanted(message).await?;
+            if let Place::At(offset) = place {
+                let partition = TopicName::parse(message.topic()).ok().and_then(|topic| topic.partition_index());
+                line.partition = Some(partition.unwrap_or(0));
+                line.offset = Some(offset);
+            }
             text.push_str(&serde_json::to_string(&line).expect("a line has only strings as keys"));
             text.push('\n');
             self.left -= 1;
@@ -206,7 +260,20 @@ impl Printer {
         }
         print_error(&format!("warning: {error}"));
         self.unreadable += 1;
+        if let Some(offsets) = &mut self.offsets {
+            offsets.forget_counts();
+        }
         Ok(())
+    }
+
+    /// Returns the line of a message, which is that of the stored one with `--raw`.
+    async fn line_as_wanted(&mut self, message: &Message) -> Result<Line, Failure> {
+        let is_translated = self.originals.is_translated(message).await;
+        if is_translated && !self.is_raw {
+            return Ok(Line { decoded_by: Some(DecodedBy::Registry), ..self.line(message).await? });
+        }
+        let stored = if is_translated { &self.originals.stored(message).await? } else { message };
+        Ok(Line { raw: self.is_raw && stored.schema_version.is_none(), ..self.line(stored).await? })
     }
 
     async fn line(&mut self, message: &Message) -> Result<Line, Failure> {
@@ -250,6 +317,10 @@ impl Printer {
             let schema = self.client.schema(message.topic(), Some(version)).await?;
             self.payloads.insert(version, Payloads::of(schema.as_ref())?);
         }
+        // On a topic with a subject, Kafka's consumers get a schema id before such a value, and a copy would lack it.
+        if self.offsets.is_some() && matches!(self.payloads[&version], Payloads::Json | Payloads::Encoded(_)) {
+            line.decoded_by = Some(DecodedBy::Schema);
+        }
         let codec = match &self.payloads[&version] {
             Payloads::Encoded(codec) => codec,
             unencoded => {
@@ -265,6 +336,7 @@ impl Printer {
         // JSON's null would be taken for a tombstone, and it also stands for a NaN.
         if !value.is_null() {
             line.set_value(&value);
+            line.decoded_by = Some(DecodedBy::Schema);
         }
         if value.is_null() || matches!(codec.encode(&value), Err(SchemaError::Unsupported(_))) {
             line.set_bytes(bytes);

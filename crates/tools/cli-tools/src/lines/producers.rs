@@ -1,0 +1,100 @@
+//! The producers of `hulse publish`. One serves the whole topic, unless this command chooses the partitions itself.
+
+use std::collections::BTreeMap;
+
+use client::{Client, OutgoingMessage, Producer, ProducerOptions};
+use pulsar_proto::TopicName;
+
+use super::partitioner::{Key, Partitioner};
+use crate::failure::Failure;
+use crate::runtime::wall_clock_ms;
+
+/// This many messages without a key go to one partition, so that its batches fill.
+const MESSAGES_PER_TURN: u64 = 1000;
+
+/// A message, and whether its payload is to be stored without the topic's schema.
+pub(super) struct Record {
+    pub(super) message: OutgoingMessage,
+    pub(super) is_raw: bool,
+}
+
+/// Invariant: a partition has at most one producer, so its messages keep their order.
+pub(super) struct Producers {
+    client: Client,
+    topic: TopicName,
+    options: ProducerOptions,
+    /// It is 1 for a topic without partitions.
+    partitions: u32,
+    partitioner: Partitioner,
+    /// Whether the open producers lack the topic's schema.
+    are_raw: bool,
+    /// The producers by their partition. That of the whole topic has none.
+    open: BTreeMap<Option<u32>, Producer>,
+    /// Counts the messages without a key, from a number that differs between runs.
+    keyless: u64,
+}
+
+impl Producers {
+    /// Opens a producer at once, so that the topic exists and a refusal comes before any input is read.
+    pub(super) async fn open(client: &Client, topic: &TopicName, options: ProducerOptions) -> Result<Self, Failure> {
+        let producer = client.producer(topic.as_str(), options.clone()).await?;
+        Ok(Producers {
+            client: client.clone(),
+            topic: topic.clone(),
+            options,
+            partitions: u32::try_from(producer.partitions()).unwrap_or(u32::MAX),
+            partitioner: Partitioner::Pulsar,
+            are_raw: false,
+            open: BTreeMap::from([(None, producer)]),
+            keyless: wall_clock_ms().wrapping_mul(MESSAGES_PER_TURN),
+        })
+    }
+
+    pub(super) fn partitions(&self) -> u32 {
+        self.partitions
+    }
+
+    pub(super) async fn set_partitioner(&mut self, partitioner: Partitioner) {
+        if partitioner != self.partitioner && self.partitions > 1 {
+            self.close().await;
+            self.partitioner = partitioner;
+        }
+    }
+
+    /// Queues a message, and waits while too many are pending.
+    pub(super) async fn queue(&mut self, Record { message, is_raw }: Record) -> Result<(), Failure> {
+        if is_raw != self.are_raw && self.options.schema.is_some() {
+            self.close().await;
+            self.are_raw = is_raw;
+        }
+        let partition = (self.partitioner != Partitioner::Pulsar).then(|| self.partition_for(&message));
+        if !self.open.contains_key(&partition) {
+            let mut options = self.options.clone();
+            options.schema = options.schema.filter(|_| !self.are_raw);
+            options.max_pending_bytes /= partition.map_or(1, |_| self.partitions as usize);
+            let topic = partition.map_or_else(|| self.topic.clone(), |index| self.topic.partition(index));
+            self.open.insert(partition, self.client.producer(topic.as_str(), options).await?);
+        }
+        self.open[&partition].queue(message).await?;
+        Ok(())
+    }
+
+    /// Waits for the outcomes of all queued messages, and closes the producers. Dropping the future abandons no message.
+    pub(super) async fn close(&mut self) {
+        self.open.values().for_each(Producer::end_batches);
+        for producer in self.open.values() {
+            producer.flush().await;
+        }
+        while let Some((_, producer)) = self.open.pop_first() {
+            producer.close().await;
+        }
+    }
+
+    fn partition_for(&mut self, message: &OutgoingMessage) -> u32 {
+        if let Some(key) = Key::of_outgoing(message) {
+            return self.partitioner.partition(&key, self.partitions);
+        }
+        self.keyless += 1;
+        (self.keyless / MESSAGES_PER_TURN % u64::from(self.partitions)) as u32
+    }
+}
