@@ -162,7 +162,7 @@ keys! {
     "loadBalancerAvgShedderHighThreshold" large_gap: f64 = "40", "%", "Difference in resource usage between two brokers that AvgShedder tolerates for loadBalancerAvgShedderHitCountHighThreshold rounds.";
     "loadBalancerAvgShedderHitCountHighThreshold" large_gap_rounds: AtLeastOne = "2", "rounds", "Number of rounds in a row with a difference of loadBalancerAvgShedderHighThreshold after which AvgShedder acts.";
     "loadBalancerAutoBundleSplitEnabled" splits: bool = "true", "", "Let the leader split bundles that exceed a limit or are too large to move.";
-    "loadBalancerAutoUnloadSplitBundlesEnabled" unloads_parts: bool = "true", "", "Place the parts of a bundle anew after it was split for exceeding a limit.";
+    "loadBalancerAutoUnloadSplitBundlesEnabled" unloads_parts: bool = "false", "", "Close the topics of a bundle that was split for exceeding a limit, and place its parts anew. Pulsar's default is true.";
     "defaultNamespaceBundleSplitAlgorithm" algorithm: SplitAlgorithm = "range_equally_divide", "", "Where a bundle is split unless the request names an algorithm: range_equally_divide, topic_count_equally_divide, specified_positions_divide or flow_or_qps_equally_divide.";
     "loadBalancerNamespaceBundleMaxTopics" bundle_topics: u32 = "1000", "topics", "Number of open topics above which a bundle is split.";
     "loadBalancerNamespaceBundleMaxSessions" bundle_sessions: i64 = "1000", "clients", "Number of producers and consumers above which a bundle is split. -1 or 0 means no limit.";

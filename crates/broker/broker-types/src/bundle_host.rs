@@ -20,6 +20,9 @@ pub trait BundleHost: Send + Sync {
     /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
     fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;
 
+    /// Like [`Self::close_bundle`], but the topics stay open, in the tenures of the `parts` that replace the bundle.
+    fn split_bundle(&self, bundle: Bundle, tenure: u64, parts: Vec<(Bundle, u64)>);
+
     /// Closes those topics of `bundle` that another broker has opened or deleted since this one opened them.
     fn check_bundle(&self, bundle: Bundle);
 

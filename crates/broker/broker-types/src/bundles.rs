@@ -55,6 +55,11 @@ impl Bundle {
         cuts.windows(2).map(|pair| Bundle { low: pair[0], high: pair[1], ..self.clone() }).collect()
     }
 
+    /// Like [`Self::parts`], with a cut wherever one of `others` begins.
+    pub fn parts_among<'a>(&self, others: impl Iterator<Item = &'a Bundle>) -> Vec<Bundle> {
+        self.parts(others.filter(|other| other.namespace == self.namespace).map(|other| other.low).collect())
+    }
+
     /// Whether the topic belongs to this bundle; see [`Bundles::of`].
     pub fn covers(&self, topic: &TopicName) -> bool {
         let hash = topic.bundle_hash();

@@ -220,7 +220,7 @@ impl Default for LoadBalancing {
             },
             splitting: BundleSplitting {
                 is_enabled: true,
-                unloads: true,
+                unloads: false,
                 algorithm: SplitAlgorithm::RangeEqually,
                 max_topics: 1000,
                 max_sessions: Some(1000),

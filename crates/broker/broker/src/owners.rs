@@ -271,7 +271,7 @@ impl Owners {
             if !self.catalog.namespace_of(topic).await?.bundles.is_split(&bundle) {
                 return Ok((namespace, owner));
             }
-            ownership.unload(&bundle).await;
+            ownership.release_split(&bundle).await;
         }
     }
 
@@ -413,14 +413,14 @@ impl Owners {
         }
     }
 
-    /// Unloads owned bundles that have been split. A broker that learns of a split late may have acquired the parent
+    /// Releases owned bundles that have been split. A broker that learns of a split late may have acquired the parent
     /// after its owner released it.
     pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
         for bundle in self.ownership.owned_in(name.as_str()) {
             if self.tenancy.namespace(name).await?.is_some_and(|now| now.bundles.is_split(&bundle)) {
                 let ownership = self.ownership.clone();
                 self.shards.spawn(TaskKind::Critical("bundle unloading"), move || async move {
-                    ownership.unload(&bundle).await
+                    ownership.release_split(&bundle).await
                 });
             }
         }

@@ -359,7 +359,7 @@ fn bundles_beyond_a_limit_are_split() {
         (0..samples).for_each(|_| balancer.sample(Duration::ZERO));
         let plan = balancer.plan(&Rules::new(), &config, MINUTE);
         let found = plan.decisions.first().map(|decision| (decision.action.clone(), decision.reason.label));
-        let expected = expected.map(|(algorithm, label)| (Action::Split { algorithm, unload: true }, label));
+        let expected = expected.map(|(algorithm, label)| (Action::Split { algorithm, unload: false }, label));
         assert_eq!(found, expected, "{brokers}");
         assert_eq!(round(&mut balancer, &config, 2), "nothing", "a split is not repeated at once");
     }

@@ -134,6 +134,11 @@ pub(crate) enum Event<W, D> {
         bundle: Bundle,
         done: D,
     },
+    /// Like `Unload`, for a bundle that has been split. Its topics stay open if this broker owns all its parts.
+    Split {
+        bundle: Bundle,
+        done: D,
+    },
     /// A request waits for the end of the bundle's unload, if one is in progress.
     AwaitUnload {
         bundle: Bundle,
@@ -169,6 +174,8 @@ pub(crate) enum Effect<W, D> {
         bundle: Bundle,
         term: u64,
         tenure: u64,
+        /// Unless it is empty, the topics stay open and belong to these bundles, each with its tenure.
+        parts: Vec<(Bundle, u64)>,
     },
     /// Notify the requester that the bundle is unloaded.
     Unloaded(D),
@@ -219,16 +226,11 @@ impl<W, D> Ownership<W, D> {
                 };
                 out.extend(waiting.into_iter().map(|waiter| Effect::Answer { waiter, result: answer.clone() }));
             }
-            Event::Unload { bundle, done } => match self.bundles.get_mut(&bundle) {
-                Some(State::Owned { tenure }) => {
-                    let (term, tenure) = (self.term, *tenure);
-                    self.bundles.insert(bundle.clone(), State::Unloading { waiting: Vec::new(), done: vec![done] });
-                    out.push(Effect::Release { bundle, term, tenure });
-                }
-                Some(State::Unloading { done: others, .. }) => others.push(done),
-                // No topic of the bundle is open on this broker.
-                Some(State::Acquiring { .. }) | None => out.push(Effect::Unloaded(done)),
-            },
+            Event::Unload { bundle, done } => self.unload(bundle, Vec::new(), done, out),
+            Event::Split { bundle, done } => {
+                let parts = self.owned_parts(&bundle).unwrap_or_default();
+                self.unload(bundle, parts, done, out);
+            }
             Event::AwaitUnload { bundle, done } => match self.bundles.get_mut(&bundle) {
                 Some(State::Unloading { done: others, .. }) => others.push(done),
                 Some(State::Acquiring { .. } | State::Owned { .. }) | None => out.push(Effect::Unloaded(done)),
@@ -262,6 +264,27 @@ impl<W, D> Ownership<W, D> {
         }
     }
 
+    fn unload(&mut self, bundle: Bundle, parts: Vec<(Bundle, u64)>, done: D, out: &mut Vec<Effect<W, D>>) {
+        match self.bundles.get_mut(&bundle) {
+            Some(State::Owned { tenure }) => {
+                let (term, tenure) = (self.term, *tenure);
+                self.bundles.insert(bundle.clone(), State::Unloading { waiting: Vec::new(), done: vec![done] });
+                out.push(Effect::Release { bundle, term, tenure, parts });
+            }
+            Some(State::Unloading { done: others, .. }) => others.push(done),
+            // No topic of the bundle is open on this broker.
+            Some(State::Acquiring { .. }) | None => out.push(Effect::Unloaded(done)),
+        }
+    }
+
+    /// Returns the parts of a bundle with their tenures, if this broker has acquired them all while it owned the bundle.
+    /// Unloading a part then also waits for the topics that are being opened in the bundle's earlier tenure.
+    fn owned_parts(&self, bundle: &Bundle) -> Option<Vec<(Bundle, u64)>> {
+        let whole = self.tenure_of(bundle)?;
+        let with_tenure = |part| self.tenure_of(&part).filter(|tenure| *tenure > whole).map(|tenure| (part, tenure));
+        bundle.parts_among(self.bundles.keys()).into_iter().map(with_tenure).collect()
+    }
+
     /// Removes all bundles and returns those that were owned. The caller deletes their nodes.
     fn release_all(&mut self) -> Vec<Bundle> {
         self.term += 1;
@@ -270,8 +293,12 @@ impl<W, D> Ownership<W, D> {
     }
 
     fn owned(&self, bundle: &Bundle) -> Option<Owner> {
+        self.tenure_of(bundle).map(|tenure| Owner::Us { term: self.term, tenure })
+    }
+
+    fn tenure_of(&self, bundle: &Bundle) -> Option<u64> {
         match self.bundles.get(bundle) {
-            Some(State::Owned { tenure }) => Some(Owner::Us { term: self.term, tenure: *tenure }),
+            Some(State::Owned { tenure }) => Some(*tenure),
             Some(State::Acquiring { .. } | State::Unloading { .. }) | None => None,
         }
     }
@@ -355,6 +382,18 @@ impl OwnershipDriver {
         let _ = unloaded.await;
     }
 
+    /// Releases a bundle that has been split. If this broker owns all its parts, no topic is closed.
+    pub async fn release_split(self: &Arc<Self>, bundle: &Bundle) {
+        // Another broker may have had the topics while this one had no session.
+        if !self.may_open_topics(bundle) {
+            return self.unload(bundle).await;
+        }
+        let (done, released) = oneshot::channel();
+        self.feed(Event::Split { bundle: bundle.clone(), done });
+        // A dropped sender means that the broker is stopping.
+        let _ = released.await;
+    }
+
     /// Returns once this broker is not unloading the bundle. Unlike [`Self::owner`], this does not acquire it again.
     pub async fn wait_while_unloading(self: &Arc<Self>, bundle: &Bundle) {
         let (done, unloaded) = oneshot::channel();
@@ -381,13 +420,16 @@ impl OwnershipDriver {
         }
     }
 
-    /// Closes the bundle's topics and deletes its node. If the deletion fails, the node still names this broker, which
-    /// the next request for the bundle discovers.
-    async fn release(&self, bundle: &Bundle, tenure: u64) {
+    async fn close_topics(&self, bundle: &Bundle, tenure: u64) {
         let closing = self.shards.iter().map(|shard| shard.close_bundle(bundle.clone(), tenure));
         for closed in closing.collect::<Vec<_>>() {
             closed.await;
         }
+    }
+
+    /// Deletes the bundle's node. If that fails, the node still names this broker, which the next request for the bundle
+    /// discovers.
+    async fn release(&self, bundle: &Bundle) {
         self.node_generations.lock().remove(bundle);
         match self.delete_own(&bundle.owner_path()).await {
             Ok(()) => tracing::info!(bundle = %bundle, "bundle unloaded"),
@@ -611,11 +653,18 @@ impl OwnershipDriver {
                 }
                 // A requester that no longer waits needs no answer.
                 Effect::Answer { waiter, result } => drop(waiter.send(result)),
-                Effect::Release { bundle, term, tenure } => {
+                Effect::Release { bundle, term, tenure, parts } => {
+                    let closes_topics = parts.is_empty();
+                    if !closes_topics {
+                        self.shards.iter().for_each(|shard| shard.split_bundle(bundle.clone(), tenure, parts.clone()));
+                    }
                     // This runs in its own task, so that cancelling the requester does not strand other waiters.
                     let driver = self.clone();
                     self.spawn(TaskKind::Critical("releasing a bundle"), async move {
-                        driver.release(&bundle, tenure).await;
+                        if closes_topics {
+                            driver.close_topics(&bundle, tenure).await;
+                        }
+                        driver.release(&bundle).await;
                         driver.feed(Event::Released { bundle, term });
                     });
                 }
@@ -818,6 +867,28 @@ mod tests {
             ownership.on_event(Event::Released { bundle: bundle.clone(), term: 0 }, &mut out);
         }
         assert_eq!(tenures, [Owner::Us { term: 0, tenure: 1 }, Owner::Us { term: 0, tenure: 2 }]);
+    }
+
+    #[test]
+    fn a_split_keeps_the_topics_only_under_all_parts_from_later_tenures() {
+        let whole = Bundles::even(1).of("t/n", 0);
+        let [low, high] = [0, u32::MAX].map(|hash| Bundles::even(2).of("t/n", hash));
+        let foreign = Bundles::even(4).of("t/other", u32::MAX);
+        for (acquired, expected) in [
+            (vec![&whole, &low, &foreign, &high], vec![(low.clone(), 2), (high.clone(), 4)]),
+            (vec![&whole], Vec::new()),
+            (vec![&whole, &low], Vec::new()),
+            (vec![&whole, &high], Vec::new()),
+            (vec![&low, &whole, &high], Vec::new()),
+        ] {
+            let (mut ownership, mut out) = (Ownership::<(), ()>::new(), Vec::new());
+            for bundle in acquired.iter().copied().cloned() {
+                ownership.on_event(Event::OwnerRequested { bundle: bundle.clone(), waiter: () }, &mut out);
+                ownership.on_event(Event::Acquired { bundle, term: 0, result: Ok(NodeOwner::Us) }, &mut out);
+            }
+            ownership.on_event(Event::Split { bundle: whole.clone(), done: () }, &mut out);
+            assert!(matches!(out.last(), Some(Effect::Release { parts, .. }) if *parts == expected), "{acquired:?}");
+        }
     }
 
     #[tokio::test]

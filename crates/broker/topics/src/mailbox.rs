@@ -154,6 +154,12 @@ pub enum Command {
         tenure: u64,
         reply: oneshot::Sender<()>,
     },
+    /// See [`BundleHost::split_bundle`].
+    SplitBundle {
+        bundle: Bundle,
+        tenure: u64,
+        parts: Vec<(Bundle, u64)>,
+    },
     /// Announces that topics are about to move. Must be posted before they are closed.
     Moving {
         topics: MovingTopics,
@@ -640,6 +646,10 @@ impl BundleHost for Mailbox {
         self.post(Command::CloseBundle { bundle, tenure, reply });
         // A dropped sender means that the shard has stopped, and with that it has closed its topics.
         Box::pin(async move { closed.await.unwrap_or(()) })
+    }
+
+    fn split_bundle(&self, bundle: Bundle, tenure: u64, parts: Vec<(Bundle, u64)>) {
+        self.post(Command::SplitBundle { bundle, tenure, parts });
     }
 
     fn check_bundle(&self, bundle: Bundle) {

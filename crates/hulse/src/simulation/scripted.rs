@@ -3,6 +3,7 @@
 
 mod amqp;
 mod audit;
+mod bundles;
 mod caps;
 mod closed_topics;
 mod conditions;

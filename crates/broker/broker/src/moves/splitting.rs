@@ -2,7 +2,7 @@
 //! can be spread over more brokers.
 //!
 //! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
-//! Storing the new boundaries commits the split. The parent bundle is unloaded afterwards.
+//! Storing the new boundaries commits the split. The parent bundle is released afterwards, and its topics stay open.
 
 use std::sync::Arc;
 
@@ -12,7 +12,6 @@ use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
 use tenancy::Owner;
 use tokio::sync::oneshot;
-use topics::MovingTopics;
 
 use super::BundleMoves;
 
@@ -67,9 +66,11 @@ impl BundleMoves {
             let ownership = &moves.ownership;
             // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
             let was_ours = matches!(ownership.local_ownership(&bundle), Ok(Some(_)));
-            let _move = (!unload).then(|| moves.begin_move(MovingTopics::Bundle(bundle.clone())));
             let split = moves.commit_split(&namespace, &bundle, &parts).await;
-            ownership.unload(&bundle).await;
+            match split {
+                Ok(()) => ownership.release_split(&bundle).await,
+                Err(_) => ownership.unload(&bundle).await,
+            }
             if unload || !was_ours || split.is_err() {
                 for part in &parts {
                     ownership.unload(part).await;

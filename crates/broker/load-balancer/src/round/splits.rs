@@ -13,7 +13,7 @@ use crate::namespace_of;
 /// How long a bundle is left alone after the decision to split it. If it still exists then, the split has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(180);
 
-/// Every split makes the bundle's clients reconnect, so a round has only so many.
+/// Every split rewrites the policies of its namespace, so a round has only so many.
 const MAX_SPLITS_PER_ROUND: usize = 10;
 
 impl Round<'_> {

@@ -112,6 +112,7 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
             Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
+            Command::SplitBundle { bundle, tenure, parts } => self.split_bundle(bundle, tenure, &parts, now),
             Command::CheckBundle(bundle) => self.check_bundle(&bundle),
             Command::NewTerm { term } => {
                 self.term = self.term.max(term);
@@ -178,8 +179,7 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
         }
-        self.unloaded.retain(|_, (_, at_ms)| now.monotonic_ms < *at_ms + UNLOADED_KEPT_MS);
-        self.unloaded.insert(bundle, (tenure, now.monotonic_ms));
+        self.revoke_grants(bundle, tenure, now);
         for key in keys {
             let (closed, is_closed) = oneshot::channel();
             self.with_topic(key, now, |topic, ctx| topic.close(closed, ctx));
@@ -193,6 +193,21 @@ impl<G: ShardRuntime> Shard<G> {
             // The caller may have stopped waiting.
             let _ = reply.send(());
         });
+    }
+
+    fn split_bundle(&mut self, bundle: Bundle, tenure: u64, parts: &[(Bundle, u64)], now: Now) {
+        for topic in self.topics.values_mut() {
+            if let Some((_, tenure)) = parts.iter().find(|(part, _)| part.covers(&topic.name)) {
+                topic.tenure = *tenure;
+            }
+        }
+        // Unloading a part would not revoke these.
+        self.revoke_grants(bundle, tenure, now);
+    }
+
+    fn revoke_grants(&mut self, bundle: Bundle, tenure: u64, now: Now) {
+        self.unloaded.retain(|_, (_, at_ms)| now.monotonic_ms < *at_ms + UNLOADED_KEPT_MS);
+        self.unloaded.insert(bundle, (tenure, now.monotonic_ms));
     }
 
     pub(super) fn close_all(&mut self, now: Now, which: impl Fn(&Topic) -> bool) {

@@ -181,8 +181,8 @@ pub(crate) struct Topic {
     pub name: TopicName,
     /// The broker's bundle ownership term in which the topic was opened. The topic is closed when a later term begins.
     pub term: u64,
-    /// The tenure of its bundle in which the topic was opened.
-    tenure: u64,
+    /// The tenure of its bundle.
+    pub tenure: u64,
     pub pin: ShardPin,
     policies: Arc<Effective>,
     /// The partition index parsed from the name, or -1.
