@@ -23,9 +23,9 @@ const MAX_BYTES: usize = 2 << 20;
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct OffsetsQuery {
-    ledger_id: i64,
-    entry_id: i64,
-    /// The offset at which the list begins if that entry is not found.
+    ledger_id: Option<i64>,
+    entry_id: Option<i64>,
+    /// The offset at which the list begins if no entry is named or found.
     #[serde(default)]
     from: u64,
 }
@@ -56,7 +56,7 @@ async fn rules(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> A
 }
 
 /// Lists successive entries as `[ledger, entry, first offset]`. If the list begins at the log start, `deletedBefore` is
-/// the position before which Kafka's consumers get nothing.
+/// the position before which Kafka's consumers get nothing. `publishTime` is that of the first entry.
 async fn offsets(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
@@ -69,21 +69,28 @@ async fn offsets(
     let start = log.earliest().await.map_err(unreadable)?;
     let end = log.offsets().map_err(unreadable)?.end;
     // An entry that only a compacted ledger has is not found. The caller then reaches it with `from`.
-    let wanted = admin.broker.message(&topic, Position::new(query.ledger_id, query.entry_id)).await;
-    let from = wanted.ok().flatten().and_then(|message| message.index).unwrap_or(query.from).max(start);
+    let wanted = match query.ledger_id.zip(query.entry_id) {
+        Some((ledger, entry)) => admin.broker.message(&topic, Position::new(ledger, entry)).await.ok().flatten(),
+        None => None,
+    };
+    let from = wanted.and_then(|message| message.index).unwrap_or(query.from).max(start);
     let mut entries = Vec::new();
+    let mut publish_time_ms = None;
     let mut next = from;
     while entries.is_empty() && next < end {
         let mut fetched = log.scan(next, MAX_ENTRIES, MAX_BYTES).await.map_err(unreadable)?;
         if fetched.next_offset <= next {
             fetched = search_from(&mut log, next).await.map_err(unreadable)?;
         }
+        publish_time_ms = fetched.entries.first().and_then(|entry| entry.facts.publish_time_ms);
         entries.extend(fetched.entries.iter().map(|entry| (entry.position, entry.first_offset)));
         next = fetched.next_offset;
     }
     let first_kept = entries.first().map_or(last.next_entry(), |(position, _)| *position);
     reply::json(json!({
         "start": start,
+        "end": end,
+        "publishTime": publish_time_ms,
         "deletedBefore": (from == start).then_some([first_kept.ledger.0, first_kept.entry.0]),
         "entries": Vec::from_iter(entries.iter().map(|(at, offset)| (at.ledger.0, at.entry.0, offset))),
         "next": next,

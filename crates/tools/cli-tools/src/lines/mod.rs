@@ -8,6 +8,8 @@ mod partitioner;
 mod producers;
 mod publish;
 mod rest;
+mod selection;
+mod stored;
 mod tail;
 
 use std::process::ExitCode;

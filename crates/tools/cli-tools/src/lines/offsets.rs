@@ -3,6 +3,7 @@
 //! The server lists the offsets of some entries. Those of the entries that follow without a gap are counted.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use client::Message;
@@ -10,13 +11,12 @@ use pulsar_proto::TopicName;
 use serde::Deserialize;
 
 use super::rest::{Rest, RestError};
+use super::stored::{Anchor, Position, position};
+use crate::failure::Failure;
 
 /// How often and how long a request is repeated, as while a partition moves to another broker.
 const MAX_ATTEMPTS: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-/// A ledger id and an entry id.
-type Position = (i64, i64);
 
 /// Where a message is for Kafka's consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +46,9 @@ struct Partition {
 #[serde(rename_all = "camelCase")]
 struct List {
     start: u64,
+    end: u64,
+    /// The publish time of the first entry, in Unix milliseconds.
+    publish_time: Option<u64>,
     deleted_before: Option<Position>,
     /// The ledger, the entry and the first offset of each.
     entries: VecDeque<(i64, i64, u64)>,
@@ -61,7 +64,7 @@ impl Offsets {
     pub(super) async fn of_entry(&mut self, rest: &mut Rest, messages: &[Message]) -> Vec<Place> {
         let Some(last) = messages.last() else { return Vec::new() };
         let index = |message: &Message| u64::try_from(message.id().id().batch_index).unwrap_or(0);
-        let position = (last.id().id().ledger_id, last.id().id().entry_id);
+        let position = position(last);
         let partition = self.partitions.entry(last.topic().to_owned()).or_default();
         let first = match partition.find(position) {
             Some(place) => place,
@@ -115,6 +118,33 @@ impl Partition {
     }
 }
 
+/// Returns the offsets that a partition has.
+pub(super) async fn stored_range(rest: &mut Rest, partition: &TopicName) -> Result<Range<u64>, Failure> {
+    required_list(rest, partition, u64::MAX).await.map(|list| list.start..list.end)
+}
+
+/// Returns the entry that holds an offset, or else the next one.
+pub(super) async fn anchor(rest: &mut Rest, partition: &TopicName, offset: u64) -> Result<Option<Anchor>, Failure> {
+    let list = required_list(rest, partition, offset).await?;
+    let first = list.entries.front().zip(list.publish_time);
+    Ok(first.map(|(&(ledger, entry, _), publish_time_ms)| Anchor { position: (ledger, entry), publish_time_ms }))
+}
+
+/// Returns the failure of a command that cannot go on without the offsets of a partition.
+pub(super) fn unknown(partition: &str, reason: &str) -> Failure {
+    Failure::Run(format!("--last and --offset need the offsets of {partition}, which are unknown: {reason}"))
+}
+
+async fn required_list(rest: &mut Rest, partition: &TopicName, from: u64) -> Result<List, Failure> {
+    let reason = match list(rest, partition, &format!("offsets?from={from}")).await {
+        Ok(Some(list)) => return Ok(list),
+        Ok(None) if rest.is_available() => "the server must be Hulse 0.8 or newer".to_owned(),
+        Ok(None) => "give an --admin-url that answers".to_owned(),
+        Err(error) => error.reason,
+    };
+    Err(unknown(partition.as_str(), &reason))
+}
+
 async fn list(rest: &mut Rest, topic: &TopicName, route: &str) -> Result<Option<List>, RestError> {
     let mut attempts = 1;
     let answer = loop {
@@ -134,7 +164,7 @@ mod tests {
 
     #[test]
     fn an_entry_is_found_in_the_list_or_directly_after_the_last_one() {
-        let list = r#"{"start":12,"deletedBefore":[4,2],"entries":[[4,2,10],[4,5,30]],"next":31}"#;
+        let list = r#"{"start":12,"end":40,"deletedBefore":[4,2],"entries":[[4,2,10],[4,5,30]],"next":31}"#;
         let mut partition = Partition { list: serde_json::from_str(list).unwrap(), following: Some(((4, 6), 31)) };
         for (position, expected) in [
             ((3, 9), Some(Place::Deleted)),

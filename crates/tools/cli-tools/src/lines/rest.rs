@@ -101,6 +101,10 @@ impl Rest {
         api.get(format!("{root}/{}/{route}", topic.rest_path())).await
     }
 
+    pub(super) fn is_available(&self) -> bool {
+        self.api.is_some()
+    }
+
     /// Sends no further request, and says so.
     pub(super) fn give_up(&mut self, error: &RestError) {
         self.api = None;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,15 +11,17 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use client::schema::{SchemaError, auto_consume};
 use client::{
-    Client, ConsumerOptions, Durability, InitialPosition, Message, OnEncrypted, ReceiveError, ScanError, ScanOptions,
-    SeekTarget, Topics,
+    Client, ConsumerOptions, Durability, InitialPosition, Message, OnEncrypted, ReceiveError, ScanOptions, SeekTarget,
+    Topics,
 };
-use pulsar_proto::TopicName;
+use pulsar_proto::{MessageId, TopicName};
 
 use super::format::{DecodedBy, Headers, Line, Payloads, Scalar};
-use super::offsets::{Offsets, Place};
+use super::offsets::{self, Offsets, Place};
 use super::originals::{Originals, Reading};
 use super::rest::{ConnectRest, Rest};
+use super::selection::{self, MAX_LAST, Selection};
+use super::stored::{self, position};
 use super::{Reached, Target, parts_of};
 use crate::failure::Failure;
 use crate::runtime::wall_clock_ms;
@@ -35,12 +38,23 @@ Examples:
   hulse tail orders                             new messages, until Ctrl+C
   hulse tail orders --from 10m                  the last ten minutes, and then new messages
   hulse tail orders --from earliest -n 5        the five oldest stored messages
+  hulse tail orders --last 5                    the five newest of each partition, and then new messages
+  hulse tail orders -p 2 --offset 1500 -n 1     one record of a Kafka topic
   hulse tail orders --no-follow | jq .value     the values of all stored messages"#)]
 pub struct TailArguments {
     /// Start at: earliest, now, an age such as 30s, 10m, 2h or 7d, or a time such as 2030-06-28T16:53:08Z
     /// [default: now, or earliest with --no-follow]
     #[arg(long, value_name = "TIME", value_parser = time::argument)]
     from: Option<u64>,
+    /// Start with the last COUNT stored messages of each partition
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=MAX_LAST), conflicts_with = "from")]
+    last: Option<u64>,
+    /// Start at this Kafka offset, or at the next message after it. A topic with several partitions needs --partition
+    #[arg(long, value_name = "OFFSET", conflicts_with_all = ["from", "last"])]
+    offset: Option<u64>,
+    /// Read only this partition, counted from 0
+    #[arg(short, long, value_name = "INDEX")]
+    partition: Option<u32>,
     /// Stop after the stored messages instead of waiting for more. Partitions are printed one after the other
     #[arg(short = 'e', long)]
     no_follow: bool,
@@ -71,8 +85,13 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 struct Printer {
     client: Client,
     rest: Rest,
-    /// Only a Kafka topic has them.
+    is_kafka: bool,
+    /// They are found for a Kafka topic, and for `--last` and `--offset`.
     offsets: Option<Offsets>,
+    /// The offsets that these two options have selected, by partition.
+    selected: BTreeMap<String, Range<u64>>,
+    /// The last message that was read of each partition before following began.
+    last_stored: BTreeMap<String, MessageId>,
     originals: Originals,
     is_raw: bool,
     /// Messages that were published before this time, in Unix milliseconds, are left out.
@@ -94,14 +113,17 @@ struct Start {
 }
 
 pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Result<(), Failure> {
-    let Reached { topic, note, client, mut rest } = arguments.target.reach(connect, WITHOUT_REST).await?;
-    if arguments.no_follow && topic.is_classic() && !topic.is_persistent() {
-        return Err(Failure::Usage(format!("{topic} stores no messages: leave out --no-follow")));
+    let Reached { mut topic, note, client, mut rest } = arguments.target.reach(connect, WITHOUT_REST).await?;
+    let is_by_offset = arguments.last.is_some() || arguments.offset.is_some();
+    let reads_stored = arguments.no_follow || is_by_offset;
+    if reads_stored && topic.is_classic() && !topic.is_persistent() {
+        let option = if arguments.no_follow { "--no-follow" } else { "--last and --offset" };
+        return Err(Failure::Usage(format!("{topic} stores no messages: leave out {option}")));
     }
     let note = note.map(|note| format!("\n{note}")).unwrap_or_default();
-    let mut from_ms = arguments.from.or(arguments.no_follow.then_some(0));
+    let mut from_ms = arguments.from.or(reads_stored.then_some(0));
     // Subscribing would create the topic, even a misspelled one.
-    if !arguments.no_follow && topic.is_persistent() && parts_of(&client, &topic).await?.is_none() {
+    if !reads_stored && topic.is_persistent() && parts_of(&client, &topic).await?.is_none() {
         print_error(&format!("{topic} does not exist yet; waiting for it{note}"));
         while parts_of(&client, &topic).await?.is_none() {
             tokio::time::sleep(CREATION_INTERVAL).await;
@@ -109,9 +131,12 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         from_ms = from_ms.or(Some(0));
     }
     let mut parts = Vec::new();
-    if arguments.no_follow {
+    if reads_stored || arguments.partition.is_some() {
         let missing = || Failure::Run(format!("{topic} does not exist{note}"));
-        parts = parts_of(&client, &topic).await?.ok_or_else(missing)?;
+        parts = arguments.chosen(&topic, parts_of(&client, &topic).await?.ok_or_else(missing)?)?;
+    }
+    if arguments.partition.is_some() {
+        topic = parts[0].clone();
     }
     let rules = rest.rules(&topic).await;
     // A compacted ledger cannot be searched by time, so it is read from its start.
@@ -120,12 +145,16 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
     let reading = Reading {
         subscription_prefix: arguments.subscription_prefix.clone(),
         read_compacted,
-        is_from_earliest: start.from_ms == Some(0),
+        is_from_earliest: read_compacted || start.from_ms == Some(0) && !is_by_offset,
     };
+    let is_kafka = rules.is_kafka == Some(true);
     let mut printer = Printer {
         client: client.clone(),
         rest,
-        offsets: (rules.is_kafka == Some(true)).then(|| Offsets::new(!read_compacted)),
+        is_kafka,
+        offsets: (is_kafka || is_by_offset).then(|| Offsets::new(!read_compacted)),
+        selected: BTreeMap::new(),
+        last_stored: BTreeMap::new(),
         originals: Originals::new(client.clone(), reading),
         is_raw: arguments.raw,
         not_before_ms: from_ms.filter(|_| read_compacted).unwrap_or(0),
@@ -134,9 +163,10 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         unreadable: 0,
         has_warned: false,
     };
-    if arguments.no_follow {
+    if reads_stored {
         print_stored(arguments, &client, &parts, start, &mut printer).await?;
-    } else {
+    }
+    if !arguments.no_follow && printer.left > 0 {
         follow(arguments, &client, &topic, start, &mut printer).await?;
     }
     client.close().await;
@@ -160,22 +190,30 @@ async fn print_stored(
         read_compacted: start.read_compacted,
         buffer_bytes: BUFFER_BYTES,
     };
-    let mut messages = Vec::new();
     for part in parts {
-        let mut scan = client.scan(part.as_str(), options.clone()).await?;
-        loop {
-            let error = match scan.next_entry(&mut messages).await {
-                Ok(true) => None,
-                Ok(false) => break,
-                Err(ScanError::Receive(error)) => Some(error),
-                Err(error @ ScanError::Stalled { .. }) => return Err(Failure::Run(error.to_string())),
-            };
-            printer.print(&messages).await?;
-            error.map_or(Ok(()), |error| printer.skip(error))?;
-            if printer.left == 0 {
-                return Ok(());
-            }
+        let selection = match (arguments.offset, arguments.last) {
+            (Some(offset), _) => Some(selection::from_offset(&mut printer.rest, part, offset).await?),
+            (None, Some(count)) => Some(selection::last(client, &mut printer.rest, part, &options, count).await?),
+            (None, None) => None,
+        };
+        if let Some(Selection { offsets, .. }) = &selection {
+            let end = if arguments.no_follow { offsets.end } else { u64::MAX };
+            printer.selected.insert(part.to_string(), offsets.start..end);
         }
+        let anchor = selection.and_then(|selection| selection.anchor);
+        let mut last = None;
+        stored::read(client, part, &options, anchor, async |messages, error| {
+            printer.print(messages).await?;
+            error.map_or(Ok(()), |error| printer.skip(error))?;
+            last = messages.last().map(|message| message.id().id()).or(last);
+            Ok(if printer.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })
+        .await?;
+        if printer.left == 0 {
+            break;
+        }
+        let partition = part.partition_index().map_or(-1, u32::cast_signed);
+        printer.last_stored.extend(last.map(|id| (part.to_string(), MessageId { partition, ..id })));
         printer.originals.close_readers().await;
     }
     Ok(())
@@ -193,7 +231,7 @@ async fn follow(
         durability: Durability::NonDurable,
         initial_position: if start.from_ms.is_some() { InitialPosition::Earliest } else { InitialPosition::Latest },
         read_compacted: start.read_compacted,
-        defers_prefetch: seek.is_some(),
+        defers_prefetch: seek.is_some() || !printer.last_stored.is_empty(),
         receiver_queue_bytes: Some(BUFFER_BYTES),
         schema: Some(auto_consume()),
         on_encrypted: OnEncrypted::Deliver,
@@ -203,7 +241,8 @@ async fn follow(
         Topics { names: vec![topic.to_string()], patterns: Vec::new(), discovery_interval: DISCOVERY_INTERVAL };
     let subscription = format!("{}-{:x}-{}", arguments.subscription_prefix, wall_clock_ms(), std::process::id());
     let consumer = client.subscribe_all(topics, &subscription, options).await?;
-    if let Some(target) = seek {
+    let resumed = printer.last_stored.values().filter(|_| !start.read_compacted).copied().map(SeekTarget::Message);
+    for target in seek.into_iter().chain(resumed) {
         consumer.seek(target).await.map_err(Failure::Seek)?;
     }
     print_error(&format!("Following {topic}. Stop with Ctrl+C."));
@@ -211,7 +250,9 @@ async fn follow(
     while printer.left > 0 {
         messages.clear();
         let received = consumer.receive_entry(&mut messages).await;
-        printer.print(&messages).await?;
+        if !messages.last().is_some_and(|last| printer.was_stored(last)) {
+            printer.print(&messages).await?;
+        }
         received.or_else(|error| printer.skip(error))?;
         if let Some(last) = messages.last() {
             // This lets the broker trim what is printed. If it fails, so does the next attempt to receive.
@@ -222,7 +263,46 @@ async fn follow(
     Ok(())
 }
 
+impl TailArguments {
+    /// Returns those of a topic's partitions that the options name. There is at least one.
+    fn chosen(&self, topic: &TopicName, mut parts: Vec<TopicName>) -> Result<Vec<TopicName>, Failure> {
+        let count = parts.len();
+        if parts[0].is_scalable() && (self.partition.is_some() || self.offset.or(self.last).is_some()) {
+            return Err(Failure::Usage(format!("{topic} is scalable, and has no partitions or offsets: use --from")));
+        }
+        if let Some(index) = self.partition {
+            parts.retain(|part| part.partition_index().unwrap_or(0) == index);
+            if parts.is_empty() {
+                return Err(Failure::Usage(format!(
+                    "{topic} has no partition {index}: it has {count}, counted from 0"
+                )));
+            }
+        }
+        if self.offset.is_some() && parts.len() > 1 {
+            let reason = format!("each of the {count} partitions of {topic} has its own offsets: add --partition");
+            return Err(Failure::Usage(reason));
+        }
+        Ok(parts)
+    }
+}
+
 impl Printer {
+    /// Returns whether a message was read before following began.
+    fn was_stored(&self, message: &Message) -> bool {
+        self.last_stored.get(message.topic()).is_some_and(|last| position(message) <= (last.ledger_id, last.entry_id))
+    }
+
+    fn is_wanted(&self, message: &Message, place: Place) -> Result<bool, Failure> {
+        Ok(match (place, self.selected.get(message.topic())) {
+            (Place::Deleted, _) => false,
+            (Place::At(_) | Place::Unknown, None) => message.publish_time_ms() >= self.not_before_ms,
+            (Place::At(offset), Some(selected)) => selected.contains(&offset),
+            // Compaction has removed it since it was read.
+            (Place::Unknown, Some(_)) if self.rest.is_available() => false,
+            (Place::Unknown, Some(_)) => return Err(offsets::unknown(message.topic(), "the REST API has failed")),
+        })
+    }
+
     /// Prints the messages of one entry.
     async fn print(&mut self, messages: &[Message]) -> Result<(), Failure> {
         let places = match &mut self.offsets {
@@ -231,7 +311,7 @@ impl Printer {
         };
         let mut text = String::new();
         for (message, place) in messages.iter().zip(places) {
-            if self.left == 0 || place == Place::Deleted || message.publish_time_ms() < self.not_before_ms {
+            if self.left == 0 || !self.is_wanted(message, place)? {
                 continue;
             }
             let mut line = self.line_as_wanted(message).await?;
@@ -318,7 +398,7 @@ impl Printer {
             self.payloads.insert(version, Payloads::of(schema.as_ref())?);
         }
         // On a topic with a subject, Kafka's consumers get a schema id before such a value, and a copy would lack it.
-        if self.offsets.is_some() && matches!(self.payloads[&version], Payloads::Json | Payloads::Encoded(_)) {
+        if self.is_kafka && matches!(self.payloads[&version], Payloads::Json | Payloads::Encoded(_)) {
             line.decoded_by = Some(DecodedBy::Schema);
         }
         let codec = match &self.payloads[&version] {
