@@ -48,7 +48,7 @@ pub(super) struct Line {
     /// JSON's `null` is a tombstone, which differs from a missing field.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub(super) value: Option<Box<RawValue>>,
-    /// The payload, if `value` is missing or cannot be encoded again.
+    /// The payload, if `value` is missing or its encoding would give other bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value_base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -234,6 +234,10 @@ impl Payloads {
 
 fn encode(codec: &Codec, value: &Value, bytes: Option<Bytes>) -> Result<Bytes, String> {
     let payload = match (codec.encode(value), bytes) {
+        // The bytes are outdated if the value was edited, or the topic has another schema.
+        (_, Some(bytes)) if codec.decode(None, Some(&bytes)).is_ok_and(|decoded| decoded == *value) => {
+            return Ok(bytes);
+        }
         (Ok(payload), _) => payload,
         (Err(SchemaError::Unsupported(_)), Some(bytes)) => return check(codec, &bytes).map(|()| bytes),
         (Err(SchemaError::Unsupported(kind)), None) => {
@@ -432,6 +436,18 @@ mod tests {
                 (Err(error), Err(expected)) => assert!(error.contains(expected), "{line}: {error}"),
                 (got, expected) => panic!("{line}: {got:?} instead of {expected:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn the_stored_bytes_are_published_unless_the_value_has_changed() {
+        let record = r#"{"type":"record","name":"R","fields":[{"name":"a","type":["int","long"]}]}"#;
+        let payloads = Payloads::of(Some(&of(SchemaType::Avro, record))).unwrap();
+        for (line, expected) in [
+            (r#"{"value":{"a":1},"valueBase64":"AgI="}"#, b"\x02\x02"),
+            (r#"{"value":{"a":2},"valueBase64":"AgI="}"#, b"\x00\x04"),
+        ] {
+            assert_eq!(message(line, &payloads).unwrap().payload, expected[..], "{line}");
         }
     }
 

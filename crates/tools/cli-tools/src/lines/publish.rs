@@ -71,6 +71,11 @@ enum Input {
 const WITHOUT_REST: &str = "a short name is shown in public/default even if you have a home, an empty Kafka topic is not \
                             recognised, and nothing checks whether the messages will be kept";
 
+/// The AMQP listener stores the routing key as this property. Pulsar's protocol does not carry its typed properties.
+const AMQP_ROUTING_KEY: &str = "routing-key";
+const AMQP_WARNING: &str = "warning: the copy of an AMQP message is not exact. Its headers become strings, and it lacks \
+                            the exchange and properties such as `priority`, `type` and `app_id`.";
+
 /// What the server has answered so far.
 #[derive(Default)]
 struct Receipts {
@@ -174,6 +179,7 @@ async fn queue_lines(
     rules: &Rules,
 ) -> Result<(), Failure> {
     let mut has_seen_key = false;
+    let mut has_seen_amqp = false;
     let unreadable = |source| Failure::File { doing: "read", path: "standard input".to_owned(), source };
     let mut groups = standard_input().map_err(Failure::Start)?;
     let mut input = arguments.input.or(arguments.key_separator.as_ref().map(|_| Input::Text));
@@ -191,6 +197,10 @@ async fn queue_lines(
             }
             let mut record = arguments.record(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
             record.message.tag = Some(number);
+            let is_amqp = record.message.properties.iter().any(|(name, _)| name == AMQP_ROUTING_KEY);
+            if input == Input::Json && is_amqp && !std::mem::replace(&mut has_seen_amqp, true) {
+                print_error(AMQP_WARNING);
+            }
             if !has_seen_key && Key::of_outgoing(&record.message).is_some() {
                 has_seen_key = true;
                 let partitioner = match arguments.partitioner {

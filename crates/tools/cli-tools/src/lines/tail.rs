@@ -61,7 +61,7 @@ pub struct TailArguments {
     /// Stop after this many messages
     #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Print the records of the schema registry's serializers as they are stored, so that `hulse publish` copies them exactly
+    /// Print records of the schema registry and indented JSON as they are stored, so that `hulse publish` copies them exactly
     #[arg(long)]
     raw: bool,
     /// Start of the temporary subscription's name. A namespace may require it to be your role
@@ -404,7 +404,8 @@ impl Printer {
         let codec = match &self.payloads[&version] {
             Payloads::Encoded(codec) => codec,
             unencoded => {
-                line.set_payload(payload, unencoded);
+                // JSON that has line breaks keeps them only as a string.
+                line.set_payload(payload, if self.is_raw { &Payloads::Plain } else { unencoded });
                 return Ok(());
             }
         };
@@ -418,7 +419,8 @@ impl Printer {
             line.set_value(&value);
             line.decoded_by = Some(DecodedBy::Schema);
         }
-        if value.is_null() || matches!(codec.encode(&value), Err(SchemaError::Unsupported(_))) {
+        // JSON does not tell the branch of a union, or the order of a map.
+        if value.is_null() || !codec.encode(&value).is_ok_and(|encoded| encoded == bytes) {
             line.set_bytes(bytes);
         }
         Ok(())
