@@ -222,8 +222,9 @@ pub(crate) fn auto_topic_creation(body: Option<Value>) -> Accepted {
             (Some("partitioned"), Some(..=0)) => {
                 return wrong("[defaultNumPartitions] cannot be less than 1 for partition type.".to_owned());
             }
-            (Some("non-partitioned"), Some(_)) => {
-                let detail = "[defaultNumPartitions] is not allowed to be set when the type is non-partition.";
+            // Some tools always send a number. Pulsar stores 0 and 1, and ignores them.
+            (Some("non-partitioned"), Some(..0 | 2..)) => {
+                let detail = "[defaultNumPartitions] must be null, 0 or 1 when the type is non-partitioned.";
                 return wrong(detail.to_owned());
             }
             (Some("partitioned" | "non-partitioned"), _) => {}

@@ -223,7 +223,12 @@ fn policies() {
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":0} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] cannot be less than 1 for partition type.
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"partitioned","defaultNumPartitions":-1} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] cannot be less than 1 for partition type.
             POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"xx","defaultNumPartitions":3} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is Unknown topic type [xx]
-            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":3} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] is not allowed to be set when the type is non-partition.
+            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":3} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] must be null, 0 or 1 when the type is non-partitioned.
+            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":-1} => 412 reason: Invalid configuration for autoTopicCreationOverride. the detail is [defaultNumPartitions] must be null, 0 or 1 when the type is non-partitioned.
+            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":0} => 204
+            GET {n}/autoTopicCreation => 200 {"allowAutoTopicCreation":true,"defaultNumPartitions":0,"topicType":"non-partitioned"}
+            POST {n}/autoTopicCreation {"allowAutoTopicCreation":true,"topicType":"non-partitioned","defaultNumPartitions":1} => 204
+            GET {n}/autoTopicCreation => 200 {"allowAutoTopicCreation":true,"defaultNumPartitions":1,"topicType":"non-partitioned"}
             POST {n}/autoTopicCreation {} => 204
             GET {n}/autoTopicCreation => 200 {"allowAutoTopicCreation":false}
             POST {n}/autoTopicCreation => 204
