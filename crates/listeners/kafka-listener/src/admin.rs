@@ -6,10 +6,6 @@ mod replicas;
 mod topics;
 mod users;
 
-use std::hash::Hash;
-
-use runtime::HashSet;
-
 pub(crate) use self::acls::{check as check_acl, views as acl_views};
 pub(crate) use self::configs::views as config_views;
 use crate::{Api, Area, Code, Refusal, Settings, api};
@@ -64,19 +60,6 @@ pub(crate) fn outcome<T>(result: Result<T, Refusal>) -> (i16, Option<kafka_proto
             (refusal.code(), refusal.text())
         }
     }
-}
-
-/// Keeps only the first of the items with the same key, and returns the keys that occurred more than once.
-fn remove_repeated<T, K: Clone + Eq + Hash>(items: &mut Vec<T>, key: impl Fn(&T) -> K) -> HashSet<K> {
-    let (mut seen, mut repeated) = (HashSet::default(), HashSet::default());
-    items.retain(|item| {
-        let is_first = seen.insert(key(item));
-        if !is_first {
-            repeated.insert(key(item));
-        }
-        is_first
-    });
-    repeated
 }
 
 pub(crate) fn invalid_request(message: impl Into<String>) -> Refusal {

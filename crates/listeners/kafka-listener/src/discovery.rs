@@ -141,7 +141,7 @@ async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> Metad
         None => all_topics(&cx).await,
     };
     let mut seen = HashSet::default();
-    wanted.retain(|topic| seen.insert(topic.name.clone().ok_or(topic.topic_id)));
+    wanted.retain(|topic| seen.insert(name_of(topic).cloned().ok_or(topic.topic_id)));
     let topology = Topology::of(&cx).await;
     for some in wanted.chunks(CONCURRENT_LOOKUPS) {
         response
@@ -190,14 +190,18 @@ async fn all_topics(cx: &Cx) -> Vec<MetadataRequestTopic> {
     }
 }
 
+/// Returns `None` if the topic is asked for by its id. Java clients then send an empty name, and others a null one.
+fn name_of(wanted: &MetadataRequestTopic) -> Option<&messages::TopicName> {
+    wanted.name.as_ref().filter(|name| !name.is_empty() || wanted.topic_id.is_nil())
+}
+
 async fn describe_topic(
     cx: &Cx,
     topology: &Topology,
     request: &MetadataRequest,
     wanted: &MetadataRequestTopic,
 ) -> MetadataResponseTopic {
-    // Java clients send an empty name with an id.
-    let name = wanted.name.as_ref().filter(|name| !name.is_empty() || wanted.topic_id.is_nil());
+    let name = name_of(wanted);
     let found = match name {
         Some(name) => find_or_create(cx, name, request.allow_auto_topic_creation).await,
         None => cx.topic_by_id(wanted.topic_id, DESCRIBE).await,

@@ -56,6 +56,7 @@ mod nodes;
 mod quotas;
 mod records;
 mod refusal;
+mod repeated;
 mod rights;
 mod sasl;
 mod settings;

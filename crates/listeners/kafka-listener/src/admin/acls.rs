@@ -26,6 +26,7 @@ use policies::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
 
 use self::storage::Presence;
 use super::{invalid_request, outcome};
+use crate::repeated::remove_repeated;
 use crate::rights::CLUSTER;
 use crate::{Code, Cx, Refusal, text};
 
@@ -247,7 +248,7 @@ async fn matching(cx: &Cx, filter: &DeleteAclsFilter) -> Result<Vec<(NamespaceNa
         Some(_) => named.iter().map(|(namespace, _)| namespace.clone()).collect(),
         None => [cx.listed_namespaces().await?, vec![cx.client.metadata_namespace.clone()]].concat(),
     };
-    super::remove_repeated(&mut namespaces, NamespaceName::clone);
+    remove_repeated(&mut namespaces, NamespaceName::clone);
     let mut found = Vec::new();
     for (at, namespace) in namespaces.into_iter().enumerate() {
         if !may_list(cx, &namespace).await? {

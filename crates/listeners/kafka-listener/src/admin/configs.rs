@@ -25,7 +25,8 @@ use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
 use super::topics::check_not_internal;
-use super::{invalid_request, outcome, remove_repeated, to_completion};
+use super::{invalid_request, outcome, to_completion};
+use crate::repeated::{merge_repeated, widen};
 use crate::rights::Admission;
 use crate::topic_config::{
     self, CLEANUP_POLICY, Configs, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS, RETENTION_BYTES,
@@ -139,9 +140,17 @@ impl Changes {
 }
 
 pub(super) async fn describe(cx: Cx, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
-    remove_repeated(&mut request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    for resource in &mut request.resources {
+        // An empty list of keys asks for all of them, as a null one does.
+        resource.configuration_keys.take_if(|keys| keys.is_empty());
+    }
+    let resources = merge_repeated(
+        request.resources,
+        |resource| (resource.resource_type, resource.resource_name.clone()),
+        |first, other| widen(&mut first.configuration_keys, other.configuration_keys),
+    );
     let mut response = DescribeConfigsResponse::default();
-    for (index, resource) in request.resources.into_iter().enumerate() {
+    for (index, resource) in resources.into_iter().enumerate() {
         let described = match index {
             ..MAX_DESCRIBED_RESOURCES => describe_resource(&cx, resource.resource_type, &resource.resource_name).await,
             _ => Err(invalid_request(format!("a request may name at most {MAX_DESCRIBED_RESOURCES} resources"))),

@@ -13,7 +13,8 @@ use kafka_protocol::messages::{
     ListPartitionReassignmentsResponse,
 };
 
-use super::{outcome, remove_repeated};
+use super::outcome;
+use crate::repeated::{merge_repeated, remove_repeated, widen};
 use crate::topology::Topology;
 use crate::{Code, Cx, Node, Refusal, text};
 
@@ -22,7 +23,7 @@ const LOG_DIR: &str = "bookkeeper";
 
 /// Reports the stored size of the partitions that this broker owns.
 pub(super) async fn describe_log_dirs(cx: Cx, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let mut wanted: Vec<(messages::TopicName, Option<Vec<i32>>)> = match request.topics {
+    let wanted: Vec<(messages::TopicName, Option<Vec<i32>>)> = match request.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.topic, Some(topic.partitions))).collect(),
         None => match cx.listed_topics().await {
             Ok(topics) => topics.iter().map(|topic| (messages::TopicName(text(cx.kafka_name(topic))), None)).collect(),
@@ -33,7 +34,7 @@ pub(super) async fn describe_log_dirs(cx: Cx, request: DescribeLogDirsRequest) -
             }
         },
     };
-    remove_repeated(&mut wanted, |(name, _)| name.clone());
+    let wanted = merge_repeated(wanted, |(name, _)| name.clone(), |(_, indexes), (_, more)| widen(indexes, more));
     let mut directory = DescribeLogDirsResult::default().with_log_dir(LOG_DIR.into());
     for (name, indexes) in wanted {
         let Ok(topic) = cx.topic(&name).await else { continue };

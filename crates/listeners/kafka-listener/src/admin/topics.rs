@@ -17,9 +17,10 @@ use kafka_protocol::messages::{
 };
 
 use super::configs::{self, Described};
-use super::{invalid_request, outcome, remove_repeated, to_completion};
+use super::{invalid_request, outcome, to_completion};
 use crate::area::serve_async;
 use crate::context::DESCRIBE;
+use crate::repeated::remove_repeated;
 use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
 use crate::topology::Topology;
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply, Topic, names, text};

@@ -20,7 +20,8 @@ use kafka_protocol::protocol::StrBytes;
 use network::UserAdmin;
 use tracing::info;
 
-use super::{outcome, remove_repeated};
+use super::outcome;
+use crate::repeated::remove_repeated;
 use crate::{Code, Cx, Refusal, text};
 
 /// The most iterations that Kafka accepts.

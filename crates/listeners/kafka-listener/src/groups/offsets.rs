@@ -25,9 +25,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use policies::acls::Operation;
-use runtime::HashSet;
 
 use super::{Group, code, error_code, identity, mismatch, owned};
+use crate::repeated::{merge_repeated, widen};
 use crate::{Code, Cx, Refusal, text};
 
 /// The most memory that the partitions of one OffsetFetch may take, and what one takes without its topic's name.
@@ -159,11 +159,13 @@ pub(super) async fn fetch(cx: Cx, request: OffsetFetchRequest) -> OffsetFetchRes
     if cx.version < 8 {
         return fetch_one_group(&cx, request).await;
     }
-    let (mut groups, mut seen) = (Vec::new(), HashSet::default());
-    for asked in request.groups {
-        if !seen.insert(asked.group_id.clone()) {
-            continue;
-        }
+    let mut groups = Vec::new();
+    let wanted = merge_repeated(
+        request.groups,
+        |asked| asked.group_id.clone(),
+        |first, other| widen(&mut first.topics, other.topics),
+    );
+    for asked in wanted {
         let topics =
             asked.topics.map(|topics| topics.into_iter().map(|one| (one.name, one.partition_indexes)).collect());
         let result = async {

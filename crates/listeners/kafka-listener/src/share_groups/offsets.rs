@@ -12,15 +12,20 @@ use kafka_protocol::messages::describe_share_group_offsets_response::{
 };
 use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse};
 use policies::acls::Operation;
-use runtime::HashSet;
 
 use super::coordinator::{coordinate, retriable};
 use super::outcome;
+use crate::repeated::{merge_repeated, widen};
 use crate::{Code, Cx, Refusal, Topic, text};
 
 pub(super) async fn describe(cx: Cx, request: DescribeShareGroupOffsetsRequest) -> DescribeShareGroupOffsetsResponse {
-    let (mut groups, mut seen) = (Vec::new(), HashSet::default());
-    for asked in request.groups.into_iter().filter(|asked| seen.insert(asked.group_id.clone())) {
+    let mut groups = Vec::new();
+    let wanted = merge_repeated(
+        request.groups,
+        |asked| asked.group_id.clone(),
+        |first, other| widen(&mut first.topics, other.topics),
+    );
+    for asked in wanted {
         let topics = offsets_of(&cx, &asked).await.map_err(retriable);
         let (code, message) = outcome(&topics);
         let group = GroupOffsets::default().with_group_id(asked.group_id).with_topics(topics.unwrap_or_default());
