@@ -37,8 +37,14 @@ const XERIAL_BLOCK_BYTES: usize = 64 * 1024;
 /// The head of a gzip member: magic, deflate, no flags, no time, the fastest level and an unknown system.
 const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 0xff];
 
-/// The descriptor of a zstd window of 8 MiB. A larger window is read only under a limit that is as large.
+/// The descriptor of a zstd window of 8 MiB, which every decoder supports.
 const ZSTD_PORTABLE_WINDOW: u8 = 13 << 3;
+
+/// The descriptor of a window of 128 MiB. The highest level of zstd declares it, and its streaming decoder, which Kafka's
+/// brokers and Java consumers use, refuses a larger one.
+const ZSTD_LARGEST_WINDOW: u8 = 17 << 3;
+
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const ZSTD_SINGLE_SEGMENT: u8 = 0x20;
 
 const IN_MEMORY: &str = "writing to memory cannot fail";
@@ -91,19 +97,7 @@ impl Codec {
             Codec::None => return Ok(Decompressed { records: Cow::Borrowed(input), is_portable }),
             Codec::Gzip => out.read(flate2::bufread::MultiGzDecoder::new(input))?,
             Codec::Lz4 => is_portable = lz4::read_frame(input, &mut out.bytes, limit_bytes)?,
-            Codec::Zstd => {
-                while !input.is_empty() {
-                    if let [_, _, _, _, flags, window, ..] = *input {
-                        is_portable &= flags & ZSTD_SINGLE_SEGMENT != 0 || window <= ZSTD_PORTABLE_WINDOW;
-                    }
-                    contexts::read_zstd_frame(&mut input, &mut out.bytes, limit_bytes).map_err(
-                        |error| match error {
-                            ZstdError::TooLarge => BatchError::TooLarge { limit_bytes },
-                            ZstdError::Window { .. } | ZstdError::Corrupt(_) => out.corrupt(error),
-                        },
-                    )?;
-                }
-            }
+            Codec::Zstd => is_portable = out.zstd_frames(input)?,
             Codec::Snappy if input.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES]) => {
                 is_portable = input.starts_with(XERIAL_HEAD);
                 let cut_off = "the stream ends within a block";
@@ -206,6 +200,39 @@ impl Output {
         let room = (self.limit_bytes - self.bytes.len()) as u64;
         decoder.take(room.saturating_add(1)).read_to_end(&mut self.bytes).map_err(|error| self.corrupt(error))?;
         self.check(self.bytes.len())
+    }
+
+    /// Returns whether the frames are portable.
+    ///
+    /// A streaming compressor declares the window of its level, however little it writes. The decoder's only window is the
+    /// output, so a large one costs no memory here. It is lowered in a copy, because [`contexts::read_zstd_frame`] refuses
+    /// a window above the limit.
+    fn zstd_frames(&mut self, input: &[u8]) -> Result<bool, BatchError> {
+        const WINDOW_AT: usize = 5;
+        let mut input = Cow::Borrowed(input);
+        let mut start = 0;
+        let mut is_portable = true;
+        while start < input.len() {
+            if let [a, b, c, d, flags, window, ..] = input[start..]
+                && flags & ZSTD_SINGLE_SEGMENT == 0
+                && window > ZSTD_PORTABLE_WINDOW
+            {
+                is_portable = false;
+                if [a, b, c, d] == ZSTD_MAGIC && window <= ZSTD_LARGEST_WINDOW {
+                    input.to_mut()[start + WINDOW_AT] = ZSTD_PORTABLE_WINDOW;
+                }
+            }
+            let mut rest = &input[start..];
+            contexts::read_zstd_frame(&mut rest, &mut self.bytes, self.limit_bytes).map_err(|error| match error {
+                ZstdError::TooLarge => BatchError::TooLarge { limit_bytes: self.limit_bytes },
+                ZstdError::Window { bytes, .. } => {
+                    self.corrupt(format!("the window has {bytes} bytes, and Kafka's consumers read at most 128 MiB"))
+                }
+                ZstdError::Corrupt(_) => self.corrupt(error),
+            })?;
+            start = input.len() - rest.len();
+        }
+        Ok(is_portable)
     }
 
     fn snappy_block(&mut self, block: &[u8]) -> Result<(), BatchError> {

@@ -78,6 +78,8 @@ fn a_batch_is_converted_first_if_some_reader_could_not_decompress_it() {
     for (case, sent, is_kept) in [
         ("a window of 8 MiB", zstd(13 << 3), true),
         ("a window of 16 MiB", zstd(14 << 3), false),
+        ("the window of level 20, which is above the limit", zstd(15 << 3), false),
+        ("the window of level 22", zstd(17 << 3), false),
         ("a byte after the frame", patched(&lz4, lz4.len(), &[0]), false),
         ("version 0 of Snappy's framing", patched(&write(Codec::Snappy, &records()), HEADER_BYTES + 11, &[0]), false),
     ] {

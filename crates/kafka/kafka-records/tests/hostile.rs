@@ -1,6 +1,6 @@
 //! Batches that lie, and decompression bombs.
 
-use kafka_records::{BatchError, BatchWriter, Codec, EntryOptions, Header, fuzz};
+use kafka_records::{Batch, BatchError, BatchWriter, Codec, EntryOptions, Header, fuzz};
 use proptest::prelude::*;
 
 use crate::support::{LIMIT, Owned, options, some, store, write};
@@ -70,6 +70,30 @@ fn announced_sizes_are_not_allocated() {
     // A window of 2 TiB.
     let zstd = patched(&empty(Codec::Zstd), 61, b"\x28\xb5\x2f\xfd\0\xf8\x02\0\x10a");
     assert!(matches!(store(&zstd, &options()), Err(BatchError::Compression { .. })));
+}
+
+#[test]
+fn a_large_zstd_window_is_limited_by_what_comes_out() {
+    let decompress = |body: &[u8], limit_bytes| {
+        let batch = Batch { header: Header { codec: Codec::Zstd, ..Header::at(0) }, body };
+        batch.decompress(limit_bytes).map(|records| records.into_owned())
+    };
+    let head = |window: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, window];
+    // One raw block.
+    let hello = |window| [&head(window)[..], b"\x29\0\0hello"].concat();
+    assert_eq!(decompress(&[hello(17 << 3), hello(15 << 3)].concat(), 10), Ok(b"hellohello".to_vec()));
+    assert_eq!(decompress(&hello(17 << 3), 4), Err(BatchError::TooLarge { limit_bytes: 4 }));
+    let error = decompress(&hello(17 << 3 | 1), 10).unwrap_err().to_string();
+    assert!(error.contains("at most 128 MiB"), "{error}");
+
+    // A raw block, 9 MiB of zeros in blocks of 128 KiB, and a last block whose only sequence repeats the raw one.
+    let zeros_bytes = 9 << 20;
+    let offset_code = (zeros_bytes as u32 + 5 + 3).to_le_bytes();
+    let blocks =
+        [&b"\x28\0\0hello"[..], &b"\x02\0\x10\0".repeat(72), b"\x4d\0\0\0\x01\x54\0\x17\x02", &offset_code[..3]];
+    let far = [&head(15 << 3)[..], &blocks.concat()].concat();
+    assert!(decompress(&far, 10 << 20).unwrap() == [&b"hello"[..], &vec![0; zeros_bytes], b"hello"].concat());
+    assert_eq!(decompress(&far, LIMIT), Err(BatchError::TooLarge { limit_bytes: LIMIT }));
 }
 
 #[test]
