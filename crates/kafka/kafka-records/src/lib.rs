@@ -25,6 +25,7 @@ mod error;
 mod fields;
 #[doc(hidden)]
 pub mod fuzz;
+mod invalid_records;
 mod lz4;
 mod original;
 mod stored;
@@ -41,6 +42,7 @@ pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};
 pub use codec::{Codec, UnknownCodec};
 pub use error::BatchError;
+pub use invalid_records::{InvalidRecord, invalid_records};
 pub use original::Original;
 pub use timestamps::{largest_timestamp, timestamp_range};
 pub use to_batch::{Converted, OffsetRange, ReadOptions, cover, producer_id_of, to_batch, visit_timestamps};

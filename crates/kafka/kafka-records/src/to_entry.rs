@@ -99,15 +99,7 @@ fn build(
     let (mut first_key, mut all_have_keys) = (None, true);
     for (record, index) in header.records(records).zip(0..) {
         let record = record?;
-        if let Some(reason) = refusal(&record, index, options) {
-            return Err(BatchError::Record { index, reason });
-        }
-        if let Some((first_ms, last_ms)) = options.timestamps_ms
-            && record.timestamp_ms != -1
-            && !(first_ms..=last_ms).contains(&record.timestamp_ms)
-        {
-            return Err(BatchError::Timestamp { index, timestamp_ms: record.timestamp_ms, first_ms, last_ms });
-        }
+        check_record(&record, index, options)?;
         times_ms = [times_ms[0].min(record.timestamp_ms), times_ms[1].max(record.timestamp_ms)];
         (first_key, all_have_keys) = (first_key.or(record.key), all_have_keys && record.key.is_some());
         plain_bytes += message_bytes(&record);
@@ -191,15 +183,21 @@ const CHECKSUM_BYTES: usize = CHECKSUM_MAGIC.len() + 4;
 const MAX_ENTRY_KEY_BYTES: usize = 64 * 1024;
 
 #[inline]
-fn refusal(record: &Record<'_>, index: u32, options: &EntryOptions<'_>) -> Option<&'static str> {
+pub(crate) fn check_record(record: &Record<'_>, index: u32, options: &EntryOptions<'_>) -> Result<(), BatchError> {
+    let invalid = |reason| Err(BatchError::Record { index, reason });
     if i64::from(record.offset_delta) != i64::from(index) {
-        Some("the offsets of a batch must count up from 0")
+        invalid("the offsets of a batch must count up from 0")
     } else if options.is_compacted && record.key.is_none() {
-        Some("a compacted topic accepts no record without a key")
+        invalid("a compacted topic accepts no record without a key")
     } else if { record.headers }.any(|(name, _)| from_utf8(name).is_err()) {
-        Some("the name of a header must be UTF-8")
+        invalid("the name of a header must be UTF-8")
+    } else if let Some((first_ms, last_ms)) = options.timestamps_ms
+        && record.timestamp_ms != -1
+        && !(first_ms..=last_ms).contains(&record.timestamp_ms)
+    {
+        Err(BatchError::Timestamp { index, timestamp_ms: record.timestamp_ms, first_ms, last_ms })
     } else {
-        None
+        Ok(())
     }
 }
 

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
 use kafka_records::{
-    Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, is_as_produced, to_timed_entry,
+    Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, invalid_records,
+    is_as_produced, to_timed_entry,
 };
 use pulsar_proto::PayloadBlock;
 use runtime::clock::since_start;
@@ -39,6 +40,9 @@ const MIN_ORIGINAL_BYTES: usize = 4 << 10;
 
 /// The most partitions of a request that are told why they did not open. A message can be much larger than a batch.
 const MAX_EXPLAINED: usize = 100;
+
+/// The most invalid records that the answer to one request names. A reason is much larger than a compressed record.
+const MAX_NAMED_RECORDS: usize = 1000;
 
 /// The code with which a producer is told to wait until the backlog is within its quota. Every client retries it.
 pub(super) const HELD_BY_QUOTA: Code = Code::KafkaStorageError;
@@ -123,8 +127,9 @@ impl Part {
         matches!(self.stage, Stage::Received { .. })
     }
 
-    /// Converts the batch, unless it must wait for something or needs more than `limit_bytes`.
-    fn convert(&mut self, limit_bytes: usize) -> Result<(), BatchError> {
+    /// Converts the batch, unless it must wait for something or needs more than `limit_bytes`. The invalid records that
+    /// it names are subtracted from `nameable_records`.
+    fn convert(&mut self, limit_bytes: usize, nameable_records: &mut usize) -> Result<(), BatchError> {
         let (Some(target), Some(header), Stage::Received { records, transaction }) =
             (&self.target, self.header, &self.stage)
         else {
@@ -165,7 +170,13 @@ impl Part {
             Ok(converted) => converted,
             Err(error @ BatchError::TooLarge { .. }) => return Err(error),
             Err(error) => {
-                self.stage = Stage::failed(batch_refusal(&error));
+                let invalid_records = invalid_records(&batch, &options, &error, *nameable_records);
+                *nameable_records -= invalid_records.len();
+                // As in Kafka, an invalid timestamp decides the code even if another error precedes it.
+                let mut errors = invalid_records.iter().map(|record| &record.error);
+                let error = errors.find(|error| matches!(error, BatchError::Timestamp { .. })).unwrap_or(&error);
+                let refusal = batch_refusal(error);
+                self.stage = Stage::failed(Failure { invalid_records, ..refusal.into() });
                 return Ok(());
             }
         };
@@ -309,6 +320,7 @@ impl Target {
 /// Converts the batches that have all they need and take little time. Returns whether none is left.
 pub(super) fn prepare_now(parts: &mut [Part]) -> bool {
     let request_bytes: usize = parts.iter().map(|part| part.bytes).sum();
+    let mut nameable_records = nameable_records(parts);
     for part in parts.iter_mut() {
         let (Some(target), Some(header), Stage::Received { transaction, .. }) =
             (&part.target, part.header, &part.stage)
@@ -323,7 +335,7 @@ pub(super) fn prepare_now(parts: &mut [Part]) -> bool {
         }
         // The time that the shard spends stays in proportion to the request. A batch that grows more is left.
         let limit_bytes = target.limit_bytes.min(part.bytes * if uses_codec { 32 } else { 4 });
-        let _ = part.convert(limit_bytes);
+        let _ = part.convert(limit_bytes, &mut nameable_records);
     }
     !parts.iter().any(Part::is_received)
 }
@@ -365,6 +377,7 @@ pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Optio
 /// send the rest again, which bounds the time and the memory of one request.
 fn convert_all(parts: &mut [Part]) {
     let mut spent_bytes = 0;
+    let mut nameable_records = nameable_records(parts);
     for part in parts.iter_mut().filter(|part| part.is_received()) {
         let limit_bytes = part.target.as_ref().map_or(0, |target| target.limit_bytes);
         if spent_bytes >= limit_bytes {
@@ -374,7 +387,7 @@ fn convert_all(parts: &mut [Part]) {
         }
         // The limit grows in steps, because the step that suffices tells how much work the batch was.
         let mut step_bytes = (part.bytes * 16).min(limit_bytes);
-        while let Err(error) = part.convert(step_bytes) {
+        while let Err(error) = part.convert(step_bytes, &mut nameable_records) {
             if step_bytes == limit_bytes {
                 part.stage = Stage::failed(batch_refusal(&error));
                 break;
@@ -383,6 +396,15 @@ fn convert_all(parts: &mut [Part]) {
         }
         spent_bytes += step_bytes / 8;
     }
+}
+
+/// Returns how many more invalid records the answer to a request may name.
+fn nameable_records(parts: &[Part]) -> usize {
+    let named = parts.iter().map(|part| match &part.stage {
+        Stage::Failed(failure) => failure.invalid_records.len(),
+        Stage::Received { .. } | Stage::Ready(_) | Stage::Sent | Stage::Stored { .. } => 0,
+    });
+    MAX_NAMED_RECORDS.saturating_sub(named.sum())
 }
 
 fn batch_refusal(error: &BatchError) -> Refusal {

@@ -10,6 +10,7 @@ use authorization::Permission;
 use broker::api::{Outbox, TopicName, Translator};
 use bytes::{BufMut as _, Bytes};
 use kafka_protocol::protocol::StrBytes;
+use kafka_records::InvalidRecord;
 use parking_lot::Mutex;
 use runtime::clock::since_start;
 use runtime::{HashMap, TaskKind};
@@ -55,6 +56,8 @@ pub(super) struct Failure {
     pub(super) refusal: Refusal,
     /// The other broker that serves it.
     pub(super) leader: Option<Node>,
+    /// The records for which a produced batch is refused.
+    pub(super) invalid_records: Box<[InvalidRecord]>,
 }
 
 /// The partitions that clients have used lately.
@@ -181,13 +184,13 @@ impl Failure {
             Code::NotLeaderOrFollower => cx.owner(partition).await.ok().filter(|owner| !owner.is_local),
             _ => None,
         };
-        Failure { refusal, leader }
+        Failure { leader, ..refusal.into() }
     }
 }
 
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Failure {
-        Failure { refusal, leader: None }
+        Failure { refusal, leader: None, invalid_records: Box::default() }
     }
 }
 

@@ -32,8 +32,13 @@ pub(super) fn encode(parts: &[Part], throttle_ms: i32, version: i16) -> Bytes {
                 out.bytes.put_i64(-1);
             }
             if version >= 8 {
-                // No errors of single records.
-                out.length(0);
+                let invalid_records = failure.map_or(&[][..], |failure| &failure.invalid_records);
+                out.length(invalid_records.len());
+                for record in invalid_records {
+                    out.bytes.put_u32(record.index);
+                    out.string(&record.error.to_string());
+                    out.no_tags();
+                }
                 match failure.and_then(|failure| failure.refusal.text()).filter(|text| !text.is_empty()) {
                     Some(text) => out.string(&text),
                     None => out.null_string(),
@@ -52,8 +57,11 @@ pub(super) fn encode(parts: &[Part], throttle_ms: i32, version: i16) -> Bytes {
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::ProduceResponse;
-    use kafka_protocol::messages::produce_response::{NodeEndpoint, PartitionProduceResponse, TopicProduceResponse};
+    use kafka_protocol::messages::produce_response::{
+        BatchIndexAndErrorMessage, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
+    };
     use kafka_protocol::protocol::Encodable as _;
+    use kafka_records::{BatchError, InvalidRecord};
     use uuid::Uuid;
 
     use super::super::partition::{Failure, PartitionKey, TopicKey};
@@ -63,7 +71,8 @@ mod tests {
     #[test]
     fn every_version_is_written_as_the_library_writes_it() {
         let leader = Node { id: 7, host: "there".into(), port: 9092, is_local: false };
-        let moved = Failure { leader: Some(leader), ..Failure::new(Code::NotLeaderOrFollower, "why") };
+        let invalid_records = [InvalidRecord { index: 2, error: BatchError::Record { index: 2, reason: "no" } }].into();
+        let moved = Failure { leader: Some(leader), invalid_records, ..Failure::new(Code::NotLeaderOrFollower, "why") };
         for version in 3..=13 {
             let part = |id: u128, stage| {
                 let topic = TopicKey::of(&text(id.to_string()), Uuid::from_u128(id), version);
@@ -78,6 +87,11 @@ mod tests {
             let answer = PartitionProduceResponse::default().with_index(3);
             let stored = answer.clone().with_base_offset(4).with_log_append_time_ms(5);
             let mut refused = answer.with_base_offset(-1).with_error_code(6).with_error_message(Some(text("why")));
+            if version >= 8 {
+                let record = BatchIndexAndErrorMessage::default().with_batch_index(2);
+                let message = text("invalid record 2 of the batch: no");
+                refused.record_errors.push(record.with_batch_index_error_message(Some(message)));
+            }
             if version >= 10 {
                 refused.current_leader.leader_id = 7.into();
                 let endpoint = NodeEndpoint::default().with_node_id(7.into());
