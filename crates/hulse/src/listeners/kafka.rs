@@ -1,4 +1,4 @@
-//! The keys of the Kafka listener, which have the names of Kafka-on-Pulsar, and its start.
+//! The keys of the Kafka listener, and its start. They have the names of Kafka-on-Pulsar, or else Kafka's.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -178,6 +178,7 @@ keys! {
     "offsetCommitTimeoutMs" commit_timeout_ms: AtLeastOne = "5000", "ms", "Maximum time that a Kafka client's commit of offsets waits until they are durable.";
     "kafkaTransactionCoordinatorEnabled" transactions: bool = "true", "", "Offer transactions to Kafka clients, provided that transactionCoordinatorEnabled is true.";
     "kafkaTxnLogTopicNumPartitions" transaction_log_partitions: AtLeastOne = "50", "partitions", "Number of partitions with which the topic of Kafka's transactional ids is created.";
+    "transaction.max.timeout.ms" max_transaction_timeout_ms: AtLeastOne = "900000", "ms", "Longest transaction timeout that a Kafka producer may ask for. Flink's exactly-once sink asks for 3600000 by default.";
     "kafkaTransactionalIdExpirationEnable" expires_transactional_ids: bool = "true", "", "Forget Kafka's transactional ids after kafkaTransactionalIdExpirationMs without use.";
     "kafkaTransactionalIdExpirationMs" transactional_id_expiration_ms: i64 = "604800000", "ms", "Time after which an unused transactional id of a Kafka producer is forgotten. -1 or 0 means never.";
 }
@@ -376,6 +377,7 @@ impl KafkaKeys {
             transactions: TransactionSettings {
                 is_enabled: self.transactions && broker.has_transactions(),
                 log_partitions: self.transaction_log_partitions.0,
+                max_timeout_ms: self.max_transaction_timeout_ms.0,
                 id_expiration: positive_ms(self.transactional_id_expiration_ms)
                     .filter(|_| self.expires_transactional_ids),
             },

@@ -15,9 +15,6 @@ use std::sync::Arc;
 use crate::record::{Counter, Record};
 use crate::state::{IdState, Outcome, Participant, Producer, Status, Transaction, TransactionId};
 
-/// The longest timeout that a producer may ask for, as Kafka's `transaction.max.timeout.ms`.
-pub const MAX_TIMEOUT_MS: u32 = 900_000;
-
 /// The delay before a failed delivery is repeated.
 const RETRY_MS: u64 = 250;
 
@@ -50,8 +47,7 @@ const MAX_WAITING: usize = 8;
 pub struct Coordinator<R> {
     counter: Counter,
     next_sequence: u64,
-    /// An id without a transaction expires after this time.
-    expiration_ms: Option<u64>,
+    limits: TimeLimits,
     ids: BTreeMap<Arc<str>, Entry<R>>,
     /// The sequences of the transactions that are open or ending.
     unfinished: BTreeSet<u64>,
@@ -65,6 +61,15 @@ pub struct Coordinator<R> {
     durable: u64,
     /// The effects that wait until this many records are durable.
     deferred: BTreeMap<u64, Vec<Effect<R>>>,
+}
+
+/// How long transactions and their ids may last.
+#[derive(Clone, Copy, Debug)]
+pub struct TimeLimits {
+    /// The longest timeout that a producer may ask for. An id keeps a longer one that it was granted earlier.
+    pub max_timeout_ms: u32,
+    /// An id without a transaction expires after this time.
+    pub expiration_ms: Option<u64>,
 }
 
 /// The client on whose behalf a request is made.
@@ -108,7 +113,7 @@ pub struct Granted {
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("the transaction timeout must be from 1 to {MAX_TIMEOUT_MS} milliseconds")]
+    #[error("the transaction timeout must be from 1 ms to transaction.max.timeout.ms")]
     InvalidTimeout,
     #[error("the transactional id belongs to another role")]
     NotOwner,
@@ -198,13 +203,13 @@ impl<R> Coordinator<R> {
     pub fn new(
         counter: Counter,
         ids: BTreeMap<Arc<str>, IdState>,
-        expiration_ms: Option<u64>,
+        limits: TimeLimits,
         out: &mut Vec<Effect<R>>,
     ) -> Self {
         let mut coordinator = Coordinator {
             counter,
             next_sequence: counter.reserved,
-            expiration_ms,
+            limits,
             ids: BTreeMap::new(),
             unfinished: BTreeSet::new(),
             timers: BTreeSet::new(),
@@ -337,7 +342,7 @@ impl<R> Coordinator<R> {
         out: &mut Vec<Effect<R>>,
     ) -> Result<Progress, Refusal> {
         let id = &request.id;
-        if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
+        if !(1..=self.limits.max_timeout_ms).contains(&timeout_ms) {
             return Err(Refusal::InvalidTimeout);
         }
         let Some(state) = self.get(id).cloned() else {
@@ -505,7 +510,7 @@ impl<R> Coordinator<R> {
             Status::Ongoing(open) => (Some(open.started_ms.saturating_add(state.timeout_ms.into())), BTreeMap::new()),
             Status::Ending(ending, _) => (None, ending.participants.iter().map(|one| (one.clone(), false)).collect()),
             Status::Empty | Status::Ended(_) => {
-                (self.expiration_ms.map(|after_ms| state.updated_ms.saturating_add(after_ms)), BTreeMap::new())
+                (self.limits.expiration_ms.map(|after_ms| state.updated_ms.saturating_add(after_ms)), BTreeMap::new())
             }
         };
         let bytes = state.bytes(id);

@@ -1,6 +1,6 @@
 //! Fuzz targets.
 
-use crate::{Coordinator, Counter, Event, Record, Stored};
+use crate::{Coordinator, Counter, Event, Record, Stored, TimeLimits};
 
 /// Decodes a record whose key is the first four bytes, and recovers a coordinator from it.
 pub fn kafka_transaction_records(input: &[u8]) {
@@ -11,5 +11,6 @@ pub fn kafka_transaction_records(input: &[u8]) {
     let (mut stored, mut effects) = (Stored::default(), Vec::new());
     stored.apply(record);
     let counter = stored.counter.unwrap_or(Counter { number: 0, reserved: 0 });
-    Coordinator::<()>::new(counter, stored.ids, Some(1), &mut effects).on_event(u64::MAX, Event::Tick, &mut effects);
+    let limits = TimeLimits { max_timeout_ms: 1, expiration_ms: Some(1) };
+    Coordinator::<()>::new(counter, stored.ids, limits, &mut effects).on_event(u64::MAX, Event::Tick, &mut effects);
 }

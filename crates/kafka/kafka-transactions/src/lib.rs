@@ -14,6 +14,6 @@ mod coordinator;
 mod record;
 mod state;
 
-pub use self::coordinator::{Action, Caller, Coordinator, Effect, Event, Granted, MAX_TIMEOUT_MS, Refusal, Request};
+pub use self::coordinator::{Action, Caller, Coordinator, Effect, Event, Granted, Refusal, Request, TimeLimits};
 pub use self::record::{Counter, FormatError, Record, Stored};
 pub use self::state::{IdState, Outcome, Participant, Producer, Status, Transaction, TransactionId};

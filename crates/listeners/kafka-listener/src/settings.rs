@@ -1,4 +1,4 @@
-//! The settings of the listener. The keys that they come from have the names of Kafka-on-Pulsar.
+//! The settings of the listener. The keys that they come from have the names of Kafka-on-Pulsar, or else Kafka's.
 
 use std::time::Duration;
 
@@ -74,6 +74,8 @@ pub struct TransactionSettings {
     pub is_enabled: bool,
     /// The number of partitions with which `__transaction_state` is created.
     pub log_partitions: u32,
+    /// The longest timeout that a producer may ask for.
+    pub max_timeout_ms: u32,
     /// The time after which an unused transactional id is forgotten. `None` means never.
     pub id_expiration: Option<Duration>,
 }

@@ -50,7 +50,6 @@ const RESUME_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_ID_BYTES: usize = i16::MAX as usize;
 
 /// The coordinators that run on this broker.
-#[derive(Default)]
 pub(crate) struct Transactions {
     coordinators: Coordinators<Machine>,
     /// Notified whenever a coordinator is started.
@@ -75,8 +74,9 @@ impl Area for Transactions {
     const COORDINATORS: &'static [(i8, FindCoordinator)] =
         &[(KEY_TYPE, |cx: Cx, id: StrBytes| Box::pin(async move { log_of(&cx, &id, Operation::Describe).await }))];
 
-    fn new(_: &Settings) -> Self {
-        Self::default()
+    fn new(settings: &Settings) -> Self {
+        let max_timeout = Duration::from_millis(settings.transactions.max_timeout_ms.into());
+        Self { coordinators: Coordinators::default(), started: Notify::new(), verified: Verified::new(max_timeout) }
     }
 
     fn is_enabled(settings: &Settings) -> bool {

@@ -54,7 +54,8 @@ struct World {
 
 fn recover(stored: &Stored, out: &mut Vec<Effect<Reply>>) -> Coordinator<Reply> {
     let counter = stored.counter.unwrap_or(Counter { number: 0, reserved: 0 });
-    Coordinator::new(counter, stored.ids.clone(), Some(20_000), out)
+    let limits = TimeLimits { max_timeout_ms: TIMEOUT_MS, expiration_ms: Some(20_000) };
+    Coordinator::new(counter, stored.ids.clone(), limits, out)
 }
 
 impl World {

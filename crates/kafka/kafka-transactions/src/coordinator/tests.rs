@@ -16,7 +16,8 @@ struct Fixture {
 impl Fixture {
     fn new(ids: BTreeMap<Arc<str>, IdState>) -> Self {
         let counter = Counter { number: 1, reserved: 0 };
-        let coordinator = Coordinator::new(counter, ids, Some(EXPIRATION_MS), &mut Vec::new());
+        let limits = TimeLimits { max_timeout_ms: TIMEOUT_MS, expiration_ms: Some(EXPIRATION_MS) };
+        let coordinator = Coordinator::new(counter, ids, limits, &mut Vec::new());
         Fixture { coordinator, now_ms: 0, producer_id: 7 }
     }
 
@@ -30,7 +31,7 @@ impl Fixture {
         let participant = || Participant::Messages(parts[2].into());
         let action = match parts[0] {
             "init" | "other" => Action::Init { timeout_ms: TIMEOUT_MS, was: (parts.len() > 1).then(producer) },
-            "forever" => Action::Init { timeout_ms: MAX_TIMEOUT_MS + 1, was: None },
+            "forever" => Action::Init { timeout_ms: TIMEOUT_MS + 1, was: None },
             "add" => Action::Add { producer: producer(), participants: vec![participant()] },
             "write" => Action::Verify { producer: producer(), participant: participant() },
             "commit" => Action::End { producer: producer(), outcome: Outcome::Committed },

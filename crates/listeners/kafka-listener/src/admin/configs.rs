@@ -338,6 +338,7 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
         ("offset.metadata.max.bytes", int, groups.max_metadata_bytes.to_string()),
         ("offsets.retention.minutes", int, (groups.offsets_retention.as_secs() / 60).to_string()),
         ("offsets.topic.num.partitions", int, groups.offsets_partitions.to_string()),
+        ("transaction.max.timeout.ms", int, settings.transactions.max_timeout_ms.to_string()),
         ("transaction.state.log.num.partitions", int, settings.transactions.log_partitions.to_string()),
     ];
     configs.into_iter().map(|(name, kind, value)| Described { name, value, source: SET_ON_BROKER, kind }).collect()

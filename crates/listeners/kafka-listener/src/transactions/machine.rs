@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
-use kafka_transactions::{Coordinator, Counter, Effect, Event, Granted, Record, Refusal, Request, Stored};
+use kafka_transactions::{Coordinator, Counter, Effect, Event, Granted, Record, Refusal, Request, Stored, TimeLimits};
 use metadata::Expected;
 use runtime::clock::unix_ms;
 use tokio::sync::oneshot;
@@ -68,8 +68,9 @@ impl StateMachine for Machine {
             None => Counter { number: new_log_number(shared).await.inspect_err(report)?, reserved: 0 },
         };
         let expiration_ms = shared.settings.transactions.id_expiration.map(|time| time.as_millis() as u64);
+        let limits = TimeLimits { max_timeout_ms: shared.settings.transactions.max_timeout_ms, expiration_ms };
         let (shared, deliveries, mut effects) = (Arc::clone(shared), FuturesUnordered::new(), Vec::new());
-        let coordinator = Coordinator::new(counter, stored.ids, expiration_ms, &mut effects);
+        let coordinator = Coordinator::new(counter, stored.ids, limits, &mut effects);
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         let mut machine = Machine { shared, coordinator, effects, deliveries, timer, timer_ms: None };
         machine.perform(&mut log);

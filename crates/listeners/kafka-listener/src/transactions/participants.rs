@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{Outcome as PulsarOutcome, TopicName, TxnId};
-use kafka_transactions::{Action, MAX_TIMEOUT_MS, Outcome, Participant, Producer, Request, TransactionId};
+use kafka_transactions::{Action, Outcome, Participant, Producer, Request, TransactionId};
 use parking_lot::Mutex;
 use policies::acls::Operation;
 use runtime::HashMap;
@@ -14,8 +14,8 @@ use tracing::debug;
 use super::{ask_here, caller_of, calls, check_participant, existing_log_of, unavailable};
 use crate::{Code, Cx, Refusal, Shared};
 
-/// How long a verification is remembered. No transaction is open for longer.
-const REMEMBERED: Duration = Duration::from_millis(MAX_TIMEOUT_MS as u64);
+/// A verification is remembered for as long as a transaction may be open, and at least this long.
+const MIN_REMEMBERED: Duration = Duration::from_secs(900);
 
 /// Verifications are first dropped when there are this many.
 const MIN_CAPACITY: usize = 1024;
@@ -29,8 +29,10 @@ pub(super) struct Ending {
 }
 
 /// The last transaction that was verified here for each participant and producer id.
-#[derive(Default)]
-pub(super) struct Verified(Mutex<Verifications>);
+pub(super) struct Verified {
+    all: Mutex<Verifications>,
+    remembered: Duration,
+}
 
 #[derive(Default)]
 struct Verifications {
@@ -178,21 +180,25 @@ fn pulsar_id(id: TransactionId) -> TxnId {
 }
 
 impl Verified {
+    pub(super) fn new(max_timeout: Duration) -> Self {
+        Self { all: Mutex::default(), remembered: max_timeout.max(MIN_REMEMBERED) }
+    }
+
     fn last(&self, participant: &TopicName, producer_id: i64) -> Option<TransactionId> {
-        self.0.lock().last.get(&(participant.clone(), producer_id)).map(|last| last.transaction)
+        self.all.lock().last.get(&(participant.clone(), producer_id)).map(|last| last.transaction)
     }
 
     /// The transaction that the same request got the last time.
     fn answer_to(&self, participant: &TopicName, producer_id: i64, request: &Request) -> Option<TransactionId> {
-        let all = self.0.lock();
+        let all = self.all.lock();
         let last = all.last.get(&(participant.clone(), producer_id));
         last.filter(|last| last.request == *request).map(|last| last.transaction)
     }
 
     fn remember(&self, participant: &TopicName, producer_id: i64, request: Request, transaction: TransactionId) {
-        let (mut all, at) = (self.0.lock(), since_start());
+        let (mut all, at) = (self.all.lock(), since_start());
         if all.last.len() >= all.capacity {
-            all.last.retain(|_, last| at < last.at + REMEMBERED);
+            all.last.retain(|_, last| at < last.at + self.remembered);
             all.capacity = MIN_CAPACITY.max(2 * all.last.len());
         }
         let key = (participant.clone(), producer_id);

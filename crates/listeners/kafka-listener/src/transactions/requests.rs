@@ -49,6 +49,11 @@ pub(crate) async fn init_producer(cx: Cx, request: InitProducerIdRequest) -> Ini
         (..0, _) | (_, ..0) => Err(Refusal::new(Code::InvalidRequest, "a producer has both an id and an epoch")),
         (was, epoch) => ask(&cx, &id, Action::Init { timeout_ms, was: Some(Producer { id: was, epoch }) }).await,
     };
+    if let Err(Refusal { code: Code::InvalidTransactionTimeout, message }) = &result {
+        // The response has no field for the reason.
+        let max_timeout_ms = cx.shared.settings.transactions.max_timeout_ms;
+        tracing::info!(timeout_ms, max_timeout_ms, reason = message, "a transactional Kafka producer is refused");
+    }
     let producer = result.as_ref().map_or(Producer { id: -1, epoch: -1 }, |granted| granted.producer);
     InitProducerIdResponse::default()
         .with_error_code(code_of(&result, cx.version >= 4))
