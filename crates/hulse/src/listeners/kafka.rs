@@ -9,7 +9,7 @@ use broker::api::RetentionPolicies;
 use hulse_config::table::{AtLeastOne, Optional, Parse, keys};
 use hulse_config::{ConfigError, ListenerConfig, ListenerKeys, Names, ProcessKind, ServingKeys, Tls, Values};
 use kafka_listener::{
-    Endpoint, GroupSettings, KafkaListener, Mechanism, RecordSettings, Settings, TransactionSettings,
+    Endpoint, GroupSettings, KafkaListener, Mechanism, RecordSettings, Settings, ShareSettings, TransactionSettings,
 };
 use network::AuditLog;
 use thiserror::Error;
@@ -87,6 +87,18 @@ pub(super) struct EntryFormat(String);
 #[derive(Clone, Debug)]
 pub(super) struct Codec(String);
 
+/// How often a share group delivers a record at most.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeliveryLimit(u32);
+
+/// How many records of a partition a share group locks at most.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LockLimit(u32);
+
+/// The milliseconds for which a share group locks a record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LockDuration(u32);
+
 impl Parse for SecurityProtocol {
     const EXPECTED: &'static str = "PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL";
     fn parse(text: &str) -> Option<Self> {
@@ -140,6 +152,31 @@ impl Parse for Codec {
     }
 }
 
+impl Parse for DeliveryLimit {
+    const EXPECTED: &'static str = "a whole number from 2 to 25";
+    fn parse(text: &str) -> Option<Self> {
+        between(text, ShareSettings::DELIVERIES).map(Self)
+    }
+}
+
+impl Parse for LockLimit {
+    const EXPECTED: &'static str = "a whole number from 100 to 10000";
+    fn parse(text: &str) -> Option<Self> {
+        between(text, ShareSettings::LOCKS).map(Self)
+    }
+}
+
+impl Parse for LockDuration {
+    const EXPECTED: &'static str = "a whole number from 1000 to 2147483647";
+    fn parse(text: &str) -> Option<Self> {
+        between(text, [1000, i32::MAX.unsigned_abs()]).map(Self)
+    }
+}
+
+fn between(text: &str, [min, max]: [u32; 2]) -> Option<u32> {
+    text.parse().ok().filter(|number| (min..=max).contains(number))
+}
+
 fn one_of(text: &str, words: &[&str]) -> Option<String> {
     Some(text.to_ascii_lowercase()).filter(|word| words.contains(&word.as_str()))
 }
@@ -171,6 +208,14 @@ keys! {
     "groupMinSessionTimeoutMs" min_session_timeout_ms: u32 = "6000", "ms", "Shortest session timeout that a member of a Kafka group may ask for.";
     "groupMaxSessionTimeoutMs" max_session_timeout_ms: u32 = "1800000", "ms", "Longest session timeout that a member of a Kafka group may ask for.";
     "groupInitialRebalanceDelayMs" initial_rebalance_delay_ms: Optional = "", "ms", "Time for which a new Kafka group waits for more members before its first rebalance. If empty, it is 3000 in a cluster and 0 on a standalone.";
+    "group.consumer.session.timeout.ms" consumer_session_timeout_ms: AtLeastOne = "45000", "ms", "Session timeout of Kafka consumers with group.protocol=consumer, unless their group sets consumer.session.timeout.ms. It is kept between groupMinSessionTimeoutMs and groupMaxSessionTimeoutMs.";
+    "group.consumer.heartbeat.interval.ms" consumer_heartbeat_interval_ms: AtLeastOne = "5000", "ms", "Interval between the heartbeats of Kafka consumers with group.protocol=consumer, unless their group sets consumer.heartbeat.interval.ms. It is at most a third of the session timeout.";
+    "group.share.max.size" max_share_members: AtLeastOne = "200", "members", "Maximum number of members of a Kafka share group.";
+    "group.share.delivery.count.limit" max_share_deliveries: DeliveryLimit = "5", "deliveries", "Maximum number of times that a Kafka share group delivers a record, from 2 to 25, unless the group sets share.delivery.count.limit.";
+    "group.share.partition.max.record.locks" max_share_locks: LockLimit = "2000", "records", "Maximum number of locked records of a Kafka share group in one partition, from 100 to 10000, unless the group sets share.partition.max.record.locks.";
+    "group.share.record.lock.duration.ms" share_lock_duration_ms: LockDuration = "30000", "ms", "Time after which a record returns to its Kafka share group if it is neither acknowledged nor renewed, unless the group sets share.record.lock.duration.ms. It is at least 1000.";
+    "group.share.session.timeout.ms" share_session_timeout_ms: AtLeastOne = "45000", "ms", "Session timeout of the members of a Kafka share group, unless the group sets share.session.timeout.ms.";
+    "group.share.heartbeat.interval.ms" share_heartbeat_interval_ms: AtLeastOne = "5000", "ms", "Interval between the heartbeats of the members of a Kafka share group, unless the group sets share.heartbeat.interval.ms. It is at most half of the session timeout.";
     "offsetsTopicNumPartitions" offsets_partitions: AtLeastOne = "50", "partitions", "Number of partitions with which the topic of Kafka's committed offsets is created.";
     "offsetMetadataMaxSize" max_offset_metadata_bytes: u32 = "4096", "bytes", "Maximum size of the metadata of an offset that a Kafka client commits.";
     "offsetsRetentionMinutes" offsets_retention_minutes: AtLeastOne = "10080", "min", "Time for which the offsets of a Kafka group are kept after its last member has left.";
@@ -366,6 +411,8 @@ impl KafkaKeys {
             groups: GroupSettings {
                 min_session_timeout: ms(self.min_session_timeout_ms),
                 max_session_timeout: ms(self.max_session_timeout_ms),
+                consumer_session_timeout_ms: self.consumer_session_timeout_ms.0,
+                consumer_heartbeat_interval_ms: self.consumer_heartbeat_interval_ms.0,
                 initial_rebalance_delay: ms(self.initial_rebalance_delay_ms.0.unwrap_or(default_delay_ms)),
                 offsets_retention: 60_000 * ms(self.offsets_retention_minutes.0),
                 offsets_retention_check_interval: ms(self.offsets_retention_check_ms.0),
@@ -373,6 +420,14 @@ impl KafkaKeys {
                 offsets_partitions: self.offsets_partitions.0,
                 max_metadata_bytes: self.max_offset_metadata_bytes as usize,
                 checks_group_id: self.checks_group_id,
+            },
+            share_groups: ShareSettings {
+                max_members: self.max_share_members.0 as usize,
+                max_deliveries: self.max_share_deliveries.0,
+                max_locks: self.max_share_locks.0,
+                lock_duration: ms(self.share_lock_duration_ms.0),
+                session_timeout: ms(self.share_session_timeout_ms.0),
+                heartbeat_interval: ms(self.share_heartbeat_interval_ms.0),
             },
             transactions: TransactionSettings {
                 is_enabled: self.transactions && broker.has_transactions(),
@@ -432,6 +487,9 @@ mod tests {
             ("kafkaListeners=SSL://a:1 kopSslClientAuth=required", "tlsRequireTrustedClientCertOnConnect"),
             ("kafkaMetadataNamespace=kafka", "begins with `__`, because"),
             ("saslAllowedMechanisms=GSSAPI", "OAUTHBEARER"),
+            ("group.share.delivery.count.limit=26", "from 2 to 25"),
+            ("group.share.partition.max.record.locks=99", "from 100 to 10000"),
+            ("group.share.record.lock.duration.ms=999", "from 1000"),
         ] {
             assert!(ports(sets).unwrap_err().contains(expected), "{sets}");
         }

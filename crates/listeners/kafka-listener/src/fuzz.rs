@@ -6,7 +6,7 @@ use kafka_protocol::messages::{self, ApiKey};
 
 use crate::decode::decode;
 use crate::records::{FetchRequest, OversizedRequest, ProduceRequest};
-use crate::{names, sasl, wire};
+use crate::{names, sasl, share_groups, wire};
 
 /// Decodes a request without its size field.
 pub fn kafka_request(input: &[u8]) {
@@ -17,6 +17,7 @@ pub fn kafka_request(input: &[u8]) {
     let Some((_, header_bytes)) = wire::request_header(&bytes, key.request_header_version(version)) else { return };
     bytes.advance(header_bytes);
     let _ = (ProduceRequest::decode(&bytes, version), FetchRequest::decode(&bytes, version));
+    share_groups::fuzz_requests(&bytes);
     macro_rules! decode_body {
         ($($key:ident $request:ident),*) => {
             match key {

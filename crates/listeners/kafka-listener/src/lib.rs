@@ -77,7 +77,7 @@ pub use self::catalog::delete_nodes;
 pub use self::listener::{Endpoint, KafkaListener};
 pub use self::metrics::Sample;
 pub use self::sasl::Mechanism;
-pub use self::settings::{GroupSettings, RecordSettings, Settings, TransactionSettings};
+pub use self::settings::{GroupSettings, RecordSettings, Settings, ShareSettings, TransactionSettings};
 
 pub(crate) use self::area::{Api, Area, Body, Call, FindCoordinator, Reply, api};
 pub(crate) use self::catalog::Topic;

@@ -36,6 +36,7 @@ pub struct Settings {
     pub default_retention: RetentionPolicies,
     pub records: RecordSettings,
     pub groups: GroupSettings,
+    pub share_groups: ShareSettings,
     pub transactions: TransactionSettings,
 }
 
@@ -56,6 +57,10 @@ pub struct RecordSettings {
 pub struct GroupSettings {
     pub min_session_timeout: Duration,
     pub max_session_timeout: Duration,
+    /// The session timeout of KIP-848 members, unless their group has its own.
+    pub consumer_session_timeout_ms: u32,
+    /// The time between the heartbeats of KIP-848 members, unless their group has its own.
+    pub consumer_heartbeat_interval_ms: u32,
     pub initial_rebalance_delay: Duration,
     pub offsets_retention: Duration,
     pub offsets_retention_check_interval: Duration,
@@ -68,6 +73,19 @@ pub struct GroupSettings {
     pub checks_group_id: bool,
 }
 
+/// The settings of share groups. A group may replace all but `max_members` with its own configs.
+#[derive(Clone, Debug)]
+pub struct ShareSettings {
+    pub max_members: usize,
+    /// How often a record is delivered at most. It is within [`Self::DELIVERIES`].
+    pub max_deliveries: u32,
+    /// The most locked records of one partition. It is within [`Self::LOCKS`].
+    pub max_locks: u32,
+    pub lock_duration: Duration,
+    pub session_timeout: Duration,
+    pub heartbeat_interval: Duration,
+}
+
 /// The settings of transactions.
 #[derive(Clone, Debug)]
 pub struct TransactionSettings {
@@ -78,4 +96,12 @@ pub struct TransactionSettings {
     pub max_timeout_ms: u32,
     /// The time after which an unused transactional id is forgotten. `None` means never.
     pub id_expiration: Option<Duration>,
+}
+
+impl ShareSettings {
+    /// The lowest and the highest delivery limit that Kafka can be configured with.
+    pub const DELIVERIES: [u32; 2] = [2, 25];
+
+    /// The lowest and the highest limit on locks that Kafka can be configured with.
+    pub const LOCKS: [u32; 2] = [100, 10_000];
 }

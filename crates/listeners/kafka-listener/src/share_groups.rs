@@ -8,6 +8,7 @@
 //! | `window` | locks and delivery counts of one partition (state machine) |
 //! | `partition` | the consumer that fills a window and reports its progress |
 //! | `session` | ShareFetch and ShareAcknowledge |
+//! | `versions` | the fields that version 2 adds to them |
 //! | `reading` | the record batches for acquired offsets |
 //! | `membership` | the members of a group and their epochs (state machine) |
 //! | `coordinator` | heartbeats, and describing, listing and deleting groups |
@@ -21,6 +22,7 @@ mod offsets;
 mod partition;
 mod reading;
 mod session;
+mod versions;
 mod window;
 
 use broker::api::NamespaceName;
@@ -28,6 +30,7 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 
 pub(crate) use self::coordinator::{delete, list};
+pub(crate) use self::versions::fuzz_requests;
 use crate::{Api, Area, Code, Refusal, Settings, api};
 
 /// The longest id of a group or a member, in bytes.
@@ -47,8 +50,8 @@ impl Area for ShareGroups {
         api!(ShareGroupHeartbeat, 1..=1, coordinator::heartbeat),
         api!(ShareGroupDescribe, 1..=1, coordinator::describe),
         api!(DescribeShareGroupOffsets, 0..=0, offsets::describe),
-        Api::raw(ApiKey::ShareFetch, 1..=1, session::serve_fetch),
-        Api::raw(ApiKey::ShareAcknowledge, 1..=1, session::serve_acknowledge),
+        Api::raw(ApiKey::ShareFetch, 1..=2, session::serve_fetch),
+        Api::raw(ApiKey::ShareAcknowledge, 1..=2, session::serve_acknowledge),
     ];
 
     const FEATURES: &'static [(&'static str, i16)] = &[("share.version", 1)];

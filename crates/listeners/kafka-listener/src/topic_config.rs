@@ -33,6 +33,8 @@ pub(crate) enum Kind {
     Int {
         min: i32,
     },
+    /// A whole number from the first to the second of these.
+    Between([u32; 2]),
     Long {
         min: i64,
     },
@@ -145,7 +147,7 @@ impl Kind {
         match self {
             Kind::Boolean => 1,
             Kind::Text | Kind::OneOf(_) => 2,
-            Kind::Int { .. } => 3,
+            Kind::Int { .. } | Kind::Between(_) => 3,
             Kind::Long { .. } => 5,
             Kind::Ratio => 6,
             Kind::List(_) => 7,
@@ -160,6 +162,10 @@ impl Kind {
             Kind::Int { min } => {
                 (value.parse().is_ok_and(|n: i32| n >= min), format!("a whole number from {min} to {}", i32::MAX))
             }
+            Kind::Between([min, max]) => (
+                value.parse().is_ok_and(|n: u32| (min..=max).contains(&n)),
+                format!("a whole number from {min} to {max}"),
+            ),
             Kind::Long { min } => (value.parse().is_ok_and(|n: i64| n >= min), format!("a whole number from {min}")),
             Kind::Ratio => (value.parse().is_ok_and(|n: f64| (0.0..=1.0).contains(&n)), "0 to 1".to_owned()),
             Kind::Text | Kind::List([]) => return None,

@@ -33,7 +33,7 @@ use crate::topic_config::{
     RETENTION_MS, TOPIC_CONFIGS, define, items,
 };
 use crate::topology::replication_factor;
-use crate::{Code, Cx, Refusal, stored, text};
+use crate::{Code, Cx, Refusal, Settings, ShareSettings, stored, text};
 
 // Kafka's numbers for the types of resources.
 const TOPIC: i8 = 2;
@@ -56,14 +56,18 @@ const SUBTRACT: i8 = 3;
 /// The most resources of one DescribeConfigs request. Each takes a few kilobytes of the response.
 const MAX_DESCRIBED_RESOURCES: usize = 10_000;
 
+/// [`of_group`] replaces the defaults that the broker has keys for.
 const GROUP_CONFIGS: &[Definition] = &[
     define("consumer.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("consumer.session.timeout.ms", "45000", Kind::Int { min: 1 }),
     define(crate::groups::REPLICATE_OFFSETS, "true", Kind::OneOf(&["true", "false"])),
     define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
+    define("share.delivery.count.limit", "5", Kind::Between(ShareSettings::DELIVERIES)),
     define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed", "read_uncommitted"])),
+    define("share.partition.max.record.locks", "2000", Kind::Between(ShareSettings::LOCKS)),
     define("share.record.lock.duration.ms", "30000", Kind::Int { min: 1000 }),
+    define("share.renew.acknowledge.enable", "true", Kind::Boolean),
     define("share.session.timeout.ms", "45000", Kind::Int { min: 1 }),
 ];
 
@@ -213,10 +217,34 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
         BROKER_LOGGER => Ok(Vec::new()),
         GROUP => {
             crate::groups::check_group_id(cx, name, Operation::DescribeConfigs).await?;
-            Ok(with_defaults(GROUP_CONFIGS, &cx.group_config(name).await?, SET_ON_GROUP))
+            Ok(of_group(&cx.shared.settings, &cx.group_config(name).await?))
         }
         other => Err(invalid_request(format!("resources of type {other} have no configs"))),
     }
+}
+
+fn of_group(settings: &Settings, configs: &Configs) -> Vec<Described> {
+    let mut described = with_defaults(GROUP_CONFIGS, configs, SET_ON_GROUP);
+    for (key, value) in group_defaults(settings) {
+        if let Some(name) = key.strip_prefix("group.").filter(|name| !configs.contains_key(*name)) {
+            override_value(&mut described, name, value);
+        }
+    }
+    described
+}
+
+/// The broker's defaults for group configs. Each key is the name of its config after `group.`.
+fn group_defaults(settings: &Settings) -> [(&'static str, String); 7] {
+    let Settings { groups, share_groups, .. } = settings;
+    [
+        ("group.consumer.heartbeat.interval.ms", groups.consumer_heartbeat_interval_ms.to_string()),
+        ("group.consumer.session.timeout.ms", groups.consumer_session_timeout_ms.to_string()),
+        ("group.share.delivery.count.limit", share_groups.max_deliveries.to_string()),
+        ("group.share.heartbeat.interval.ms", share_groups.heartbeat_interval.as_millis().to_string()),
+        ("group.share.partition.max.record.locks", share_groups.max_locks.to_string()),
+        ("group.share.record.lock.duration.ms", share_groups.lock_duration.as_millis().to_string()),
+        ("group.share.session.timeout.ms", share_groups.session_timeout.as_millis().to_string()),
+    ]
 }
 
 /// Describes the configs that a topic will have once it has been created.
@@ -327,6 +355,7 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
         ("group.initial.rebalance.delay.ms", int, groups.initial_rebalance_delay.as_millis().to_string()),
         ("group.max.session.timeout.ms", int, groups.max_session_timeout.as_millis().to_string()),
         ("group.min.session.timeout.ms", int, groups.min_session_timeout.as_millis().to_string()),
+        ("group.share.max.size", int, settings.share_groups.max_members.to_string()),
         ("log.cleanup.policy", Kind::List(&[]), "delete".to_owned()),
         ("log.message.timestamp.type", Kind::Text, "CreateTime".to_owned()),
         ("log.retention.bytes", long, retention_bytes.to_string()),
@@ -341,7 +370,8 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
         ("transaction.max.timeout.ms", int, settings.transactions.max_timeout_ms.to_string()),
         ("transaction.state.log.num.partitions", int, settings.transactions.log_partitions.to_string()),
     ];
-    configs.into_iter().map(|(name, kind, value)| Described { name, value, source: SET_ON_BROKER, kind }).collect()
+    let configs = configs.into_iter().chain(group_defaults(settings).map(|(name, value)| (name, int, value)));
+    configs.map(|(name, kind, value)| Described { name, value, source: SET_ON_BROKER, kind }).collect()
 }
 
 pub(super) async fn replace(cx: Cx, request: AlterConfigsRequest) -> AlterConfigsResponse {

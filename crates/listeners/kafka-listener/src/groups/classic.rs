@@ -33,7 +33,17 @@ pub(super) async fn join(cx: Cx, request: JoinGroupRequest) -> JoinGroupResponse
         Ok(Answer::Joined(joined)) => joined_response(joined),
         Ok(Answer::MemberIdRequired(id)) => refused(Code::MemberIdRequired.code(), text(id)),
         Ok(_) => refused(mismatch().code(), request.member_id),
-        Err(refusal) => refused(refusal.code(), request.member_id),
+        Err(refusal) => {
+            if refusal.code == Code::InvalidSessionTimeout {
+                // The response has no field for the reason.
+                tracing::info!(
+                    group = ?request.group_id.as_str(),
+                    timeout_ms = request.session_timeout_ms,
+                    "a Kafka consumer is refused: its session timeout must be from groupMinSessionTimeoutMs to groupMaxSessionTimeoutMs"
+                );
+            }
+            refused(refusal.code(), request.member_id)
+        }
     }
 }
 

@@ -18,10 +18,6 @@ use super::admin::{authorized_operations, describe_group, distinct};
 use super::{Group, client_info, identity, mismatch, owned, retriable};
 use crate::{Code, Cx, Refusal, text};
 
-/// Kafka's defaults of `group.consumer.session.timeout.ms` and `group.consumer.heartbeat.interval.ms`.
-const SESSION_TIMEOUT_MS: u32 = 45_000;
-const HEARTBEAT_INTERVAL_MS: u32 = 5_000;
-
 /// More partitions than this fit into no group.
 const MAX_OWNED_PARTITIONS: usize = 100_000;
 
@@ -67,6 +63,7 @@ async fn try_heartbeat(cx: &Cx, request: &ConsumerGroupHeartbeatRequest) -> Resu
             .collect()
     });
     let identity = identity(&request.member_id, request.instance_id.as_ref())?;
+    let settings = &cx.shared.settings.groups;
     let mut heartbeat = ConsumerHeartbeat {
         member: Membership { identity, generation: request.member_epoch },
         client: client_info(cx)?,
@@ -76,8 +73,8 @@ async fn try_heartbeat(cx: &Cx, request: &ConsumerGroupHeartbeatRequest) -> Resu
         regex: request.subscribed_topic_regex.as_ref().map(owned).transpose()?,
         assignor: assignor.transpose()?,
         owned: owned_partitions,
-        session_timeout_ms: SESSION_TIMEOUT_MS,
-        heartbeat_interval_ms: HEARTBEAT_INTERVAL_MS,
+        session_timeout_ms: settings.consumer_session_timeout_ms,
+        heartbeat_interval_ms: settings.consumer_heartbeat_interval_ms,
     };
     let group = Group::find(cx, &request.group_id).await?;
     if request.member_epoch == 0 {
@@ -89,13 +86,13 @@ async fn try_heartbeat(cx: &Cx, request: &ConsumerGroupHeartbeatRequest) -> Resu
         let config =
             |name: &str, default: u32| configs.get(name).and_then(|value| value.parse().ok()).unwrap_or(default);
         // A session that is too short ends before a heartbeat can arrive, and one that is too long holds memory.
-        let allowed = &cx.shared.settings.groups;
-        let timeout_ms = u128::from(config("consumer.session.timeout.ms", SESSION_TIMEOUT_MS));
+        let timeout_ms = u128::from(config("consumer.session.timeout.ms", settings.consumer_session_timeout_ms));
         let timeout_ms =
-            timeout_ms.min(allowed.max_session_timeout.as_millis()).max(allowed.min_session_timeout.as_millis());
+            timeout_ms.min(settings.max_session_timeout.as_millis()).max(settings.min_session_timeout.as_millis());
         heartbeat.session_timeout_ms = u32::try_from(timeout_ms).unwrap_or(u32::MAX);
         heartbeat.heartbeat_interval_ms =
-            config("consumer.heartbeat.interval.ms", HEARTBEAT_INTERVAL_MS).min(heartbeat.session_timeout_ms / 3);
+            config("consumer.heartbeat.interval.ms", settings.consumer_heartbeat_interval_ms)
+                .min(heartbeat.session_timeout_ms / 3);
     }
     group.ask_with_topics(Call::ConsumerHeartbeat(heartbeat)).await
 }

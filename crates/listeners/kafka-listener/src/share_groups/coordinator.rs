@@ -20,7 +20,7 @@ use runtime::{HashMap, HashSet};
 
 use super::check_id;
 use super::config::GroupConfig;
-use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, MAX_MEMBERS, Membership, Profile};
+use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, Membership, Profile};
 use super::partition::CONSUMER_NAME;
 use crate::context::{CONSUME, DESCRIBE};
 use crate::groups::{Tenure, check_group_id};
@@ -76,7 +76,8 @@ impl Directory {
         if is_full() {
             return Err(Refusal::new(Code::CoordinatorNotAvailable, "the memory for share groups is used up"));
         }
-        let (membership, topics, memory) = (Membership::default(), BTreeSet::new(), account.empty_charge());
+        let membership = Membership::new(cx.shared.settings.share_groups.max_members);
+        let (topics, memory) = (BTreeSet::new(), account.empty_charge());
         groups.entry(id.to_owned()).or_insert(Group { membership, topics, tenure, memory });
         Ok(())
     }
@@ -155,7 +156,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
     }
     let known_bytes = known.as_ref().map_or(0, Profile::bytes);
     let (profile, topics) = profile_of(cx, request, known.unwrap_or_default()).await?;
-    let config = GroupConfig::of(&cx.group_config(id).await?);
+    let config = GroupConfig::read(cx, id).await?;
     let topic = |one: &AssignedTopic| {
         assigned::TopicPartitions::default().with_topic_id(one.id).with_partitions((0..one.partitions as i32).collect())
     };
@@ -242,8 +243,10 @@ impl From<HeartbeatError> for Refusal {
         match error {
             HeartbeatError::UnknownMember => Refusal::new(Code::UnknownMemberId, "the group has no such member"),
             HeartbeatError::Fenced => Refusal::new(Code::FencedMemberEpoch, "the member was never given this epoch"),
-            HeartbeatError::GroupFull => {
-                Refusal::new(Code::GroupMaxSizeReached, format!("a share group may have at most {MAX_MEMBERS} members"))
+            HeartbeatError::GroupFull { max_members } => {
+                let message =
+                    format!("a share group may have at most {max_members} members: raise group.share.max.size");
+                Refusal::new(Code::GroupMaxSizeReached, message)
             }
         }
     }

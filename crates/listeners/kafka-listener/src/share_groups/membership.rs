@@ -8,15 +8,12 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-/// Kafka's `group.share.max.size`.
-pub(super) const MAX_MEMBERS: usize = 200;
-
 /// The epochs with which a member joins and leaves.
 pub(super) const JOIN_EPOCH: i32 = 0;
 pub(super) const LEAVE_EPOCH: i32 = -1;
 
-#[derive(Default)]
 pub(super) struct Membership {
+    max_members: usize,
     /// Grows whenever a member joins, leaves or gets another assignment.
     pub(super) epoch: i32,
     pub(super) members: BTreeMap<String, Member>,
@@ -59,10 +56,16 @@ pub(super) enum HeartbeatError {
     UnknownMember,
     /// The member claims an epoch that it was never given.
     Fenced,
-    GroupFull,
+    GroupFull {
+        max_members: usize,
+    },
 }
 
 impl Membership {
+    pub(super) fn new(max_members: usize) -> Self {
+        Self { max_members, epoch: 0, members: BTreeMap::new() }
+    }
+
     /// Handles a heartbeat that does not leave. The member expires at `expires` unless it sends another one.
     pub(super) fn heartbeat(
         &mut self,
@@ -73,7 +76,9 @@ impl Membership {
     ) -> Result<Beat, HeartbeatError> {
         let kept_epoch = match self.members.get(id) {
             None if epoch != JOIN_EPOCH => return Err(HeartbeatError::UnknownMember),
-            None if self.members.len() >= MAX_MEMBERS => return Err(HeartbeatError::GroupFull),
+            None if self.members.len() >= self.max_members => {
+                return Err(HeartbeatError::GroupFull { max_members: self.max_members });
+            }
             None => None,
             Some(member) if epoch > member.epoch => return Err(HeartbeatError::Fenced),
             Some(member) => Some(member.epoch).filter(|_| member.profile.assignment == profile.assignment),
@@ -117,6 +122,8 @@ impl Profile {
 mod tests {
     use super::*;
 
+    const MAX_MEMBERS: usize = 200;
+
     fn beat(group: &mut Membership, id: &str, epoch: i32, partitions: u32) -> Result<(i32, bool), HeartbeatError> {
         let assignment = vec![AssignedTopic { name: "t".to_owned(), id: Uuid::nil(), partitions }];
         let beat = group.heartbeat(id, epoch, Profile { assignment, ..Profile::default() }, Duration::from_secs(45))?;
@@ -125,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_member_is_sent_its_assignment_until_it_confirms_the_epoch() {
-        let group = &mut Membership::default();
+        let group = &mut Membership::new(MAX_MEMBERS);
         assert_eq!(beat(group, "a", 3, 1), Err(HeartbeatError::UnknownMember));
         assert_eq!(beat(group, "a", 0, 1), Ok((1, true)));
         assert_eq!(beat(group, "b", 0, 1), Ok((2, true)));
@@ -139,9 +146,9 @@ mod tests {
 
     #[test]
     fn members_that_leave_or_vanish_make_room() {
-        let group = &mut Membership::default();
+        let group = &mut Membership::new(MAX_MEMBERS);
         (0..MAX_MEMBERS).for_each(|index| _ = beat(group, &index.to_string(), 0, 1).unwrap());
-        assert_eq!(beat(group, "late", 0, 1), Err(HeartbeatError::GroupFull));
+        assert_eq!(beat(group, "late", 0, 1), Err(HeartbeatError::GroupFull { max_members: MAX_MEMBERS }));
         assert_eq!((group.leave("0"), group.leave("0")), (Ok(()), Err(HeartbeatError::UnknownMember)));
         assert_eq!(beat(group, "late", 0, 1), Ok((202, true)));
         group.expire(Duration::from_secs(44));

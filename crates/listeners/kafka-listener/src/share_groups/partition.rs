@@ -23,7 +23,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
 use super::config::GroupConfig;
-use super::window::{Acquired, Allowance, Dispatched, Lock, MAX_DELIVERIES, NotLocked, Progress, Verdict, Window};
+use super::window::{Acquired, Allowance, Dispatched, Lock, NotLocked, Progress, Verdict, Window};
 use crate::{Code, Refusal};
 
 /// The name of the consumer that stands for all members of a group.
@@ -104,10 +104,11 @@ impl SharePartitions {
             outdated.close(&mut outdated.state.lock(), closed());
         }
         if let Some(holder) = partitions.get(&key).and_then(SharePartition::new_holder) {
+            holder.partition.state.lock().window.limits = config.limits;
             return holder;
         }
         let state = State {
-            window: Window::new(),
+            window: Window::new(config.limits),
             phase: Phase::Opening,
             incomplete: VecDeque::new(),
             receipts: FxHashMap::default(),
@@ -231,7 +232,7 @@ impl SharePartition {
     /// Closes the consumer. The subscription sends its unfinished entries to the next one.
     fn close(&self, state: &mut State, why: Refusal) {
         state.phase = Phase::Closed(why);
-        state.window = Window::new();
+        state.window = Window::new(state.window.limits);
         state.receipts.clear();
         self.changed.notify_waiters();
     }
@@ -296,7 +297,7 @@ impl State {
                 .map_or_else(|| vec![offsets.clone()], |bits| runs_of(bits, &offsets)),
             offsets,
             // These were deliveries to Pulsar consumers, which have limits of their own. They alone never finish a record.
-            deliveries: message.redeliveries.count().min(u32::from(MAX_DELIVERIES) - 1),
+            deliveries: message.redeliveries.count().min(u32::from(self.window.limits.deliveries).saturating_sub(1)),
             bytes: message.entry.len(),
         });
         Ok(())

@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use policies::acls::{Kind, Operation};
+use runtime::clock::since_start;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -27,16 +28,20 @@ use super::config::GroupConfig;
 use super::outcome;
 use super::partition::{Holder, Receipt, not_locked};
 use super::reading::{Records, read};
-use super::window::{Allowance, MAX_LOCKS, Verdict};
+use super::versions::{self, Additions};
+use super::window::{AcquireMode, Allowance, Verdict};
 use crate::context::CONSUME;
 use crate::quotas::Direction;
-use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply};
+use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply, ShareSettings};
 
 /// The epochs of the requests that open and close a session.
 const OPEN_EPOCH: i32 = 0;
 const CLOSE_EPOCH: i32 = -1;
 
 const MAX_PARTITIONS: usize = 10_000;
+
+/// No group can lock more records of a partition.
+const MAX_LOCKS: usize = ShareSettings::LOCKS[1] as usize;
 
 /// The size at which a response takes no further entry, whatever the client allows.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -78,25 +83,26 @@ struct SessionId<'a> {
 type Batch<'a> = (i64, i64, &'a [i8]);
 
 pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
-    let request: ShareFetchRequest = match call.decode(body) {
-        Ok(request) => request,
+    let (request, additions) = match versions::decode_fetch(&call, body) {
+        Ok(decoded) => decoded,
         Err(close) => return close,
     };
     let (cx, slot) = (state.cx(&call), Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
     let quota = state.quota(&call.client_id, Direction::Fetch).cloned();
     let outbox = Arc::clone(&state.outbox);
     Reply::Later(Box::pin(async move {
-        // The wait comes first, because the locks of the records would expire during it.
-        if let Some(quota) = &quota {
+        // The wait comes first, because the locks of the records would expire during it. For the same reason a renewal,
+        // which fetches nothing, does not wait.
+        if let Some(quota) = quota.as_ref().filter(|_| !additions.renews) {
             quota.wait().await;
         }
-        let response = fetch(&cx, &mut *slot.lock().await, &request).await.unwrap_or_else(|refusal| {
+        let response = fetch(&cx, &mut *slot.lock().await, &request, additions).await.unwrap_or_else(|refusal| {
             ShareFetchResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
         if let Some(session) = &*slot.lock().await {
             outbox.adopt_tenant(&session.read_account);
         }
-        match Reply::of(&response, cx.version) {
+        match versions::encode_fetch(&response) {
             Reply::Now(Body::One(body)) => {
                 let weight = body.len();
                 outbox.charge(weight);
@@ -111,16 +117,18 @@ pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) 
 }
 
 pub(super) fn serve_acknowledge(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
-    let request: ShareAcknowledgeRequest = match call.decode(body) {
-        Ok(request) => request,
+    let (request, additions) = match versions::decode_acknowledge(&call, body) {
+        Ok(decoded) => decoded,
         Err(close) => return close,
     };
     let (version, slot) = (call.version, Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
     Reply::Later(Box::pin(async move {
-        let response = acknowledge(&mut *slot.lock().await, &request).await.unwrap_or_else(|refusal| {
+        let mut slot = slot.lock().await;
+        let lock_ms = slot.as_ref().map_or(0, Session::lock_ms);
+        let response = acknowledge(&mut slot, &request, additions).await.unwrap_or_else(|refusal| {
             ShareAcknowledgeResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
-        Reply::of(&response, version)
+        versions::encode_acknowledge(&response, lock_ms, version)
     }))
 }
 
@@ -128,7 +136,11 @@ async fn fetch(
     cx: &Cx,
     slot: &mut Option<Session>,
     request: &ShareFetchRequest,
+    additions: Additions,
 ) -> Result<ShareFetchResponse, Refusal> {
+    if additions.renews && [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4] {
+        return Err(Refusal::new(Code::InvalidRequest, "a request that renews locks cannot ask for records"));
+    }
     let deadline = Instant::now() + Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0));
     let id = SessionId {
         group: request.group_id.as_ref(),
@@ -158,7 +170,7 @@ async fn fetch(
         if !batches.is_empty() {
             let batches =
                 batches.iter().map(|batch| (batch.first_offset, batch.last_offset, &batch.acknowledge_types[..]));
-            receipts.push((partition, session.settle(partition, batches)));
+            receipts.push((partition, session.settle(partition, batches, additions)));
         }
         session.partitions.entry(partition).or_default();
     }
@@ -172,7 +184,7 @@ async fn fetch(
             format!("a session may have at most {MAX_PARTITIONS} partitions"),
         ));
     }
-    let lock_ms = i32::try_from(session.config.lock_duration.as_millis()).unwrap_or(i32::MAX);
+    let lock_ms = session.lock_ms();
     let mut answers = BTreeMap::new();
     // Locks begin to run when records are acquired, so the wait for the receipts comes first.
     for (partition, receipt) in receipts {
@@ -182,7 +194,7 @@ async fn fetch(
     if id.epoch == CLOSE_EPOCH {
         *slot = None;
     } else {
-        for (partition, records) in session.fetch(cx, request, deadline).await {
+        for (partition, records) in session.fetch(cx, request, additions.mode, deadline).await {
             let answer = answer_for(&mut answers, partition);
             (answer.error_code, answer.error_message) = outcome(&records);
             if let Ok(Records { batches, acquired }) = records {
@@ -200,6 +212,7 @@ async fn fetch(
 async fn acknowledge(
     slot: &mut Option<Session>,
     request: &ShareAcknowledgeRequest,
+    additions: Additions,
 ) -> Result<ShareAcknowledgeResponse, Refusal> {
     let id = SessionId {
         group: request.group_id.as_ref(),
@@ -214,7 +227,7 @@ async fn acknowledge(
         for one in &topic.partitions {
             let (partition, batches) = ((topic.topic_id, one.partition_index), one.acknowledgement_batches.iter());
             let batches = batches.map(|batch| (batch.first_offset, batch.last_offset, &batch.acknowledge_types[..]));
-            receipts.push((partition, session.settle(partition, batches)));
+            receipts.push((partition, session.settle(partition, batches, additions)));
         }
     }
     if id.epoch == CLOSE_EPOCH {
@@ -261,7 +274,7 @@ impl Session {
         let (group, member) = id.names()?;
         crate::groups::check_group_id(cx, group, Operation::Read).await?;
         Ok(Self {
-            config: GroupConfig::of(&cx.group_config(group).await?),
+            config: GroupConfig::read(cx, group).await?,
             group: group.into(),
             member: member.to_owned(),
             next_epoch: 1,
@@ -271,9 +284,22 @@ impl Session {
         })
     }
 
+    fn lock_ms(&self) -> i32 {
+        i32::try_from(self.config.lock_duration.as_millis()).unwrap_or(i32::MAX)
+    }
+
     /// Applies the acknowledgements for one partition: all of them, or none.
-    fn settle<'a>(&self, partition: PartitionId, batches: impl Iterator<Item = Batch<'a>>) -> Result<Receipt, Refusal> {
-        let verdicts = verdicts_of(batches)?;
+    fn settle<'a>(
+        &self,
+        partition: PartitionId,
+        batches: impl Iterator<Item = Batch<'a>>,
+        additions: Additions,
+    ) -> Result<Receipt, Refusal> {
+        let renewal = additions.renews.then(|| Verdict::Renew { until: since_start() + self.config.lock_duration });
+        let verdicts = verdicts_of(batches, renewal)?;
+        if !self.config.may_renew_locks && verdicts.iter().any(|(_, verdict)| Some(*verdict) == renewal) {
+            return Err(Refusal::new(Code::InvalidRecordState, "the group has share.renew.acknowledge.enable=false"));
+        }
         let open = self.partitions.get(&partition).and_then(Option::as_ref).ok_or_else(not_locked)?;
         open.check_grant()?;
         open.holder.settle(&verdicts)
@@ -284,11 +310,12 @@ impl Session {
         &mut self,
         cx: &Cx,
         request: &ShareFetchRequest,
+        mode: AcquireMode,
         deadline: Instant,
     ) -> Vec<(PartitionId, Result<Records, Refusal>)> {
         let mut found = Vec::new();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(MAX_RESPONSE_BYTES);
-        let allowance = Allowance { records: request.max_records.try_into().unwrap_or(0), bytes: max_bytes };
+        let allowance = Allowance { records: request.max_records.try_into().unwrap_or(0), bytes: max_bytes, mode };
         if allowance.is_used_up() {
             return found;
         }
@@ -393,7 +420,7 @@ impl OpenPartition {
             role: session.caller().role().map(Arc::from),
         };
         // The session's copy may be outdated, and would change the isolation level back.
-        let config = GroupConfig::of(&cx.group_config(group).await?);
+        let config = GroupConfig::read(cx, group).await?;
         let holder = cx.shared.areas.share_groups.partitions.join(cx.broker(), &topic, group, config, peer);
         Ok(Self { grant, holder, log, translator: cx.broker().topic_schemas().translator(&topic) })
     }
@@ -406,8 +433,12 @@ impl OpenPartition {
     }
 }
 
-/// Checks that the batches ascend without overlap, and converts them to runs of equal verdicts.
-fn verdicts_of<'a>(batches: impl Iterator<Item = Batch<'a>>) -> Result<Vec<(Range<u64>, Verdict)>, Refusal> {
+/// Checks that the batches ascend without overlap, and converts them to runs of equal verdicts. `renewal` is `None` if the
+/// request has not announced that it renews locks.
+fn verdicts_of<'a>(
+    batches: impl Iterator<Item = Batch<'a>>,
+    renewal: Option<Verdict>,
+) -> Result<Vec<(Range<u64>, Verdict)>, Refusal> {
     let invalid = |why: &str| Refusal::new(Code::InvalidRequest, why);
     let mut verdicts: Vec<(Range<u64>, Verdict)> = Vec::new();
     for (first, last, types) in batches {
@@ -426,7 +457,9 @@ fn verdicts_of<'a>(batches: impl Iterator<Item = Batch<'a>>) -> Result<Vec<(Rang
                 // A gap, an accepted record and a rejected one are all never delivered again.
                 0 | 1 | 3 => Verdict::Finish,
                 2 => Verdict::Release,
-                _ => return Err(invalid("expected an acknowledgement type from 0 to 3")),
+                4 => renewal
+                    .ok_or_else(|| invalid("a request that renews locks must have version 2, and set IsRenewAck"))?,
+                _ => return Err(invalid("expected an acknowledgement type from 0 to 4")),
             };
             let end = start + records_per_type;
             match verdicts.last_mut() {
@@ -434,7 +467,7 @@ fn verdicts_of<'a>(batches: impl Iterator<Item = Batch<'a>>) -> Result<Vec<(Rang
                 _ => verdicts.push((start..end, verdict)),
             }
             start = end;
-            if verdicts.len() as u64 > MAX_LOCKS {
+            if verdicts.len() > MAX_LOCKS {
                 return Err(not_locked());
             }
         }
@@ -470,7 +503,7 @@ mod tests {
 
     #[track_caller]
     fn check(batches: &[Batch<'_>], expected: &str) {
-        let verdicts = verdicts_of(batches.iter().copied());
+        let verdicts = verdicts_of(batches.iter().copied(), None);
         assert_eq!(verdicts.map_or_else(|refusal| refusal.code().to_string(), |all| format!("{all:?}")), expected);
     }
 
@@ -487,6 +520,14 @@ mod tests {
         check(&[(0, 2, &[1, 1])], "42");
         check(&[(0, 0, &[])], "42");
         check(&[(0, 0, &[4])], "42");
-        check(&[(0, 3999, &[1, 2].repeat(2000))], "121");
+        check(&[(0, 10_001, &[1, 2].repeat(5001))], "121");
+    }
+
+    #[test]
+    fn an_announced_renewal_is_a_verdict() {
+        let renewal = Verdict::Renew { until: Duration::from_secs(9) };
+        let verdicts = |types: &[i8]| verdicts_of([(0, 2, types)].into_iter(), Some(renewal)).map_err(|no| no.code);
+        assert_eq!(verdicts(&[1, 4, 4]), Ok(vec![(0..1, Verdict::Finish), (1..3, renewal)]));
+        assert_eq!(verdicts(&[5]), Err(Code::InvalidRequest));
     }
 }

@@ -6,7 +6,9 @@
 //!                    ^──release, expiry───┘└──release or expiry at the delivery limit──^
 //! ```
 //!
-//! Invariants: a record is locked by at most one holder, is delivered at most [`MAX_DELIVERIES`] times, and is reported
+//! A renewal only moves the end of a lock, and is no delivery.
+//!
+//! Invariants: a record is locked by at most one holder, is delivered at most [`Limits::deliveries`] times, and is reported
 //! as finished only through one of the two arrows above. Memory follows the number of entries and locks, not the number
 //! of records that an entry claims to have.
 
@@ -17,14 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Kafka's `group.share.delivery.count.limit`.
-pub(super) const MAX_DELIVERIES: u16 = 5;
-
-/// Kafka's `group.share.partition.max.record.locks`. It is also the number of records that are requested in advance.
-pub(super) const MAX_LOCKS: u64 = 2000;
-
 /// The unfinished records of a partition. `Id` identifies an entry to the subscription.
 pub(super) struct Window<Id> {
+    /// They may change at any time. A waiting record that a lower limit has overtaken is delivered one last time.
+    pub(super) limits: Limits,
     /// The entries that have unfinished records or unreported progress, by their first offset.
     entries: BTreeMap<u64, Entry<Id>>,
     /// The unfinished records, by their first offset. A run lies within one entry.
@@ -35,6 +33,15 @@ pub(super) struct Window<Id> {
     locked: u64,
     /// The records that the subscription may still dispatch. It dispatches whole entries, so this may be negative.
     permits: i64,
+}
+
+/// The limits that a group has on each partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// How often a record is delivered at most.
+    pub(super) deliveries: u16,
+    /// The most locked records. It is also the number of records that are requested in advance.
+    pub(super) locks: u64,
 }
 
 struct Entry<Id> {
@@ -69,11 +76,22 @@ pub(super) struct Dispatched<Id> {
     pub(super) bytes: usize,
 }
 
-/// How much a request may still acquire. An entry that has been begun is finished even beyond it, as in Kafka.
+/// How much a request may still acquire.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Allowance {
     pub(super) records: u64,
     pub(super) bytes: usize,
+    pub(super) mode: AcquireMode,
+}
+
+/// Where a request stops whose [`Allowance`] of records ends within an entry: a consumer's `share.acquire.mode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum AcquireMode {
+    /// At the end of the entry.
+    #[default]
+    BatchOptimized,
+    /// At once. The rest of the entry is left for other requests.
+    RecordLimit,
 }
 
 /// Records of one entry that have just been locked.
@@ -93,6 +111,8 @@ pub(super) enum Verdict {
     Release,
     /// They were never sent, so this delivery does not count.
     Unsent,
+    /// They stay locked, and their lock now ends at this time.
+    Renew { until: Duration },
 }
 
 /// Some of the records are not locked by the holder: their locks have expired, or they were never acquired.
@@ -113,8 +133,9 @@ impl Allowance {
 }
 
 impl<Id: Clone> Window<Id> {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(limits: Limits) -> Self {
         Self {
+            limits,
             entries: BTreeMap::new(),
             runs: BTreeMap::new(),
             progressed: BTreeSet::new(),
@@ -134,7 +155,7 @@ impl<Id: Clone> Window<Id> {
         }
         self.entries.insert(offsets.start, Entry { id, end: offsets.end, bytes });
         match u16::try_from(deliveries) {
-            Ok(deliveries) if deliveries < MAX_DELIVERIES && records > 0 => {
+            Ok(deliveries) if deliveries < self.limits.deliveries && records > 0 => {
                 self.unfinished += records;
                 self.runs
                     .extend(unfinished.iter().map(|run| (run.start, Run { end: run.end, deliveries, lock: None })));
@@ -151,9 +172,14 @@ impl<Id: Clone> Window<Id> {
     /// Locks the oldest available records, and subtracts them from `allowance`.
     pub(super) fn acquire(&mut self, lock: Lock, allowance: &mut Allowance) -> Vec<Acquired> {
         let (mut acquired, mut from, mut entry_end) = (Vec::new(), 0, 0);
-        while self.locked < MAX_LOCKS
+        while self.locked < self.limits.locks
             && let Some((&start, &run)) = self.runs.range(from..).find(|(_, run)| run.lock.is_none())
         {
+            let room = match allowance.mode {
+                AcquireMode::BatchOptimized => self.limits.locks - self.locked,
+                AcquireMode::RecordLimit if allowance.records == 0 => break,
+                AcquireMode::RecordLimit => allowance.records.min(self.limits.locks - self.locked),
+            };
             if start >= entry_end {
                 if allowance.is_used_up() {
                     break;
@@ -162,7 +188,7 @@ impl<Id: Clone> Window<Id> {
                 entry_end = entry.end;
                 allowance.bytes = allowance.bytes.saturating_sub(entry.bytes);
             }
-            let (end, deliveries) = (run.end.min(start + MAX_LOCKS - self.locked), run.deliveries + 1);
+            let (end, deliveries) = (run.end.min(start + room), run.deliveries + 1);
             self.split_at(end);
             self.runs.insert(start, Run { end, deliveries, lock: Some(lock) });
             self.locked += end - start;
@@ -182,7 +208,7 @@ impl<Id: Clone> Window<Id> {
             self.split_at(offsets.start);
             self.split_at(offsets.end);
             let starts: Vec<u64> = self.runs.range(offsets.clone()).map(|(start, _)| *start).collect();
-            starts.into_iter().for_each(|start| self.unlock(start, *verdict));
+            starts.into_iter().for_each(|start| self.apply(start, *verdict));
         }
         Ok(())
     }
@@ -192,7 +218,7 @@ impl<Id: Clone> Window<Id> {
     pub(super) fn release_if(&mut self, has_ended: impl Fn(Lock) -> bool) -> bool {
         let ended = self.runs.iter().filter(|(_, run)| run.lock.is_some_and(&has_ended));
         let starts: Vec<u64> = ended.map(|(start, _)| *start).collect();
-        starts.iter().for_each(|start| self.unlock(*start, Verdict::Release));
+        starts.iter().for_each(|start| self.apply(*start, Verdict::Release));
         !starts.is_empty()
     }
 
@@ -212,10 +238,10 @@ impl<Id: Clone> Window<Id> {
 
     /// Returns how many more records to request from the subscription.
     pub(super) fn take_permits(&mut self) -> Option<u32> {
-        let room = MAX_LOCKS.saturating_sub(self.unfinished) as i64;
+        let room = self.limits.locks.saturating_sub(self.unfinished) as i64;
         let more = room - self.permits;
         // Small requests are worth it only if the subscription would otherwise stand still.
-        if room == 0 || (self.permits > 0 && more < MAX_LOCKS as i64 / 4) {
+        if room == 0 || (self.permits > 0 && more < self.limits.locks as i64 / 4) {
             return None;
         }
         self.permits = room;
@@ -226,7 +252,7 @@ impl<Id: Clone> Window<Id> {
     pub(super) fn available_bytes(&self, enough: usize) -> usize {
         let (mut bytes, mut entry_end) = (0, 0);
         for (&start, _) in self.runs.iter().filter(|(_, run)| run.lock.is_none()) {
-            if bytes >= enough || self.locked >= MAX_LOCKS {
+            if bytes >= enough || self.locked >= self.limits.locks {
                 break;
             }
             if start >= entry_end {
@@ -269,15 +295,19 @@ impl<Id: Clone> Window<Id> {
         }
     }
 
-    /// Ends the lock on the run that begins at `start`.
-    fn unlock(&mut self, start: u64, verdict: Verdict) {
+    /// Ends or renews the lock on the run that begins at `start`.
+    fn apply(&mut self, start: u64, verdict: Verdict) {
         let Some(run) = self.runs.get_mut(&start) else { return };
-        assert!(run.lock.take().is_some(), "the records from offset {start} on are not locked");
+        let Some(lock) = run.lock.take() else { panic!("the records from offset {start} on are not locked") };
         let records = run.end - start;
         self.locked -= records;
         match verdict {
+            Verdict::Renew { until } => {
+                run.lock = Some(Lock { until, ..lock });
+                self.locked += records;
+            }
             Verdict::Unsent => run.deliveries -= 1,
-            Verdict::Release if run.deliveries < MAX_DELIVERIES => {}
+            Verdict::Release if run.deliveries < self.limits.deliveries => {}
             Verdict::Release | Verdict::Finish => {
                 self.runs.remove(&start);
                 self.unfinished -= records;

@@ -3,7 +3,8 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 
-const PLENTY: Allowance = Allowance { records: u64::MAX, bytes: usize::MAX };
+const PLENTY: Allowance = Allowance { records: u64::MAX, bytes: usize::MAX, mode: AcquireMode::BatchOptimized };
+const LIMITS: Limits = Limits { deliveries: 5, locks: 2000 };
 
 fn entry(offsets: Range<u64>) -> Dispatched<u64> {
     Dispatched { id: offsets.start, unfinished: vec![offsets.clone()], offsets, deliveries: 0, bytes: 100 }
@@ -25,7 +26,7 @@ fn progress(window: &mut Window<u64>) -> String {
 
 #[test]
 fn released_records_come_again_until_the_delivery_limit() {
-    let mut window = Window::new();
+    let mut window = Window::new(LIMITS);
     window.add(entry(0..10));
     assert_eq!(acquire(&mut window, 1, PLENTY), "0..10#1");
     assert_eq!(acquire(&mut window, 2, PLENTY), "");
@@ -43,7 +44,7 @@ fn released_records_come_again_until_the_delivery_limit() {
 
 #[test]
 fn a_verdict_on_a_record_that_the_holder_has_not_locked_changes_nothing() {
-    let mut window = Window::new();
+    let mut window = Window::new(LIMITS);
     [0..4, 4..8, 9..12].into_iter().for_each(|offsets| window.add(entry(offsets)));
     assert_eq!(acquire(&mut window, 1, Allowance { records: 1, ..PLENTY }), "0..4#1");
     assert_eq!(acquire(&mut window, 2, PLENTY), "4..8#1 9..12#1");
@@ -59,7 +60,7 @@ fn a_verdict_on_a_record_that_the_holder_has_not_locked_changes_nothing() {
 
 #[test]
 fn a_huge_entry_is_locked_in_parts_and_stops_the_subscription() {
-    let mut window = Window::new();
+    let mut window = Window::new(LIMITS);
     assert_eq!(window.take_permits(), Some(2000));
     window.add(entry(0..3000));
     assert_eq!(window.take_permits(), None);
@@ -74,12 +75,58 @@ fn a_huge_entry_is_locked_in_parts_and_stops_the_subscription() {
 
 #[test]
 fn what_the_subscription_remembers_of_an_entry_counts() {
-    let mut window = Window::new();
+    let mut window = Window::new(LIMITS);
     window.add(Dispatched { unfinished: vec![1..2, 3..5], deliveries: 2, ..entry(0..5) });
     window.add(Dispatched { deliveries: 5, ..entry(5..6) });
     window.add(entry(6..7));
     assert_eq!(progress(&mut window), "5[]");
     assert_eq!(acquire(&mut window, 1, PLENTY), "1..2#3 3..5#3 6..7#1");
+}
+
+#[test]
+fn a_record_limit_ends_within_an_entry() {
+    let mut window = Window::new(LIMITS);
+    [0..5, 5..10].into_iter().for_each(|offsets| window.add(entry(offsets)));
+    let exactly = |records| Allowance { records, mode: AcquireMode::RecordLimit, ..PLENTY };
+    assert_eq!(acquire(&mut window, 1, exactly(2)), "0..2#1");
+    assert_eq!(acquire(&mut window, 2, exactly(4)), "2..5#1 5..6#1");
+    window.settle(1, &[(0..1, Verdict::Release)]).unwrap();
+    assert_eq!(acquire(&mut window, 3, exactly(2)), "0..1#2 6..7#1");
+    assert_eq!(acquire(&mut window, 3, Allowance { records: 1, ..PLENTY }), "7..10#1");
+}
+
+#[test]
+fn a_renewed_lock_lasts_longer_and_is_no_delivery() {
+    let mut window = Window::new(LIMITS);
+    let expire = |window: &mut Window<u64>, seconds| window.release_if(|lock| lock.until.as_secs() <= seconds);
+    let renew = Verdict::Renew { until: Duration::from_secs(50) };
+    window.add(entry(0..3));
+    assert_eq!(acquire(&mut window, 1, PLENTY), "0..3#1");
+    assert_eq!(window.settle(2, &[(1..2, renew)]), Err(NotLocked));
+    window.settle(1, &[(0..1, Verdict::Finish), (1..2, renew)]).unwrap();
+    assert!(expire(&mut window, 49));
+    assert_eq!(window.settle(1, &[(2..3, renew)]), Err(NotLocked));
+    assert_eq!(acquire(&mut window, 2, PLENTY), "2..3#2");
+    window.settle(2, &[(2..3, Verdict::Finish)]).unwrap();
+    assert!(expire(&mut window, 50));
+    assert_eq!(acquire(&mut window, 2, PLENTY), "1..2#2");
+}
+
+#[test]
+fn the_limits_may_change_while_records_are_locked() {
+    let mut window = Window::new(Limits { deliveries: 2, locks: 100 });
+    window.add(entry(0..300));
+    assert_eq!(acquire(&mut window, 1, PLENTY), "0..100#1");
+    window.limits.locks = 200;
+    assert_eq!(acquire(&mut window, 2, PLENTY), "100..200#1");
+    window.limits.locks = 100;
+    assert_eq!(acquire(&mut window, 2, PLENTY), "");
+    window.release_if(|_| true);
+    assert_eq!(acquire(&mut window, 1, PLENTY), "0..100#2");
+    window.settle(1, &[(0..50, Verdict::Release)]).unwrap();
+    window.limits.deliveries = 3;
+    window.settle(1, &[(50..100, Verdict::Release)]).unwrap();
+    assert_eq!(acquire(&mut window, 1, PLENTY), "50..100#3 100..150#2");
 }
 
 /// Plays holders that acquire, settle, stall and leave, against a model with one state for each record.
@@ -91,15 +138,19 @@ fn the_window_agrees_with_a_model_of_single_records() {
         deliveries: u16,
         is_finished: bool,
     }
-    let unlock = |record: &mut Record, verdict| {
+    let apply = |record: &mut Record, verdict| {
+        if let Verdict::Renew { until } = verdict {
+            record.lock = record.lock.map(|lock| Lock { until, ..lock });
+            return;
+        }
         record.lock = None;
         record.deliveries -= u16::from(verdict == Verdict::Unsent);
-        record.is_finished = verdict == Verdict::Finish || record.deliveries == MAX_DELIVERIES;
+        record.is_finished = verdict == Verdict::Finish || record.deliveries == LIMITS.deliveries;
     };
     let mut at_limit = 0;
     for seed in 0..100 {
         let mut random = StdRng::seed_from_u64(seed);
-        let (mut window, mut model, mut reported) = (Window::new(), Vec::<Record>::new(), BTreeSet::new());
+        let (mut window, mut model, mut reported) = (Window::new(LIMITS), Vec::<Record>::new(), BTreeSet::new());
         for now in 0..300 {
             let (holder, end) = (random.random_range(0..3), model.len() as u64);
             match random.random_range(0..8) {
@@ -109,9 +160,14 @@ fn the_window_agrees_with_a_model_of_single_records() {
                 }
                 1 | 2 => {
                     let (lock, records) = (lock(holder, now + 20), random.random_range(1..10));
-                    let has_available = model.iter().any(|record| record.lock.is_none() && !record.is_finished);
-                    let acquired = window.acquire(lock, &mut Allowance { records, ..PLENTY });
-                    assert_eq!(!acquired.is_empty(), has_available, "seed {seed}");
+                    let mode = [AcquireMode::BatchOptimized, AcquireMode::RecordLimit][random.random_range(0..2)];
+                    let available = model.iter().filter(|record| record.lock.is_none() && !record.is_finished).count();
+                    let acquired = window.acquire(lock, &mut Allowance { records, mode, ..PLENTY });
+                    if mode == AcquireMode::RecordLimit {
+                        let count: u64 = acquired.iter().map(|run| run.offsets.end - run.offsets.start).sum();
+                        assert_eq!(count, records.min(available as u64), "seed {seed}");
+                    }
+                    assert_eq!(!acquired.is_empty(), available > 0, "seed {seed}");
                     for run in acquired {
                         for record in &mut model[run.offsets.start as usize..run.offsets.end as usize] {
                             assert!(record.lock.is_none() && !record.is_finished, "seed {seed}");
@@ -125,17 +181,19 @@ fn the_window_agrees_with_a_model_of_single_records() {
                     let has_ended = |lock: Lock| lock.until.as_secs() <= now || (leaves && lock.holder == holder);
                     window.release_if(has_ended);
                     let ended = model.iter_mut().filter(|record| record.lock.is_some_and(has_ended));
-                    ended.for_each(|record| unlock(record, Verdict::Release));
+                    ended.for_each(|record| apply(record, Verdict::Release));
                 }
                 _ => {
                     let start = random.random_range(window.start().unwrap_or(0)..=end);
                     let offsets = start..start + random.random_range(1..4);
-                    let verdict = [Verdict::Finish, Verdict::Release, Verdict::Unsent][random.random_range(0..3)];
+                    let renew = Verdict::Renew { until: Duration::from_secs(now + 20) };
+                    let verdict =
+                        [Verdict::Finish, Verdict::Release, Verdict::Unsent, renew][random.random_range(0..4)];
                     let is_own = |record: &Record| record.lock.is_some_and(|lock| lock.holder == holder);
                     let records = model.get_mut(offsets.start as usize..offsets.end as usize);
                     let records = records.filter(|records| records.iter().all(is_own));
                     assert_eq!(window.settle(holder, &[(offsets, verdict)]).is_ok(), records.is_some(), "seed {seed}");
-                    records.into_iter().flatten().for_each(|record| unlock(record, verdict));
+                    records.into_iter().flatten().for_each(|record| apply(record, verdict));
                 }
             }
             for Progress { offsets, unfinished, .. } in window.take_progress() {
@@ -146,7 +204,7 @@ fn the_window_agrees_with_a_model_of_single_records() {
             assert_eq!(window.unfinished as usize, model.len() - reported.len(), "seed {seed}");
             assert_eq!(window.locked as usize, model.iter().filter(|record| record.lock.is_some()).count());
         }
-        at_limit += model.iter().filter(|record| record.deliveries == MAX_DELIVERIES).count();
+        at_limit += model.iter().filter(|record| record.deliveries == LIMITS.deliveries).count();
     }
     assert!(at_limit > 100, "only {at_limit} records have reached the delivery limit");
 }
