@@ -50,6 +50,26 @@ const COUNTERPARTS: [(&str, &str); 8] = [
     ("transactional.id.expiration.ms", "kafkaTransactionalIdExpirationMs"),
 ];
 
+/// The configs of a broker that are keys of Hulse too. They count only if they are set, because the defaults of share
+/// groups differ in the releases of Kafka that had only a preview of them.
+const SAME_KEYS: [&str; 9] = [
+    "group.consumer.heartbeat.interval.ms",
+    "group.consumer.session.timeout.ms",
+    "group.share.delivery.count.limit",
+    "group.share.heartbeat.interval.ms",
+    "group.share.max.size",
+    "group.share.partition.max.record.locks",
+    "group.share.record.lock.duration.ms",
+    "group.share.session.timeout.ms",
+    "transaction.max.timeout.ms",
+];
+
+/// The limits of a broker that Hulse has no key for, each with Hulse's value and the way out if it is too low.
+const FIXED_LIMITS: [(&str, u64, &str); 2] = [
+    ("producer.id.expiration.ms", 86_400_000, "keep the delivery.timeout.ms of idempotent producers below a day"),
+    ("socket.request.max.bytes", 100 << 20, "lower the max.request.size of the producers"),
+];
+
 /// The configs of a broker that ask for something which Hulse does in another way or not at all, if they are set.
 const FEATURES: [(&[&str], Level, &str, &str); 4] = [
     (
@@ -181,7 +201,9 @@ async fn check_broker(
 fn check_broker_config(report: &mut Report, keys: &KnownKeys, config: &DescribeConfigsResourceResult) {
     let (name, value) = (config.name.as_str(), config.value.as_deref().unwrap_or_default());
     let mut add = |level, problem: &str, way_out: &str| report.add(level, &format!("config {name}"), problem, way_out);
-    if let Some((_, key)) = COUNTERPARTS.iter().find(|(known, _)| *known == name)
+    let counterpart = COUNTERPARTS.iter().find(|(known, _)| *known == name).map(|(_, key)| key);
+    let same = SAME_KEYS.iter().find(|key| **key == name && config.config_source != DEFAULT);
+    if let Some(key) = counterpart.or(same)
         && value != default_of(keys, key)
     {
         let problem = format!("it is {value}, and {} in Hulse", default_of(keys, key));
@@ -189,6 +211,11 @@ fn check_broker_config(report: &mut Report, keys: &KnownKeys, config: &DescribeC
     }
     if config.config_source == DEFAULT || value.is_empty() && !config.is_sensitive {
         return;
+    }
+    if let Some((_, limit, way_out)) = FIXED_LIMITS.iter().find(|(known, ..)| *known == name)
+        && value.parse().is_ok_and(|value: u64| value > *limit)
+    {
+        add(Level::Differs, &format!("it is {value}, and at most {limit} in Hulse"), way_out);
     }
     if let Some((_, level, problem, way_out)) = FEATURES.iter().find(|(names, ..)| names.contains(&name)) {
         add(*level, problem, way_out);
@@ -320,6 +347,9 @@ mod tests {
             (DEFAULT, "num.partitions=1"),
             (DEFAULT, "sasl.enabled.mechanisms=GSSAPI"),
             (DEFAULT, "ssl.principal.mapping.rules=DEFAULT"),
+            (DEFAULT, "group.share.partition.max.record.locks=200"),
+            (SET_ON_BROKER, "socket.request.max.bytes=104857600"),
+            (SET_ON_BROKER, "producer.id.expiration.ms=86400001"),
             (SET_ON_BROKER, "authorizer.class.name="),
             (SET_ON_BROKER, "auto.create.topics.enable=false"),
             (SET_ON_BROKER, "create.topic.policy.class.name=a.B"),
@@ -329,6 +359,7 @@ mod tests {
         }
         report.assert_has(&[
             "differs config auto.create.topics.enable: it is false, and true in Hulse",
+            "differs config producer.id.expiration.ms: it is 86400001, and at most 86400000 in Hulse",
             "ignored config create.topic.policy.class.name",
             "refused config listener.name.outer.sasl.enabled.mechanisms: Hulse does not offer the SASL mechanism GSSAPI",
         ]);
