@@ -8,7 +8,7 @@ from kafka.record.memory_records import MemoryRecords
 from kafka_records_wire import Answer, Wire
 from kafka_support import SECONDS, KafkaServer, result
 
-SHARE_FETCH, ACCEPT = 78, 1
+SHARE_FETCH, ACCEPT, RELEASE, RENEW = 78, 1, 2, 4
 
 
 def compact_bytes(answer: Answer) -> bytes:
@@ -20,13 +20,14 @@ def compact_bytes(answer: Answer) -> bytes:
 
 
 class ShareSession:
-    """Reads partition 0 of a topic."""
+    """Reads partition 0 of a topic. With `record_limit`, it uses that acquire mode and version 2 of ShareFetch."""
 
-    def __init__(self, server: KafkaServer, group: str, topic: str) -> None:
+    def __init__(self, server: KafkaServer, group: str, topic: str, record_limit: bool = False) -> None:
         admin = server.admin()
         uuid = result(admin.describe_topics(TopicCollection([topic]))).topic_id
         self.topic_id = struct.pack(">qq", uuid.get_most_significant_bits(), uuid.get_least_significant_bits())
         self.wire, self.group, self.epoch = Wire(server.kafka_port), group, 0
+        self.record_limit = record_limit
 
     def poll(self, max_records: int = 500) -> list[tuple[int, bytes, int]]:
         """Waits for records, and returns the offset, the value and the delivery count of each."""
@@ -36,11 +37,24 @@ class ShareSession:
         """Returns the error code."""
         return self.fetch(0, [struct.pack(">qqBbx", one, one, 2, ACCEPT) for one in offsets])[0]
 
-    def fetch(self, max_records: int, acknowledgements: list[bytes]) -> tuple[int, list[tuple[int, bytes, int]]]:
+    def release(self, first: int, last: int) -> int:
+        """Returns the error code."""
+        return self.fetch(0, [struct.pack(">qqBbx", first, last, 2, RELEASE)])[0]
+
+    def renew(self, offset: int) -> int:
+        """Returns the error code."""
+        return self.fetch(0, [struct.pack(">qqBbx", offset, offset, 2, RENEW)], renews=True)[0]
+
+    def fetch(
+        self, max_records: int, acknowledgements: list[bytes], renews: bool = False
+    ) -> tuple[int, list[tuple[int, bytes, int]]]:
         names = b"".join(bytes([len(name) + 1]) + name.encode() for name in (self.group, "wire"))
-        limits = struct.pack(">6i", self.epoch, 500, 1, 1 << 20, max_records, max_records)
+        wait_ms, min_bytes, max_bytes = (0, 0, 0) if renews else (500, 1, 1 << 20)
+        limits = struct.pack(">6i", self.epoch, wait_ms, min_bytes, max_bytes, max_records, max_records)
+        version, added = (2, bytes([1, renews])) if self.record_limit else (1, b"")
         partition = struct.pack(">B16sBiB", 2, self.topic_id, 2, 0, len(acknowledgements) + 1)
-        self.wire.send(SHARE_FETCH, 1, b"\0" + names + limits + partition + b"".join(acknowledgements) + b"\0\0\1\0")
+        body = b"\0" + names + limits + added + partition + b"".join(acknowledgements) + b"\0\0\1\0"
+        self.wire.send(SHARE_FETCH, version, body)
         self.epoch += 1
         answer = self.wire.answer()
         error, topics = answer.take("5xh5xB")
