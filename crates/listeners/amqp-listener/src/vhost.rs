@@ -141,6 +141,11 @@ impl VirtualHost {
         self.topology.read().routes.exchange(name).cloned()
     }
 
+    /// Whether the exchange exists and is not internal. This is asked for each message, so it copies no arguments.
+    pub(crate) fn takes_messages(&self, exchange: &str) -> bool {
+        self.topology.read().routes.exchange(exchange).is_some_and(|spec| !spec.internal)
+    }
+
     /// Returns the names of all exchanges other than the default one.
     pub(crate) fn exchange_names(&self) -> BTreeSet<String> {
         let built_in = ExchangeSpec::all_built_in().iter().map(|(name, _)| (*name).to_owned());

@@ -253,7 +253,7 @@ impl Connection {
     fn may_publish_to(&self, exchange: &str) -> bool {
         let is_granted = || self.exchange_grants.get(exchange).is_some_and(|grant| !grant.is_revoked());
         exchange.is_empty()
-            || self.vhost().exchange(exchange).is_some_and(|spec| !spec.internal)
+            || self.vhost().takes_messages(exchange)
                 && (!self.vhost().broker().is_authorization_enabled() || is_granted())
     }
 
