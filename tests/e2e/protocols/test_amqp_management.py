@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import decimal
 import json
 import urllib.error
 import urllib.parse
@@ -139,6 +140,29 @@ def test_an_export_imports_to_the_same_definitions(configured):
     assert api(server, "queues/copy/a.b")["arguments"]["x-delivery-limit"] == -1
     again = api(server, "definitions", api(server, "definitions"))
     assert again["queues"] == again["bindings"] == 0 and not any("unchanged" in line for line in again["warnings"])
+
+
+def test_arguments_without_an_effect_read_back_or_are_refused(configured):
+    server = configured(**listening())
+    connection = connect(server)
+    labels = {"price": decimal.Decimal("1.5"), "owners": ["a", {"on-call": True}], "none": None}
+    quorum = {"x-queue-type": "quorum", "x-dead-letter-strategy": "at-least-once", "x-dead-letter-queue": "dead"}
+    connection.channel().queue_declare("jobs", durable=True, arguments=quorum)
+    connection.channel().exchange_declare("labelled", "topic", durable=True, arguments=labels)
+    assert api(server, "queues/%2F/lazy", {"arguments": {"x-queue-mode": "lazy"}}, method="PUT") == 201
+    with closed_with(406):
+        connection.channel().queue_declare("retried", durable=True, arguments=quorum | {"x-delayed-retry-min": 4000})
+    # Stored as the first name of its object, this one would make the record unreadable.
+    reserved = "$serde_json::private::RawValue"
+    arguments = {"a": {"b": 1, reserved: json.dumps({"b": 1, reserved: "{"})}}
+    with closed_with(406):
+        connection.channel().queue_declare("odd", durable=True, arguments=arguments)
+    assert api(server, "definitions/%2F", {"queues": [{"name": "odd", "arguments": arguments}]})[0] == 400
+    server.kill9()
+    server.start()
+    shown = {row["name"]: row["arguments"] for row in api(server, "queues")}
+    assert shown == {"jobs": quorum, "lazy": {"x-queue-mode": "lazy"}}
+    assert api(server, "exchanges/%2F/labelled")["arguments"] == labels | {"price": 1.5}
 
 
 def test_an_operator_declares_binds_publishes_and_closes_connections(configured):

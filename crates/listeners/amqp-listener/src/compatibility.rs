@@ -13,6 +13,7 @@ use crate::exception::{Code, Exception};
 use crate::queue::topic_of;
 use crate::records::{ExchangeSpec, QueueArguments};
 use crate::routing::check_binding;
+use crate::unparsed;
 
 pub use crate::definitions::{OPERATOR_POLICY, SECTIONS, SKIPPED};
 pub use crate::policies::MAX_POLICIES;
@@ -62,13 +63,17 @@ impl TrialImport {
         let name = item["name"].as_str().unwrap_or_default();
         let declared = self.accepted.vhosts.entry(vhost.to_owned()).or_default();
         Ok(match section {
-            "policies" => declared.policies[name].unsupported().into_iter().map(str::to_owned).collect(),
+            "policies" => {
+                unparsed::check_policy(&declared.policies[name].definition)?;
+                declared.policies[name].unsupported().into_iter().map(str::to_owned).collect()
+            }
             "exchanges" => {
                 let unparsed = declared.exchanges.get(name).and_then(|spec| spec.unparsed.as_deref());
                 unparsed.into_iter().flat_map(|arguments| arguments.keys().cloned()).collect()
             }
             "queues" => {
                 namespace_in(&self.tenant, vhost).map(|namespace| topic_of(&namespace, name)).transpose()?;
+                declared.queues.get(name).map_or(Ok(()), unparsed::check_queue)?;
                 let arguments = item["arguments"].as_object().into_iter().flat_map(|arguments| arguments.keys());
                 arguments.filter(|argument| is_unknown(argument)).cloned().collect()
             }

@@ -18,7 +18,7 @@ use crate::records::{Binding, ExchangeSpec, Holder, QueueArguments, QueueSpec};
 use crate::routing::{Name, check_binding};
 use crate::ttl_history::TtlHistory;
 use crate::vhost::VirtualHost;
-use crate::{inspection, sweeping};
+use crate::{inspection, sweeping, unparsed};
 
 /// One client in one virtual host.
 pub(crate) struct Declarer<'a> {
@@ -38,7 +38,7 @@ impl Declarer<'_> {
         let topic = topic_of(&self.vhost.namespace, name)?;
         self.may_use(&topic).await?;
         let present = unless_missing(self.renewed_queue(name).await)?;
-        let wanted = QueueSpec {
+        let mut wanted = QueueSpec {
             id: random::value(),
             durable: declare.durable,
             auto_delete: declare.auto_delete,
@@ -51,12 +51,21 @@ impl Declarer<'_> {
             earlier_ttls: TtlHistory::default(),
             before_policy: None,
             unparsed: None,
+            // Only the management API declares without a connection.
+            implied_type: self.holder.is_none() && !declare.arguments.contains_key("x-queue-type"),
         };
         let queue = match present {
             Some(queue) => queue,
             None => {
                 check_not_reserved("queue", declare.queue.as_str())?;
                 wanted.check_type()?;
+                // A queue that exists may be declared with any of these, or its application could not start again.
+                let version = self.vhost.broker().cluster_version();
+                let rest = unparsed::rest_of(&declare.arguments, &wanted.arguments.shown());
+                wanted.unparsed = unparsed::storable(rest, version)?;
+                if version.allows(Feature::AmqpRefusedArguments) {
+                    unparsed::check_queue(&wanted)?;
+                }
                 self.may_create(name, topic, &wanted).await?;
                 Box::pin(self.vhost.declare_queue(name, &wanted)).await?
             }
@@ -125,11 +134,12 @@ impl Declarer<'_> {
         if declare.passive {
             return self.existing_exchange(name).await.map(drop);
         }
-        let wanted = ExchangeSpec::parse(declare)?;
+        let mut wanted = ExchangeSpec::parse(declare)?;
         let present = match unless_missing(self.existing_exchange(name).await)? {
             Some(present) => Some(present),
             None => {
                 check_not_reserved("exchange", name)?;
+                wanted.unparsed = unparsed::storable(wanted.unparsed, vhost.broker().cluster_version())?;
                 // An alternate exchange is a binding in all but name.
                 if let Some(alternate) = &wanted.alternate_exchange {
                     self.may_read_exchange(name).await?;

@@ -13,6 +13,7 @@ use crate::exception::{Code, Exception};
 use crate::policies::{HostSettings, Level, MAX_POLICIES, Needed, Policy, QueueType};
 use crate::records::{Binding, ExchangeSpec, QueueArguments, QueueSpec};
 use crate::routing::Name;
+use crate::unparsed;
 
 /// The sections that are imported, in the order in which they are read.
 pub const SECTIONS: [&str; 5] = ["vhosts", "policies", "exchanges", "queues", "bindings"];
@@ -28,11 +29,11 @@ pub const SKIPPED: [(&str, &str); 4] = [
 /// The `component` of the only `parameters` that are imported.
 pub const OPERATOR_POLICY: &str = "operator_policy";
 
-/// The arguments of an exchange that [`ExchangeSpec`] has.
-const EXCHANGE_ARGUMENTS: [&str; 4] = ["alternate-exchange", "x-delayed-type", "hash-header", "hash-property"];
-
 /// The most problems that an error lists.
 const MAX_PROBLEMS: usize = 20;
+
+/// `serde_json` takes an object with a name that begins so for something else, and could then fail to read a record.
+const RESERVED_PREFIX: &str = "$serde_json::private";
 
 type Object = Map<String, Value>;
 
@@ -186,7 +187,7 @@ impl Declarations {
         if entity.name.is_empty() || entity.name.starts_with("amq.") {
             return Ok(());
         }
-        let mut arguments = object(entity.arguments)?;
+        let arguments = object(entity.arguments)?;
         let declare = Declare {
             kind: short(&entity.kind.ok_or_else(|| invalid("it has no type"))?),
             durable: entity.durable.unwrap_or(true),
@@ -195,9 +196,7 @@ impl Declarations {
             arguments: table_of(&arguments),
             ..Declare::default()
         };
-        arguments.retain(|name, _| !EXCHANGE_ARGUMENTS.contains(&name.as_str()));
-        let spec = ExchangeSpec { unparsed: boxed(arguments), ..ExchangeSpec::parse(&declare)? };
-        insert_once(&mut self.exchanges, entity.name, spec)
+        insert_once(&mut self.exchanges, entity.name, ExchangeSpec::parse(&declare)?)
     }
 
     fn add_queue(&mut self, entity: Entity) -> Result<(), Exception> {
@@ -211,11 +210,10 @@ impl Declarations {
         if let Some(kind) = self.settings.default_queue_type.and_then(|default| default.implied(durable, auto_delete)) {
             arguments.entry("x-queue-type").or_insert(kind.into());
         }
-        let parsed = QueueArguments::parse(&table_of(&arguments))?;
-        let shown = parsed.shown();
-        arguments.retain(|name, value| shown.get(name) != Some(&*value));
-        let spec =
-            QueueSpec { durable, auto_delete, arguments: parsed, unparsed: boxed(arguments), ..QueueSpec::default() };
+        let table = table_of(&arguments);
+        let arguments = QueueArguments::parse(&table)?;
+        let unparsed = unparsed::rest_of(&table, &arguments.shown());
+        let spec = QueueSpec { durable, auto_delete, arguments, unparsed, ..QueueSpec::default() };
         spec.check_type()?;
         insert_once(&mut self.queues, entity.name, spec)
     }
@@ -277,10 +275,6 @@ fn entity_of(item: Value) -> Result<Entity, Exception> {
     checked_table(entity.arguments.clone()).map(|_| entity)
 }
 
-fn boxed(arguments: Object) -> Option<Box<Object>> {
-    (!arguments.is_empty()).then(|| Box::new(arguments))
-}
-
 /// Windows writes a byte order mark, and its PowerShell redirects output as UTF-16.
 pub(crate) fn text_of(file: &[u8]) -> Result<String, Exception> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -324,13 +318,17 @@ pub(crate) fn checked_table(fields: Value) -> Result<FieldTable, Exception> {
         match value {
             Value::Array(values) => levels > 0 && values.iter().all(|value| fits(value, levels - 1)),
             Value::Object(fields) => {
-                levels > 0 && fields.iter().all(|(name, value)| name.len() <= 255 && fits(value, levels - 1))
+                let is_valid = |name: &str| name.len() <= 255 && !name.starts_with(RESERVED_PREFIX);
+                levels > 0 && fields.iter().all(|(name, value)| is_valid(name) && fits(value, levels - 1))
             }
             _ => true,
         }
     }
     if !fits(&fields, codec::MAX_DEPTH) {
-        return Err(invalid("its arguments or headers nest too deeply, or have a name of more than 255 bytes"));
+        return Err(invalid(format!(
+            "its arguments or headers nest too deeply, or have a name of more than 255 bytes or with the prefix \
+             {RESERVED_PREFIX}"
+        )));
     }
     Ok(table_of(&object(fields)?))
 }

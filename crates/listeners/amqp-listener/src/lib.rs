@@ -25,6 +25,7 @@
 //! | where the consumer of a stream starts, and what a stream keeps | `streams` |
 //! | who may declare, bind and delete; rights on exchanges | `declarer`; `exchange_rights` |
 //! | the arguments of queues and exchanges, and their stored form | `records` |
+//! | which arguments without an effect are stored, and which are refused | `unparsed` |
 //! | policies, and the default queue type | `policies`, `patterns`, `vhost::settings` |
 //! | which TTL a message has | `ttl_history` |
 //! | how declarations are stored and reach other brokers | `vhost` |
@@ -67,6 +68,7 @@ mod steering;
 mod streams;
 mod sweeping;
 mod ttl_history;
+mod unparsed;
 mod vhost;
 
 pub use self::listener::{AmqpListener, Settings, peak_publish_bytes};

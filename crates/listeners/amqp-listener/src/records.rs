@@ -17,6 +17,7 @@ use sha2::{Digest as _, Sha256};
 use crate::codec::{self, as_integer, as_text};
 use crate::exception::{Code, Exception};
 use crate::ttl_history::TtlHistory;
+use crate::unparsed;
 
 const VERSION: u32 = 1;
 
@@ -96,9 +97,13 @@ pub(crate) struct QueueSpec {
     /// What clients declare, if a policy has changed `arguments`. Only the imports of 0.5.0 and earlier have stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) before_policy: Option<Box<QueueArguments>>,
-    /// The imported arguments that `arguments` does not show, for an export.
+    /// The declared arguments that `arguments` does not show. Releases up to 0.7.0 have stored only those of an import.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unparsed: Option<Box<Map<String, Value>>>,
+    /// The management API has created it without a type, and shows no `x-queue-type` among its arguments. RabbitMQ adds
+    /// that argument, for which Terraform replaces the queue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) implied_type: bool,
 }
 
 /// A connection, anywhere in the cluster.
@@ -305,7 +310,7 @@ impl Binding {
 }
 
 impl QueueArguments {
-    /// Ignores unknown names, as RabbitMQ does, and its hints about how it stores and replicates a queue.
+    /// Leaves unknown names to [`unparsed`], and RabbitMQ's hints about how it stores and replicates a queue.
     pub(crate) fn parse(table: &FieldTable) -> Result<QueueArguments, Exception> {
         let mut parsed = QueueArguments::default();
         let is_stream = table.inner().get("x-queue-type").and_then(as_text) == Some("stream");
@@ -450,6 +455,13 @@ impl QueueSpec {
         self.before_policy.as_deref().unwrap_or(&self.arguments)
     }
 
+    /// Returns the arguments as they were declared, with `x-queue-type`.
+    pub(crate) fn shown_arguments(&self) -> Map<String, Value> {
+        let mut all = self.declared_arguments().shown();
+        all.extend(self.unparsed.as_deref().cloned().unwrap_or_default());
+        all
+    }
+
     /// Whether the two differ only in arguments that can change while the queue has messages and consumers.
     pub(crate) fn is_of_kind(&self, other: &QueueSpec) -> bool {
         let kind = |spec: &QueueSpec| {
@@ -540,7 +552,7 @@ impl ExchangeSpec {
             ExchangeKind::ConsistentHash => Hashed::parse(text("hash-header")?, text("hash-property")?.as_deref())?,
             _ => None,
         };
-        Ok(ExchangeSpec {
+        let parsed = ExchangeSpec {
             kind,
             hashed,
             durable: declare.durable,
@@ -551,7 +563,28 @@ impl ExchangeSpec {
             has_policy: false,
             federated,
             unparsed: None,
-        })
+        };
+        Ok(ExchangeSpec { unparsed: unparsed::rest_of(&declare.arguments, &parsed.shown_arguments()), ..parsed })
+    }
+
+    /// Returns the arguments as they were declared.
+    pub(crate) fn shown_arguments(&self) -> Map<String, Value> {
+        let (header, property) = match &self.hashed {
+            Some(Hashed::Header(name)) => (Some(name), None),
+            property => (None, property.as_ref()),
+        };
+        let downstream = self.federated.as_ref();
+        let mut all = without_nulls(json!({
+            "x-max-hops": downstream.map(|one| one.max_hops),
+            "x-downstream-name": downstream.map(|one| &one.cluster),
+            "x-downstream-vhost": downstream.map(|one| &one.vhost),
+            "alternate-exchange": self.alternate_exchange,
+            "x-delayed-type": self.delayed.then_some(self.kind),
+            "hash-header": header,
+            "hash-property": property,
+        }));
+        all.extend(self.unparsed.as_deref().cloned().unwrap_or_default());
+        all
     }
 
     /// Returns the name of something in which a second declaration differs.
@@ -675,9 +708,10 @@ mod tests {
         let arguments = &queue[queue.find(r#"{"messageTtlMs"#).unwrap()..queue.find(r#"},"bindings"#).unwrap()];
         let imported = queue.replace(arguments, &format!(r#"{arguments},"beforePolicy":{arguments}"#));
         let unparsed = queue.replace(arguments, &format!(r#"{arguments},"unparsed":{{"x-queue-mode":"lazy"}}"#));
+        let untyped = unparsed.replace(r#""lazy"}"#, r#""lazy"},"impliedType":true"#);
         let federated = r#""other","federated":{"maxHops":1,"cluster":"c","vhost":"/"},"unparsed":{"a":1}"#;
         let federated = exchange.replace(r#""other""#, federated);
-        for stored in [queue, exchange, &full_queue, &delayed, &imported, &unparsed, &federated] {
+        for stored in [queue, exchange, &full_queue, &delayed, &imported, &unparsed, &untyped, &federated] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
             assert!(Record::decode(stored.replacen('1', "3", 1).as_bytes()).is_err());
         }

@@ -68,4 +68,7 @@ features! {
         "With authentication, the audit trail is kept in the metadata store, where it takes up to 22 MiB.";
     PostgresFilteredPublications: V0_7,
         "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.";
+
+    AmqpRefusedArguments: V0_8,
+        "A new AMQP queue or policy with delayed retries is refused, and so are very large arguments without an effect.";
 }

@@ -1,5 +1,6 @@
 //! The timers of AMQP: TTLs, delays, temporary queues and the retention of streams.
 
+mod arguments;
 mod busy_workers;
 mod dead_letters;
 mod management;

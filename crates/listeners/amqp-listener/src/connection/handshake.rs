@@ -144,6 +144,7 @@ async fn log_in(
     let credentials = Credentials { user, password, certificate: certificate.as_deref() };
     let authenticator = shared.settings.authenticator.as_ref();
     let principal = gateway::authenticate("AMQP", authenticator, credentials, peer).await.ok()?;
+    shared.gateway.broker().roles().until_home_is_known(principal.roles()).await;
     Some((principal.role.as_deref().or(user).unwrap_or_default().to_owned(), principal))
 }
 

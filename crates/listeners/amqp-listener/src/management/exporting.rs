@@ -90,7 +90,9 @@ impl File {
                     let Some(queue) = vhost.queue(name).filter(|queue| queue.spec.exclusive.is_none()) else {
                         continue;
                     };
-                    let view = views::queue(host, &queue);
+                    let mut view = views::queue(host, &queue);
+                    // RabbitMQ's import takes the type only from the arguments.
+                    view["arguments"]["x-queue-type"] = view["type"].clone();
                     let definition = Some(Value::from(views::policy_definition(&queue.stored())))
                         .filter(|all| *all != json!({}) && view["policy"].is_null());
                     ("queues", Some(view), definition)

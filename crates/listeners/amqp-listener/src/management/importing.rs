@@ -1,10 +1,10 @@
-//! Applies a definitions file. It is checked as a whole first. It replaces policies and the arguments of queues,
-//! and removes nothing, so an import that has been interrupted can be repeated.
+//! Applies a definitions file. It is checked as a whole first. It replaces policies, the arguments of queues, and those of
+//! exchanges that have no effect. It removes nothing, so an import that has been interrupted can be repeated.
 
 use std::collections::BTreeSet;
 
 use authorization::{Permission, TenantOperation};
-use broker::api::{NO_TENANT, NamespaceName, Purpose, Resource};
+use broker::api::{Feature, NO_TENANT, NamespaceName, Purpose, Resource};
 use bytes::Bytes;
 use runtime::random;
 use serde::Serialize;
@@ -19,6 +19,8 @@ use crate::policies::{HostSettings, Level};
 use crate::queue::{Queue, topic_of};
 use crate::records::{ExchangeSpec, QueueSpec};
 use crate::routing::{Name, check_binding};
+use crate::unparsed;
+use crate::vhost::VirtualHost;
 
 /// A line is logged after every so many queues.
 const PROGRESS_INTERVAL: usize = 500;
@@ -62,7 +64,7 @@ impl Call {
                 )));
             }
             self.check_name(name, &namespace)?;
-            self.check(&namespace, declarations).await?;
+            warnings.extend(self.check(&namespace, declarations).await?);
             checked.push((name, namespace, declarations));
         }
         let mut report = Report { warnings, ..Report::default() };
@@ -88,7 +90,8 @@ impl Call {
         Ok(namespace)
     }
 
-    async fn check(&self, namespace: &NamespaceName, file: &Declarations) -> Result<(), Exception> {
+    /// Returns warnings.
+    async fn check(&self, namespace: &NamespaceName, file: &Declarations) -> Result<Vec<String>, Exception> {
         file.queues
             .keys()
             .try_for_each(|name| topic_of(namespace, name).map(drop))
@@ -113,7 +116,38 @@ impl Call {
                 (Some(kind), _) => check_binding(kind, binding)?,
             }
         }
-        Ok(())
+        self.check_unparsed(namespace, present.as_deref(), file)
+    }
+
+    /// Refuses a new queue or policy with an argument or key whose neglect could lose messages, and returns warnings.
+    ///
+    /// What exists is not refused, because a file that an earlier release has imported must still be repeatable.
+    fn check_unparsed(
+        &self,
+        namespace: &NamespaceName,
+        present: Option<&VirtualHost>,
+        file: &Declarations,
+    ) -> Result<Vec<String>, Exception> {
+        let may_refuse = self.session.broker().cluster_version().allows(Feature::AmqpRefusedArguments);
+        let mut warnings = Vec::new();
+        for (name, wanted) in &file.queues {
+            let Err(why) = unparsed::check_queue(wanted) else { continue };
+            let problem = format!("queue '{name}' in {namespace}: {}", why.text);
+            if may_refuse && present.is_none_or(|vhost| vhost.queue(name).is_none()) {
+                return Err(bad_request(format!("nothing was imported: {problem}")));
+            }
+            warnings.push(problem);
+        }
+        let stored = present.map(VirtualHost::policies).unwrap_or_default();
+        for (name, wanted) in &file.policies {
+            let Err(why) = unparsed::check_policy(&wanted.definition) else { continue };
+            let old = stored.settings.policies(Level::Tenant).get(name);
+            // Otherwise the warning about its keys without an effect is enough.
+            if may_refuse && old.is_none_or(|old| unparsed::check_policy(&old.definition).is_ok()) {
+                return Err(bad_request(format!("nothing was imported: policy '{name}' in {namespace}: {}", why.text)));
+            }
+        }
+        Ok(warnings)
     }
 
     async fn apply(
@@ -129,7 +163,11 @@ impl Call {
             |name: Name, what: &str| format!("{} exists with another {what}, and is unchanged", vhost.describe(&name));
         for (name, wanted) in &file.exchanges {
             report.exchanges += usize::from(vhost.exchange(name).is_none());
-            let difference = vhost.declare_exchange(name, wanted).await?.and_then(|present| present.difference(wanted));
+            let present = vhost.declare_exchange(name, wanted).await?;
+            if present.as_ref().is_some_and(|present| present.unparsed != wanted.unparsed) {
+                vhost.change_unparsed(name, wanted).await?;
+            }
+            let difference = present.and_then(|present| present.difference(wanted));
             report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
         }
         let mut queues = Vec::new();

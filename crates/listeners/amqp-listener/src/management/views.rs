@@ -12,7 +12,7 @@ use crate::content;
 use crate::inspection::{ChannelView, ConnectionView};
 use crate::policies::{HostSettings, Policy};
 use crate::queue::{CHANNEL, CONSUME_EXCLUSIVELY, Depth, NO_ACK, PEER, PREFETCH, Queue, has_purpose};
-use crate::records::{Binding, ExchangeSpec, FEDERATION_TYPE, Hashed, QueueSpec, without_nulls};
+use crate::records::{Binding, ExchangeSpec, FEDERATION_TYPE, QueueSpec, without_nulls};
 use crate::routing::Name;
 
 pub(super) fn vhost(name: &str, namespace: &NamespaceName, settings: &HostSettings) -> Value {
@@ -40,22 +40,7 @@ pub(super) fn policy(
 }
 
 pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
-    let (header, property) = match &spec.hashed {
-        Some(Hashed::Header(name)) => (Some(name), None),
-        property => (None, property.as_ref()),
-    };
-    let downstream = spec.federated.as_ref();
-    let mut arguments = without_nulls(json!({
-        "x-max-hops": downstream.map(|one| one.max_hops),
-        "x-downstream-name": downstream.map(|one| &one.cluster),
-        "x-downstream-vhost": downstream.map(|one| &one.vhost),
-        "alternate-exchange": spec.alternate_exchange,
-        "x-delayed-type": spec.delayed.then_some(spec.kind),
-        "hash-header": header,
-        "hash-property": property,
-    }));
-    arguments.extend(spec.unparsed.as_deref().cloned().unwrap_or_default());
-    let special = spec.delayed.then_some("x-delayed-message").or(downstream.map(|_| FEDERATION_TYPE));
+    let special = spec.delayed.then_some("x-delayed-message").or(spec.federated.as_ref().map(|_| FEDERATION_TYPE));
     json!({
         "vhost": vhost,
         "name": name,
@@ -63,7 +48,7 @@ pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
         "durable": spec.durable,
         "auto_delete": spec.auto_delete,
         "internal": spec.internal,
-        "arguments": arguments,
+        "arguments": spec.shown_arguments(),
     })
 }
 
@@ -117,13 +102,15 @@ pub(super) fn binding(vhost: &str, destination: &Name, binding: &Binding) -> Val
 
 pub(super) fn queue(vhost: &str, queue: &Queue) -> Value {
     let (Queue { name, topic, .. }, spec) = (queue, queue.current());
-    let mut declared = spec.declared_arguments().shown();
-    declared.extend(spec.unparsed.as_deref().cloned().unwrap_or_default());
+    let mut declared = spec.shown_arguments();
+    if spec.implied_type {
+        declared.remove("x-queue-type");
+    }
     json!({
         "vhost": vhost,
         "name": name,
         "topic": topic.as_str(),
-        "type": declared["x-queue-type"],
+        "type": spec.declared_arguments().type_name(),
         "state": "running",
         "durable": spec.durable,
         "auto_delete": spec.auto_delete,

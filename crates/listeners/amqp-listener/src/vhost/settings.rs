@@ -13,7 +13,7 @@ use super::{MAX_RECORD_BYTES, VirtualHost, store_failed, unreadable};
 use crate::exception::{Code, Exception};
 use crate::policies::{HostSettings, Level, MAX_POLICIES, Policies};
 use crate::queue::Queue;
-use crate::records::{Declared, QueueSpec};
+use crate::records::{Declared, ExchangeSpec, QueueSpec};
 use crate::routing::Name;
 use crate::sweeping;
 
@@ -91,6 +91,21 @@ impl VirtualHost {
         .await?;
         sleep(DATE_AHEAD).await;
         Ok(())
+    }
+
+    /// Gives an exchange the arguments of `wanted` that have no effect, unless the two differ in others.
+    pub(crate) async fn change_unparsed(self: &Arc<Self>, name: &str, wanted: &ExchangeSpec) -> Result<(), Exception> {
+        let name = Name::Exchange(name.to_owned());
+        self.update(&name, |record| {
+            if let Some(Declared::Exchange(spec)) = record.as_mut().map(|record| &mut record.declared)
+                && *wanted == (ExchangeSpec { unparsed: wanted.unparsed.clone(), ..spec.clone() })
+            {
+                spec.clone_from(wanted);
+            }
+            Ok(())
+        })
+        .await?;
+        self.announce(&name).await
     }
 
     pub(super) async fn reload_settings(self: &Arc<Self>) -> Result<(), Exception> {
