@@ -79,6 +79,22 @@ impl Broker {
         if !self.is_authorization_enabled() {
             return Ok(());
         }
+        let decide = || self.decide(exchange, caller, permission, resource);
+        let denied = match decide().await {
+            Err(AuthorizationError::Denied(denied)) => denied,
+            decision => return decision,
+        };
+        // Clients do not retry a denial, and a grant may be new. It stands if that cannot be found out.
+        if self.inner().tenancy.are_policies_current().await { decide().await } else { Err(denied.into()) }
+    }
+
+    async fn decide(
+        &self,
+        exchange: Option<&str>,
+        caller: &Caller,
+        permission: Permission,
+        resource: Resource<'_>,
+    ) -> Result<(), AuthorizationError> {
         let settings = self.settings();
         let Some(authorization) = &settings.authorization else { return Err(Denied::NoRole.into()) };
         // A superuser does not need to wait for the metadata store.

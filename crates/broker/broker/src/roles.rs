@@ -1,10 +1,11 @@
 //! The home namespaces of roles, and changes of their rights.
 //!
 //! A home decides only what a short name means, and gives no permission. A listener asks for it once, after the login. All
-//! homes are in memory, so a login waits for nothing, also while the metadata store is away.
+//! homes are in memory, so a login does not read the metadata store, and works while that is away.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use authorization::stored_acls::{self, Change, ChangeError, MAX_NAME_BYTES};
 use authorization::{Authorization, Caller, first_role};
@@ -12,7 +13,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use cluster_version::Feature;
 use futures_util::future::try_join_all;
 use ledger::Ledgers;
-use metadata::Watch;
+use metadata::{Event, Watch};
 use parking_lot::RwLock;
 use policies::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
 use policies::{Grants, Policies};
@@ -28,6 +29,9 @@ use crate::parts::Resources;
 pub const APPLICATION_OPERATIONS: [Operation; 3] = [Operation::Read, Operation::Write, Operation::Create];
 
 const CONCURRENT_READS: usize = 64;
+
+/// The pause of a login between two looks at homes that may be outdated.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Every broker keeps all homes in memory, and a home outlives its user. So only a superuser may give a tenant more.
 const MAX_HOMES_IN_TENANT: usize = 20_000;
@@ -59,6 +63,16 @@ impl Roles {
             resources.shards.spawn(TaskKind::Critical("homes of roles"), move || follower.follow(watch));
         }
         Ok(roles)
+    }
+
+    /// Returns when [`Self::home_of`] knows every home that any broker has confirmed. A connection keeps its home, so a
+    /// listener awaits this in each login. On a broker that is cut off, that lasts until it is back.
+    pub async fn until_home_is_known(&self, roles: Option<&str>) {
+        let may_have_home =
+            |roles| self.settings.current().authorization.is_some() && !self.is_reserved(first_role(roles));
+        while roles.is_some_and(may_have_home) && !self.tenancy.are_homes_current().await {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
     }
 
     /// Returns the namespace of a client's short names, unless that is the default one of its protocol.
@@ -237,13 +251,13 @@ impl Roles {
     /// Returns when the metadata store is closed.
     async fn follow(self: Arc<Self>, mut watch: Watch) {
         let mut job = BackgroundJob::new("read the homes of roles").urgent();
-        while let Some(event) = watch.next().await {
+        while let Some(first) = watch.next().await {
+            let events = Vec::from_iter(std::iter::once(first).chain(std::iter::from_fn(|| watch.try_next())));
+            let roles =
+                Vec::from_iter(BTreeSet::from_iter(events.iter().filter_map(|event| role_of_home(event.path()?))));
             loop {
-                let result = match event.path().map(role_of_home) {
-                    Some(Some(role)) => self.read_one(&role).await,
-                    Some(None) => Ok(()),
-                    None => self.read_all().await,
-                };
+                let result =
+                    if events.contains(&Event::Resync) { self.read_all().await } else { self.read(&roles).await };
                 job.record(result.as_ref());
                 if result.is_ok() {
                     break;
@@ -254,23 +268,27 @@ impl Roles {
     }
 
     async fn read_one(&self, role: &str) -> Result<(), BrokerError> {
-        let _order = self.read_order.lock().await;
-        match self.tenancy.home(role).await?.0 {
-            Some(home) => self.homes.write().insert(role.to_owned(), home),
-            None => self.homes.write().remove(role),
-        };
+        self.read(&[role.to_owned()]).await
+    }
+
+    async fn read(&self, roles: &[String]) -> Result<(), BrokerError> {
+        for roles in roles.chunks(CONCURRENT_READS) {
+            let _order = self.read_order.lock().await;
+            let found = try_join_all(Vec::from_iter(roles.iter().map(|role| self.tenancy.home(role)))).await?;
+            let mut homes = self.homes.write();
+            for (role, (home, _)) in roles.iter().zip(found) {
+                match home {
+                    Some(home) => homes.insert(role.clone(), home),
+                    None => homes.remove(role),
+                };
+            }
+        }
         Ok(())
     }
 
     async fn read_all(&self) -> Result<(), BrokerError> {
-        let _order = self.read_order.lock().await;
-        let mut homes = HashMap::default();
-        for roles in self.tenancy.roles_with_homes().await?.chunks(CONCURRENT_READS) {
-            let reads = Vec::from_iter(roles.iter().map(|role| self.tenancy.home(role)));
-            let found = try_join_all(reads).await?;
-            homes.extend(roles.iter().zip(found).filter_map(|(role, (home, _))| Some((role.clone(), home?))));
-        }
-        *self.homes.write() = homes;
-        Ok(())
+        let mut roles = BTreeSet::from_iter(self.tenancy.roles_with_homes().await?);
+        roles.extend(self.homes.read().keys().cloned());
+        self.read(&Vec::from_iter(roles)).await
     }
 }

@@ -212,6 +212,16 @@ impl Tenancy {
         self.store.watch(path)
     }
 
+    /// See [`metadata::MetadataStore::are_copies_current`].
+    pub async fn are_homes_current(&self) -> bool {
+        self.store.are_copies_current(crate::HOMES).await
+    }
+
+    /// Is to tenants and namespaces what [`Self::are_homes_current`] is to homes.
+    pub async fn are_policies_current(&self) -> bool {
+        self.store.are_copies_current("/admin/policies").await
+    }
+
     /// Watches policies, local policies and resource groups. Pass the events to [`Self::on_event`].
     pub fn watch_policies(&self) -> PoliciesWatch {
         PoliciesWatch(["/admin/policies", "/admin/local-policies", RESOURCE_GROUPS].map(|path| self.store.watch(path)))

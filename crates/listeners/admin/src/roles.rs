@@ -33,6 +33,7 @@ pub(crate) fn routes() -> Routes {
 
 /// The home is the one that the listeners apply to the caller's connections.
 async fn describe_caller(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
+    admin.broker.roles().until_home_is_known(caller.original_roles().or(caller.roles())).await;
     let home = admin.broker.roles().home_of(&caller).map(|home| home.to_string());
     reply::json(json!({ "role": caller.original_principal().or(caller.role()), "home": home }))
 }

@@ -311,7 +311,8 @@ async fn check_first(shared: &Shared, mechanism: Mechanism, token: &[u8], origin
         Mechanism::OAuthBearer => messages::oauth_bearer(token)?,
         Mechanism::ScramSha256 | Mechanism::ScramSha512 => {
             let hash = if mechanism == Mechanism::ScramSha256 { scram::Hash::Sha256 } else { scram::Hash::Sha512 };
-            let challenged = authenticator(shared)?.begin_scram(hash, token).map_err(|error| error.to_string())?;
+            let challenged =
+                authenticator(shared)?.begin_scram(hash, token).await.map_err(|error| error.to_string())?;
             return Ok(Outcome::Challenge(challenged.token().into(), Step::AwaitingProof(Box::new(challenged))));
         }
     };
@@ -345,6 +346,7 @@ async fn accept(
         let checked = authenticator.check_original_principal(&identity.role, None, SelfAsPrincipal::Refused);
         checked.map_err(|error| error.to_string())?;
     }
+    shared.broker.roles().until_home_is_known(Some(&identity.role)).await;
     let namespace = match selected {
         None => None,
         Some(namespace) if namespace.contains('/') => {

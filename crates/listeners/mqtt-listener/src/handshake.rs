@@ -204,6 +204,7 @@ async fn log_in(
     let credentials =
         Credentials { user: user.as_deref(), password: password.as_deref(), certificate: certificate.as_deref() };
     let principal = authenticate(shared, &connect.properties, credentials, peer).await?;
+    shared.broker.roles().until_home_is_known(principal.roles()).await;
     connect.properties.0.retain(|(id, _)| *id != Id::AuthenticationData);
 
     let is_id_assigned = connect.client_id.is_empty();

@@ -154,10 +154,13 @@ impl Connection {
                     connect.original_principal.is_some() && authenticator.authenticates_original_principal();
                 let original = connect.original_auth_method.clone().filter(|_| authenticates_original);
                 self.credentials.method = original.unwrap_or_else(|| method.clone());
+                let shared = Arc::clone(&self.shared);
                 self.start(async move {
-                    RequestOutcome::Authenticated(Box::new(
-                        authenticate_connect(&authenticator, method, *connect, certificate.as_deref(), origin).await,
-                    ))
+                    let result =
+                        authenticate_connect(&authenticator, method, *connect, certificate.as_deref(), origin).await;
+                    let roles = result.as_ref().ok().map(|it| &**it.original_principal.as_ref().unwrap_or(&it.role));
+                    shared.broker.roles().until_home_is_known(roles).await;
+                    RequestOutcome::Authenticated(Box::new(result))
                 });
             }
             Command::AuthResponse(response) => {

@@ -362,8 +362,12 @@ impl Connection {
     async fn authenticate(&mut self, request: &Command) -> Result<(), CloseReason> {
         let (shared, address) = (&self.port.shared, self.transport.remote());
         let certificate = self.transport.certificate().map(<[u8]>::to_vec);
-        let login = Box::pin(Login::of(request, &shared.settings, certificate.as_deref(), address));
-        let login = self.transport.unless_evicted(login).await?.ok();
+        let login = Box::pin(async {
+            let login = Login::of(request, &shared.settings, certificate.as_deref(), address).await.ok()?;
+            shared.broker.roles().until_home_is_known(login.principal.roles()).await;
+            Some(login)
+        });
+        let login = self.transport.unless_evicted(login).await?;
         if let Some(login) = &login {
             self.transport.close_on_revocation(&login.principal.validity);
         }

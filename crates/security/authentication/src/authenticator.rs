@@ -220,6 +220,9 @@ impl Authenticator {
     /// The credentials are invalid, or their method is not enabled.
     pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
         let is_internal = InternalTokens::is_one(presented.method, presented.data);
+        if self.inner.anonymous.is_some() {
+            self.catch_up_for(presented).await;
+        }
         match &self.inner.anonymous {
             Some(anonymous)
                 if !is_internal && !self.supports_method(presented.method) && !self.is_stored(presented) =>
@@ -246,6 +249,7 @@ impl Authenticator {
         if InternalTokens::is_one(presented.method, presented.data) {
             return conclude(presented.origin, "token", self.inner.internal.check(presented.data, now()).await);
         }
+        self.catch_up_for(presented).await;
         let stored = self.store_for(presented);
         let is_in_file = || passwords::split(presented.data).is_ok_and(|(user, _)| self.is_in_file(user));
         let configured = if stored.is_none() || is_in_file() { &self.inner.providers[..] } else { &[] };
@@ -268,9 +272,10 @@ impl Authenticator {
     }
 
     /// Answers the first message of a SCRAM client. An unknown user gets a salt too, and fails as with a wrong password.
-    pub fn begin_scram(&self, hash: Hash, message: &[u8]) -> Result<Challenged, AuthenticationError> {
+    pub async fn begin_scram(&self, hash: Hash, message: &[u8]) -> Result<Challenged, AuthenticationError> {
         let first = ClientFirst::parse(message).map_err(AuthenticationError::new)?;
         let users = self.user_store().ok_or_else(|| AuthenticationError::new("there is no store of users"))?;
+        users.users.catch_up().await;
         let verifiers = users.verifiers(&first.user, hash);
         Ok(Challenged::new(hash, first, verifiers, &scram::nonce()))
     }
@@ -368,6 +373,13 @@ impl Authenticator {
 
     pub(crate) fn user_store(&self) -> Option<&Arc<UserStore>> {
         self.inner.users.get()
+    }
+
+    /// A password may just have been set through another server.
+    async fn catch_up_for(&self, presented: PresentedCredentials<'_>) {
+        if let Some(store) = self.user_store().filter(|_| presented.method == BASIC.1) {
+            store.users.catch_up().await;
+        }
     }
 
     fn is_stored(&self, presented: PresentedCredentials<'_>) -> bool {

@@ -54,6 +54,11 @@ impl<T: Record> Mirror<T> {
         self.records.read().get(role).cloned()
     }
 
+    /// Waits a few seconds at most for the changes that other servers have confirmed.
+    pub(crate) async fn catch_up(&self) {
+        self.store.are_copies_current(T::ROOT).await;
+    }
+
     /// Reads a record from the store, with the precondition under which a write replaces exactly it.
     pub(crate) async fn read(&self, role: &str) -> Result<(Option<T>, Expected), MetadataError> {
         let Some(node) = self.store.get(&Self::path(role)).await? else { return Ok((None, Expected::Absent)) };

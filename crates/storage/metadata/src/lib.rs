@@ -172,6 +172,12 @@ pub trait MetadataStore: Send + Sync {
         self.children(path).await
     }
 
+    /// Waits until the [parsed copies](Watch::with_announcements) of the subtree `root` have every change that was confirmed
+    /// before the call. Only a [`View`] waits, and it returns false if it has no proof of that after a few seconds.
+    async fn are_copies_current(&self, _root: &str) -> bool {
+        true
+    }
+
     /// Tells within a fraction of a second whether the servers answer. Only a [`View`] ever denies it.
     async fn is_answering(&self) -> bool {
         true

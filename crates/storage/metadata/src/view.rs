@@ -21,7 +21,7 @@ mod tests;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -80,7 +80,9 @@ struct Shared {
     memory: Mutex<Memory>,
     has_work: Notify,
     /// Wakes the reads that wait for memory to stand in.
-    was_vouched_for: Notify,
+    lease_changed: Notify,
+    /// Whether a wait for the parsed copies has failed since they were last current. Further ones then fail at once.
+    are_copies_overdue: AtomicBool,
     /// Each entry has a writer that waits for it.
     unannounced: Mutex<Option<mpsc::UnboundedSender<Unannounced>>>,
     /// Counts the calls of [`MetadataStore::sync_watches`].
@@ -102,7 +104,8 @@ impl View {
             session,
             roots: roots.iter().map(|(root, _)| (*root).to_owned()).collect(),
             has_work: Notify::new(),
-            was_vouched_for: Notify::new(),
+            lease_changed: Notify::new(),
+            are_copies_overdue: AtomicBool::new(false),
             unannounced: Mutex::default(),
             syncs_asked: AtomicU64::new(0),
             syncs_served: tokio::sync::Mutex::default(),
@@ -124,6 +127,10 @@ impl View {
     /// Makes the view current for [`LEASE`] from the start of a sync that has succeeded.
     pub fn renew(&self, sync_began: Instant) {
         self.shared.memory.lock().lease.renewed_at = Some(sync_began);
+        if self.has_lease() {
+            self.shared.are_copies_overdue.store(false, Ordering::Relaxed);
+            self.shared.lease_changed.notify_waiters();
+        }
     }
 
     /// Whether the watches have caught up with the servers within the last [`LEASE`].
@@ -134,7 +141,7 @@ impl View {
     /// Records that the other writers had no store either, when they were asked at this time.
     pub fn note_vouched(&self, asked_at: Instant) {
         self.shared.with_memory(None, |memory| memory.lease.vouched_at = memory.lease.vouched_at.max(Some(asked_at)));
-        self.shared.was_vouched_for.notify_waiters();
+        self.shared.lease_changed.notify_waiters();
     }
 
     /// Says whether every other writer announces its changes to this process. Until then, announced nodes are not trusted.
@@ -237,6 +244,31 @@ impl Shared {
         self.with_memory_of(path, decide).unwrap_or(StandIn::LastKnown)
     }
 
+    /// A parsed copy is trusted like the view itself, once its owner has handled the events that the view has had.
+    async fn until_copies_are_current(&self, root: &str) {
+        let unhandled = |memory: &mut Memory, index: usize| Some(memory.subtrees[index].watchers.unhandled(root));
+        let mut copies = None;
+        loop {
+            let changed = self.lease_changed.notified();
+            match self.stand_in(root, 1) {
+                StandIn::LastKnown => return,
+                StandIn::Settled => {
+                    copies.get_or_insert_with(|| join_all(self.with_memory_of(root, unhandled).unwrap_or_default()));
+                }
+                StandIn::Nothing => {}
+            }
+            match &mut copies {
+                // Both are cancel-safe. An owner that waits for silent servers is not awaited once the others vouch.
+                Some(copies) => runtime::select! {
+                    biased;
+                    _ = copies => return,
+                    () = changed => {}
+                },
+                None => changed.await,
+            }
+        }
+    }
+
     fn is_silent(&self) -> bool {
         self.with_memory(None, |memory| memory.unanswered.is_some())
     }
@@ -266,7 +298,7 @@ impl Shared {
         }
         let mut refusal = pin!(sleep(VOUCHING_PATIENCE));
         loop {
-            let vouched = self.was_vouched_for.notified();
+            let changed = self.lease_changed.notified();
             if let Some(known) = stand_in() {
                 return Ok(known);
             }
@@ -274,7 +306,7 @@ impl Shared {
             runtime::select! {
                 biased;
                 answer = &mut read => return or_stand_in(answer),
-                () = vouched => {}
+                () = changed => {}
                 () = &mut refusal, if self.stand_in(path, deeper) != StandIn::LastKnown => {
                     return Err(MetadataError::Unreachable { reason: "this broker may have missed changes".into() });
                 }
@@ -452,6 +484,14 @@ impl MetadataStore for View {
             })
         };
         shared.read_or((path, 1), read, recall).await
+    }
+
+    async fn are_copies_current(&self, root: &str) -> bool {
+        let overdue = &self.shared.are_copies_overdue;
+        let patience = if overdue.load(Ordering::Relaxed) { Duration::ZERO } else { VOUCHING_PATIENCE };
+        let are_current = timeout(patience, self.shared.until_copies_are_current(root)).await.is_ok();
+        overdue.store(!are_current, Ordering::Relaxed);
+        are_current
     }
 
     async fn is_answering(&self) -> bool {

@@ -118,7 +118,9 @@ struct QueueState {
     pushed: u64,
     /// The number of the last event that the owner has taken, or that a [`Event::Resync`] which it has taken stands for.
     taken: u64,
-    /// For each announcement whose writer waits, the number of its event. `None` if the watch gets no announcements.
+    /// The value of `taken` when the owner last waited for an event.
+    handled: u64,
+    /// For each caller that waits until an event is handled, its number. `None` if the watch gets no announcements.
     announcements: Option<VecDeque<(u64, oneshot::Sender<()>)>>,
 }
 
@@ -185,20 +187,32 @@ impl Watchers {
     /// Delivers an announced change to the watches that [want it](Watch::with_announcements). Each receiver resolves when
     /// the owner of one has handled it.
     pub(crate) fn announce(&self, path: &str) -> Vec<oneshot::Receiver<()>> {
-        let event = Event::Modified { path: path.into() };
+        self.wait_for_copies(path, Some(Event::Modified { path: path.into() }))
+    }
+
+    /// Like [`Self::announce`], for the events that are queued already. It is empty if all have been handled.
+    pub(crate) fn unhandled(&self, path: &str) -> Vec<oneshot::Receiver<()>> {
+        self.wait_for_copies(path, None)
+    }
+
+    fn wait_for_copies(&self, path: &str, event: Option<Event>) -> Vec<oneshot::Receiver<()>> {
         let (mut receivers, mut wakers) = (Vec::new(), Vec::new());
         let all = self.state.lock();
         for queue in
             path::covering(path).filter_map(|prefix| all.queues.get(prefix)).flatten().filter_map(Weak::upgrade)
         {
             let state = &mut *queue.state.lock();
-            let Some(announcements) = &mut state.announcements else { continue };
+            if let Some(event) = event.as_ref().filter(|_| state.announcements.is_some()) {
+                wakers.extend(state.push(event));
+            }
+            let Some(announcements) = state.announcements.as_mut().filter(|_| state.handled < state.pushed) else {
+                continue;
+            };
             // The owner may be stuck for longer than writers wait.
             while announcements.pop_front_if(|(_, writer)| writer.is_closed()).is_some() {}
             let (writer, handled) = oneshot::channel();
-            announcements.push_back((state.pushed + 1, writer));
+            announcements.push_back((state.pushed, writer));
             receivers.push(handled);
-            wakers.extend(state.push(&event));
         }
         drop(all);
         wakers.into_iter().for_each(Waker::wake);
@@ -257,6 +271,7 @@ impl QueueState {
     }
 
     fn release_announcements(&mut self) {
+        self.handled = self.taken;
         if let Some(announcements) = &mut self.announcements {
             while announcements.pop_front_if(|(number, _)| *number <= self.taken).is_some() {}
         }
@@ -306,6 +321,14 @@ mod tests {
         assert_eq!([is_handled(&mut first), is_handled(&mut replaced)], [true, false]);
         assert_eq!(next(), Poll::Pending);
         assert!(is_handled(&mut replaced));
+
+        assert!(watchers.unhandled("/a").is_empty());
+        watchers.publish(&[created(4)]);
+        assert_eq!(next(), Poll::Ready(Some(created(4))));
+        let mut queued = watchers.unhandled("/a");
+        assert!(!is_handled(&mut queued));
+        assert_eq!(next(), Poll::Pending);
+        assert!(is_handled(&mut queued));
     }
 
     #[test]

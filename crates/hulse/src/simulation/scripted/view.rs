@@ -190,6 +190,53 @@ fn a_new_user_logs_in_on_all_nodes_at_once_and_has_its_home() {
 }
 
 #[test]
+fn a_node_that_was_not_told_waits_before_it_denies_a_right_refuses_a_user_or_chooses_a_home() {
+    for first in ["right", "user", "home"] {
+        script(async move || {
+            announce("make the store demand credentials");
+            announce_fault(warnings::ABSENT_NODE);
+            delay_watches();
+            let all: [Server; 3] = nodes(&format!("{TOKENS} --mqtt brokerClientTokenRole=admin")).await;
+            all[0].put("namespaces/public/team", ()).await;
+            all[0].post("namespaces/public/default/permissions/device", ["produce"]).await;
+            all[0].post("namespaces/public/team/permissions/device", ["produce"]).await;
+            wait(2 * metadata::LEASE).await;
+            let status = async || all[1].status_for("app", &topic("t/partitions?checkAllowAutoCreation=true")).await;
+            assert_eq!(status().await, 401);
+
+            let (change, password) = match first {
+                "right" => (("POST", "namespaces/public/default/permissions/app", json!(["produce"])), None),
+                "user" => {
+                    let password = "basic:device:open sesame".to_owned();
+                    (("PUT", "users/device", json!({"password": "open sesame"})), Some(password))
+                }
+                _ => (("PUT", "roles/device/home", json!({"namespace": "public/team"})), Some(token("device"))),
+            };
+            // The writer waits for a lease, and the event takes a second longer.
+            let set_lag = |lag| all[1].node().machine().store.set_watch_lag(lag);
+            set_lag(metadata::LEASE + SECOND);
+            all[1].partition(&all[0]);
+            let end_lag = async {
+                wait(SECOND / 4).await;
+                set_lag(Duration::ZERO);
+            };
+            let ((code, text), ()) = tokio::join!(all[0].call(change.0, change.1, change.2), end_lag);
+            assert!(code < 300, "{text}");
+            heal();
+            match password {
+                None => assert_eq!(status().await, 200),
+                Some(password) => {
+                    all[1].mqtt(Login::clean("").with_password(password)).await.publish("state", "on").await
+                }
+            }
+            let topics = all[0].get("namespaces/public/team/topics").await;
+            assert_eq!(topics.to_string().contains("public/team/state"), first == "home", "{topics}");
+            announce_the_final_stop();
+        });
+    }
+}
+
+#[test]
 fn a_binding_is_made_again_although_its_node_has_not_heard_of_its_removal() {
     script(async || {
         delay_watches();
