@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use runtime::TaskKind;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
@@ -91,10 +91,23 @@ impl Etcd {
 
     /// Renews the lease and returns its time to live in seconds, or 0 if it has expired.
     pub(super) async fn keep_alive(&self, lease: i64) -> Result<i64, Status> {
-        // The streaming RPC is used with one request and one response.
-        let answer: LeaseKeepAliveResponse =
-            self.unary("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest { id: lease }).await?;
-        Ok(answer.ttl.max(0))
+        let renew = async {
+            // The stream has one request, and stays open until the response. etcd's gRPC proxy would not answer after its end.
+            let (open, closed) = oneshot::channel::<()>();
+            let requests =
+                stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(stream::pending()).take_until(closed);
+            let token = self.user.as_ref().and_then(|user| user.token.try_lock().ok()?.clone());
+            let path = PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
+            let mut grpc = ready(self.members.current()).await?;
+            let mut answers =
+                grpc.streaming(with_token(requests, token), path, ProstCodec::default()).await?.into_inner();
+            let answer: Option<LeaseKeepAliveResponse> = answers.message().await?;
+            // etcd would count a stream that is cancelled among its failed calls.
+            drop(open);
+            let _ = answers.message().await;
+            answer.ok_or_else(|| Status::unavailable("etcd has not answered the renewal of a lease"))
+        };
+        Ok(self.members.until_left(renew).await?.ttl.max(0))
     }
 
     pub(super) async fn status(&self) -> Result<StatusResponse, Status> {
