@@ -30,10 +30,12 @@ const ANNOUNCED_WITH_ABSENCE: Remember = Remember { absence: true, ..ANNOUNCED }
 pub(super) const WATCHED: WatchScope = WatchScope(&[
     "/admin",
     "/amqp",
+    "/bookies",
     "/hulse",
     broker::ACL_PAGES,
     "/kafka",
     "/ledgers/available",
+    "/ledgers/cookies",
     "/loadbalance",
     "/managed-ledgers",
     "/namespace",

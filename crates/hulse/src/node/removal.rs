@@ -199,7 +199,7 @@ async fn move_ledgers(
     let (progress, mut advanced) = (throttled(cli_tools::print_error), clock::now());
     let locks = &tokio::sync::Mutex::new(locks);
     let resize = |ledger| async move {
-        // Auto-recovery keeps the lock of a ledger for which it has no spare bookie, and that one is moved without.
+        // Auto-recovery may keep the lock of a ledger that it cannot repair, and that one is moved without.
         locks.lock().await.claim(ledger).await?;
         let resized = repairer.another().resize(ledger).await;
         locks.lock().await.release(ledger).await?;

@@ -1,7 +1,8 @@
 //! The replication worker: locks marked ledgers, a few at a time, and restores their missing replicas.
 //!
 //! A ledger is *marked* if it has an under-replication marker in the metadata store. A ledger that cannot be repaired
-//! now is *deferred*: the worker keeps its lock for a while before the next attempt.
+//! now is *deferred*: the worker keeps its lock for a while before the next attempt. One that lacks nothing but a free
+//! bookie is unlocked, and not tried again until the bookies change.
 
 mod candidates;
 mod copy;
@@ -12,13 +13,15 @@ mod salvage;
 mod throttle;
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
+use futures_util::{Stream, StreamExt as _, stream};
 use ledger::ErrorChain;
 use ledger::directory::RETURNS;
-use ledger::placement::Policy;
+use ledger::placement::{Policy, RACKS_PATH};
 use metadata::{Event, MetadataStore};
 use rand::Rng;
 use runtime::{BackgroundJob, TaskKind, random};
@@ -43,6 +46,9 @@ pub const CONCURRENT_COPIES: usize = 4;
 
 /// Interval at which the markers are listed again, in case a watch event was missed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval at which the ledgers that wait for a bookie are tried anyway, which removes the markers of deleted ones.
+const RETRY_ALL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Settings of the replication worker.
 #[derive(Clone, Debug)]
@@ -78,11 +84,14 @@ pub struct Worker {
     busy: BTreeSet<LedgerId>,
     /// The origin of the times that are passed to `deferrals`.
     began: Instant,
+    /// Counts the changes of the bookies. An attempt that began before the last one proves nothing about them.
+    bookie_changes: u64,
 }
 
 /// A finished attempt to repair a ledger.
 struct Attempt {
     ledger: LedgerId,
+    bookie_changes: u64,
     took: Duration,
     result: Result<Repaired, RepairError>,
 }
@@ -119,6 +128,7 @@ impl Worker {
             running: JoinSet::new(),
             busy: BTreeSet::new(),
             began: Instant::now(),
+            bookie_changes: 0,
         }
     }
 
@@ -126,8 +136,9 @@ impl Worker {
     /// locks are released.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut events = self.store.watch(self.nodes.paths().as_str());
-        let mut registrations = self.store.watch(&self.repairer.catalog.root.available());
-        let (mut returns, mut finished) = (self.store.watch(RETURNS), None);
+        let (mut changes, mut finished) = (self.changes_of_bookies(), None);
+        let mut retry_all = tokio::time::interval_at(Instant::now() + RETRY_ALL_INTERVAL, RETRY_ALL_INTERVAL);
+        retry_all.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut job = BackgroundJob::new("look for ledgers to re-replicate").urgent();
@@ -149,12 +160,12 @@ impl Worker {
                     // The store is closed.
                     None => return,
                 },
-                Some(event) = registrations.next() => if matches!(event, Event::Created { .. }) {
+                Some(()) = changes.next() => {
+                    self.bookie_changes += 1;
                     self.deferrals.end_backoffs(self.began.elapsed());
-                },
-                Some(event) = returns.next() => if event != Event::Resync {
-                    self.deferrals.end_backoffs(self.began.elapsed());
-                },
+                    self.candidates.bookies_changed();
+                }
+                _ = retry_all.tick() => self.candidates.bookies_changed(),
                 Some(attempt) = self.running.join_next() => finished = attempt.ok(),
                 _ = rescan.tick() => self.candidates.request_listing(),
                 _ = job.wait_for(tokio::time::sleep(time)) => {}
@@ -164,6 +175,23 @@ impl Worker {
         if let Err(error) = self.locks.release_all().await {
             debug!(%error, "cannot release ledger locks; they disappear when the metadata session ends");
         }
+    }
+
+    /// Yields when a repair that has failed may succeed: a bookie has registered, returned, been removed or changed its
+    /// rack, or events were missed.
+    fn changes_of_bookies(&self) -> impl Stream<Item = ()> + Unpin + use<> {
+        let of = |path: &str, counts: fn(&Event) -> bool| {
+            let mut watch = self.store.watch(path);
+            let events = stream::poll_fn(move |cx| watch.poll_next(cx));
+            events.filter(move |event| ready(*event == Event::Resync || counts(event))).map(drop)
+        };
+        let root = &self.repairer.catalog.root;
+        stream::select_all([
+            of(&root.available(), |event| matches!(event, Event::Created { .. })),
+            of(&root.cookies(), |event| matches!(event, Event::Deleted { .. })),
+            of(RETURNS, |_| true),
+            of(RACKS_PATH, |_| true),
+        ])
     }
 
     async fn step(&mut self, finished: Option<Attempt>) -> Result<Next, NodeError> {
@@ -245,14 +273,15 @@ impl Worker {
     /// Begins to repair a ledger whose lock this worker holds.
     fn begin(&mut self, ledger: LedgerId, may_recover: bool) {
         let (mut repairer, began) = (self.repairer.another(), Instant::now());
+        let bookie_changes = self.bookie_changes;
         self.busy.insert(ledger);
         runtime::spawn_in(&mut self.running, TaskKind::Critical("repairing a ledger"), async move {
             let result = repairer.repair(ledger, may_recover).await;
-            Attempt { ledger, took: began.elapsed(), result }
+            Attempt { ledger, bookie_changes, took: began.elapsed(), result }
         });
     }
 
-    async fn conclude(&mut self, Attempt { ledger, took, result }: Attempt) -> Result<(), NodeError> {
+    async fn conclude(&mut self, Attempt { ledger, bookie_changes, took, result }: Attempt) -> Result<(), NodeError> {
         self.busy.remove(&ledger);
         let outcome = match &result {
             Ok(repaired) => {
@@ -261,6 +290,14 @@ impl Worker {
                     info!(%ledger, fragments = repaired.fragments, entries = repaired.entries, "ledger re-replicated");
                 }
                 repaired.outcome
+            }
+            Err(error @ RepairError::NoTarget { .. }) => {
+                self.stats.worker.rereplications.record(took, false);
+                if bookie_changes == self.bookie_changes && self.candidates.wait_for_bookie(ledger) {
+                    warn!(%ledger, %error, "cannot re-replicate a ledger; it and all others like it wait for a bookie");
+                }
+                let released = self.locks.release(ledger).await;
+                return self.retry_failed_release(ledger, released);
             }
             Err(error) => {
                 warn!(%ledger, error = %ErrorChain(error), "cannot re-replicate a ledger; retrying later");
@@ -409,6 +446,32 @@ pub(crate) mod tests {
         tokio::spawn(Worker::new(store, nodes, repairer, &config(), stats.clone()).run(stopped));
         tokio::time::sleep(Duration::from_millis(2500)).await;
         assert_eq!(stats.worker.rereplications.failed.load(Ordering::Relaxed), 2 * CONCURRENT_COPIES as u64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ledgers_without_a_free_bookie_cost_nothing_until_one_registers() {
+        const LEDGERS: u64 = 100;
+        let (store, root, stats) = (LossyStore::new(), LedgersRoot::default(), Arc::<Stats>::default());
+        let nodes = UnderReplication::new(store.clone(), &root);
+        let register = async |bookie: &str| {
+            store.put(&root.writable_bookie(&bookie.into()), "".into(), Expected::Any).await.unwrap();
+        };
+        for ledger in (0..LEDGERS as i64).map(LedgerId) {
+            store.put(&root.ledger(ledger), crate::widening::tests::ledger_with(2), Expected::Any).await.unwrap();
+            nodes.mark(ledger, &[], None).await.unwrap();
+        }
+        let catalog = Catalog { store: store.clone(), root: root.clone() };
+        let repairer = Repairer::new(catalog, Arc::new(NoBookies), &config(), stats.clone());
+        let (_stop, stopped) = watch::channel(false);
+        tokio::spawn(Worker::new(store.clone(), nodes.clone(), repairer, &config(), stats.clone()).run(stopped));
+        let attempts = || stats.worker.rereplications.failed.load(Ordering::Relaxed);
+
+        tokio::time::sleep(RETRY_ALL_INTERVAL / 2).await;
+        assert_eq!(attempts(), LEDGERS);
+        assert_eq!(store.children(&nodes.paths().locks()).await.unwrap(), [""; 0]);
+        register("spare:1").await;
+        tokio::time::sleep(DEFERRAL / 2).await;
+        assert_eq!(attempts(), 2 * LEDGERS);
     }
 
     /// With a hundred thousand markers, one request per marker before each ledger would take weeks.

@@ -19,6 +19,8 @@ pub struct Candidates {
     /// The candidates, each with its sort key in this worker's own order, so that workers do not all compete for the
     /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
+    /// The ledgers for which no bookie was free. They are no candidates until their marker or the bookies change.
+    lacking_bookie: BTreeSet<LedgerId>,
     /// The odd multiplier that turns a ledger id into its sort key.
     order: u64,
     /// Whether a watch event may have been missed since the markers were last listed.
@@ -30,25 +32,48 @@ impl Candidates {
     pub fn new(paths: &UnderReplicationPaths, order: u64) -> Candidates {
         let (markers_prefix, locks_prefix) = (format!("{}/", paths.ledgers()), format!("{}/", paths.locks()));
         // An odd multiplier gives every ledger a distinct sort key.
-        Candidates { markers_prefix, locks_prefix, untried: BTreeSet::new(), order: order | 1, may_be_incomplete: true }
+        Candidates {
+            markers_prefix,
+            locks_prefix,
+            untried: BTreeSet::new(),
+            lacking_bookie: BTreeSet::new(),
+            order: order | 1,
+            may_be_incomplete: true,
+        }
     }
 
-    /// Adds a ledger to try, unless it is already a candidate.
+    /// Adds a ledger to try, unless it is already a candidate or waits for a bookie.
     pub fn add(&mut self, ledger: LedgerId) {
-        self.untried.insert(((ledger.0 as u64).wrapping_mul(self.order), ledger));
+        if !self.lacking_bookie.contains(&ledger) {
+            self.untried.insert(((ledger.0 as u64).wrapping_mul(self.order), ledger));
+        }
+    }
+
+    /// Sets a ledger aside until [`Self::bookies_changed`]. Returns whether it is the only one.
+    pub fn wait_for_bookie(&mut self, ledger: LedgerId) -> bool {
+        self.lacking_bookie.insert(ledger) && self.lacking_bookie.len() == 1
+    }
+
+    pub fn bookies_changed(&mut self) {
+        std::mem::take(&mut self.lacking_bookie).into_iter().for_each(|ledger| self.add(ledger));
     }
 
     /// Handles a watch event for the auto-recovery nodes.
     pub fn on_watch_event(&mut self, event: &Event) {
-        let (path, among) = match event {
-            Event::Created { path } | Event::Modified { path } => (path, &self.markers_prefix),
-            // The lock's holder may have given up on the ledger.
-            Event::Deleted { path } => (path, &self.locks_prefix),
+        let (path, is_deleted) = match event {
+            Event::Created { path } | Event::Modified { path } => (path, false),
+            Event::Deleted { path } => (path, true),
             Event::ChildrenChanged { .. } => return,
             Event::Resync => return self.request_listing(),
         };
-        let name = path.strip_prefix(among.as_str()).and_then(|below| below.rsplit('/').next());
-        if let Some(ledger) = name.and_then(UnderReplicationPaths::parse_name) {
+        let below = |prefix: &str| UnderReplicationPaths::parse_name(path.strip_prefix(prefix)?.rsplit('/').next()?);
+        if let Some(ledger) = below(&self.markers_prefix) {
+            self.lacking_bookie.remove(&ledger);
+            if !is_deleted {
+                self.add(ledger);
+            }
+        } else if let Some(ledger) = below(&self.locks_prefix).filter(|_| is_deleted) {
+            // The lock's holder may have given up on the ledger.
             self.add(ledger);
         }
     }
@@ -103,6 +128,8 @@ mod tests {
                 "locked" => candidates.on_watch_event(&Event::Created { path: path(UnderReplicationPaths::lock) }),
                 "unlocked" => candidates.on_watch_event(&Event::Deleted { path: path(UnderReplicationPaths::lock) }),
                 "resync" => candidates.on_watch_event(&Event::Resync),
+                "waits" => _ = candidates.wait_for_bookie(ledgers[0]),
+                "bookie" => candidates.bookies_changed(),
                 "listed" => candidates.listed(ledgers),
                 "try" if candidates.wants_list() => seen.push("list first".to_owned()),
                 "try" => seen.push(candidates.take().map_or("none".to_owned(), |ledger| format!("ledger {ledger}"))),
@@ -125,6 +152,13 @@ mod tests {
             "try, listed 1 2, resync, try, resync, try, try, listed 3, try, try",
             "list first, ledger 1, ledger 2, list first, ledger 3, none",
         );
+    }
+
+    #[test]
+    fn a_ledger_without_a_free_bookie_waits_for_one_or_for_a_new_marker() {
+        check("listed, waits 1, unlocked 1, listed 1 2, try, try, bookie, try, try", "ledger 2, none, ledger 1, none");
+        check("listed, waits 1, updated 1, try, unlocked 1, try", "ledger 1, ledger 1");
+        check("listed, waits 1, unmarked 1, bookie, try", "none");
     }
 
     #[test]

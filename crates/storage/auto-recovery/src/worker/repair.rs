@@ -226,7 +226,7 @@ impl Repairer {
         }
         let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
         let racks = self.catalog.racks().await?;
-        let mut failed = None;
+        let (mut failed, mut without_target) = (None, None);
         for (segment, repairs) in by_segment {
             let (refills, vacant): (Vec<_>, Vec<_>) =
                 repairs.into_iter().partition(|(_, repair)| *repair == Repair::Refill);
@@ -249,10 +249,11 @@ impl Repairer {
             }
             if !has_enough {
                 let segment_at = found.metadata.segments[segment].first_entry.0;
-                failed.get_or_insert(RepairError::NoTarget { segment_at });
+                without_target.get_or_insert(RepairError::NoTarget { segment_at });
             }
         }
-        failed.map_or(Ok(()), Err)
+        // A failed copy is worth another attempt soon, so it is the one to report.
+        failed.or(without_target).map_or(Ok(()), Err)
     }
 
     /// Moves the replicas of a closed ledger so that it adheres to the placement policy, if that is enabled and
