@@ -1,7 +1,7 @@
 //! Partitioned topics: one name for many partitions, each of which is served like any other topic.
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use managed_ledger::Position;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
@@ -16,7 +16,7 @@ use crate::finding::{Found, Partitioned};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
-/// The number of partitions whose nodes are written at a time.
+/// The number of partitions that are created or deleted at a time.
 const CONCURRENT_WRITES: usize = 64;
 
 /// Of a topic with more partitions, only the first is opened when it is created. Opening one takes several writes.
@@ -216,29 +216,34 @@ impl Broker {
             }
         };
         if !force {
-            for partition in &partitions {
-                let stats = self.partition_stats(partition, StatsDetail::default()).await?;
-                if !stats.publishers.is_empty()
-                    || stats.offset_readers.is_some()
-                    || stats.subscriptions.values().any(|one| !one.consumers.is_empty())
-                {
-                    let message = format!("Topic {partition} has active producers/subscriptions");
-                    return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
-                }
+            for some in partitions.chunks(CONCURRENT_WRITES) {
+                try_join_all(Vec::from_iter(some.iter().map(|partition| self.check_unused(partition)))).await?;
             }
         }
         // From here on, partitions are no longer created on demand from the metadata.
         tenancy.change_partitioned_in(guard, topic, |metadata| metadata.deleted = true).await?;
-        for partition in &partitions {
-            match self.delete_partition(found, partition, force).await {
-                Err(error) if error.kind != BrokerErrorKind::TopicNotFound => {
-                    tenancy.undelete_partitioned(guard, topic).await?;
-                    return Err(error);
-                }
-                Ok(()) | Err(_) => {}
+        for some in partitions.chunks(CONCURRENT_WRITES) {
+            // No deletion may be under way when the topic is given back.
+            let deletions = Vec::from_iter(some.iter().map(|partition| self.delete_partition(found, partition, force)));
+            let mut errors = join_all(deletions).await.into_iter().filter_map(Result::err);
+            if let Some(error) = errors.find(|error| error.kind != BrokerErrorKind::TopicNotFound) {
+                tenancy.undelete_partitioned(guard, topic).await?;
+                return Err(error);
             }
         }
         self.delete_marked(found, Deleted::Topic(topic)).await
+    }
+
+    async fn check_unused(&self, partition: &TopicName) -> Result<(), BrokerError> {
+        let stats = self.partition_stats(partition, StatsDetail::default()).await?;
+        if !stats.publishers.is_empty()
+            || stats.offset_readers.is_some()
+            || stats.subscriptions.values().any(|one| !one.consumers.is_empty())
+        {
+            let message = format!("Topic {partition} has active producers/subscriptions");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        Ok(())
     }
 
     async fn delete_partition(
