@@ -209,6 +209,7 @@ struct Inner {
     next_partition: AtomicU32,
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
+    compressed_pages: metrics::CompressedPages,
     /// The router of `allowed`. It is built for the first question to a broker with authorization.
     decisions: OnceLock<Router>,
 }
@@ -231,6 +232,7 @@ impl Admin {
                 next_partition: AtomicU32::new(0),
                 decisions: OnceLock::new(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
+                compressed_pages: metrics::CompressedPages::default(),
             }),
             network: network.clone(),
             websockets: None,

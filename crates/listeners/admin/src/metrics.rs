@@ -3,9 +3,10 @@
 //!
 //! The format requires all values of one metric to be adjacent. So the numbers of all topics are collected first, in
 //! batches, at a few hundred bytes per topic. The text, which takes several kilobytes per topic, is then generated in
-//! chunks as fast as the client reads it.
+//! chunks as fast as the client reads it, or as it is [`compressed`].
 
 mod bundles;
+mod compressed;
 mod families;
 pub(crate) mod labels;
 mod load_balancer;
@@ -22,20 +23,21 @@ use authentication::Authenticator;
 use authorization::Permission;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use broker::api::TopicBatch;
 use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishLatencyStats, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, Stream, StreamExt as _};
 use telemetry::{Labels, Number};
 
 use crate::Admin;
 use crate::permission_checks::{Routes, get};
 
 use self::bundles::Bundles;
+pub(crate) use self::compressed::CompressedPages;
 use self::families::{FAMILIES, Family, OF_BACKLOGS, QUOTA_TYPES};
 pub(crate) use self::monitoring::monitoring;
 use self::transactions::Transactions;
@@ -62,7 +64,18 @@ async fn redirect() -> Response {
     (StatusCode::FOUND, [(header::LOCATION, "/metrics/")]).into_response()
 }
 
-async fn scrape(State(admin): State<Admin>) -> Response {
+async fn scrape(State(admin): State<Admin>, request_headers: HeaderMap) -> Response {
+    let headers = [(header::CONTENT_TYPE, "text/plain;charset=utf-8"), (header::VARY, "Accept-Encoding")];
+    let text = Box::pin(collect(admin.clone()));
+    if http_server::accepts_gzip(&request_headers) {
+        let page = admin.inner.compressed_pages.next(stream::once(text).flatten()).await;
+        return (headers, [(header::CONTENT_ENCODING, "gzip")], page).into_response();
+    }
+    (headers, Body::from_stream(text.await.map(Ok::<_, std::convert::Infallible>))).into_response()
+}
+
+/// Collects the figures, and returns the chunks of their text.
+async fn collect(admin: Admin) -> impl Stream<Item = Bytes> + Send {
     let settings = admin.settings();
     let detail = MetricsDetail {
         consumers: settings.consumer_metrics,
@@ -163,13 +176,12 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         rows.extend(sums.namespaces.into_iter().map(|sum| Rows::new(vec![row(sum)])));
     }
     let writer = MetricsWriter { page, rows, family: 0, batch: 0 };
-    let chunks = stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
+    stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
         // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
         tokio::task::yield_now().await;
         let chunk = writer.next_chunk()?;
-        Some((Ok::<Bytes, std::convert::Infallible>(chunk), (writer, scrape_permit)))
-    });
-    ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(chunks)).into_response()
+        Some((chunk, (writer, scrape_permit)))
+    })
 }
 
 /// The topic metrics summed for the whole broker and per namespace.

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use admin::Admin;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flate2::write::GzEncoder;
@@ -107,9 +107,9 @@ fn file(index: usize, request_headers: &HeaderMap) -> Response {
         (header::ETAG, etag.as_str()),
         (header::VARY, "accept-encoding"),
     ];
-    if items(request_headers, header::IF_NONE_MATCH).any(|known| known == etag) {
+    if http_server::header_items(request_headers, header::IF_NONE_MATCH).any(|known| known == etag) {
         (StatusCode::NOT_MODIFIED, headers).into_response()
-    } else if items(request_headers, header::ACCEPT_ENCODING).any(is_gzip) {
+    } else if http_server::accepts_gzip(request_headers) {
         (headers, [(header::CONTENT_ENCODING, "gzip")], gzip.as_slice()).into_response()
     } else {
         (headers, content).into_response()
@@ -120,16 +120,4 @@ fn file(index: usize, request_headers: &HeaderMap) -> Response {
 fn file_at(path: &str) -> Option<usize> {
     let wanted = if path == "/console" { "index.html" } else { path.strip_prefix("/console/")? };
     FILES.iter().position(|(name, _)| *name == wanted)
-}
-
-/// The items of a header that is a list with commas.
-fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim)
-}
-
-/// Whether an item of `Accept-Encoding` allows gzip. The weight 0 forbids it.
-fn is_gzip(item: &str) -> bool {
-    let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
-    coding.trim() == "gzip" && weight.contains(|digit| matches!(digit, '1'..='9'))
 }

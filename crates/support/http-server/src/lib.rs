@@ -27,6 +27,7 @@ mod audit;
 mod body;
 mod browsers;
 mod connection;
+mod headers;
 mod long_requests;
 mod origins;
 mod refusals;
@@ -59,6 +60,7 @@ use crate::refusals::Refusals;
 
 pub use crate::audit::AuditEvent;
 pub use crate::body::UNBUDGETED_BYTES;
+pub use crate::headers::{accepts_gzip, header_items};
 pub use crate::long_requests::LongRequests;
 pub use crate::origins::{LOCAL_CLIENT, OriginCheck, Site, VIA_PROXY};
 
