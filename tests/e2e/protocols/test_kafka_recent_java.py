@@ -32,7 +32,7 @@ def test_a_renewal_keeps_the_lock_unless_the_group_forbids_it(kafka):  # noqa: F
 
 
 def test_a_job_that_outlasts_its_lock_is_delivered_once(kafka):  # noqa: F811
-    assert run(kafka(**{"group.share.record.lock.duration.ms": 15_000}), "long") == ["0#1", "1#1", "1#2", "0#1"]
+    assert run(kafka(**{"group.share.record.lock.duration.ms": 15_000}), "long") == ["0#1", "0#1", "0#2", "0#1"]
 
 
 @pytest.mark.parametrize("entry_format", ["auto", "kafka"])

@@ -91,8 +91,12 @@ public final class Scenarios {
             acknowledge(consumer, poll(consumer), AcknowledgeType.RENEW);
             System.out.println("locked for " + consumer.acquisitionLockTimeoutMs().orElseThrow());
             // Without a commit, the renewal travels in a ShareFetch.
-            consumer.acknowledge(poll(consumer).get(0), AcknowledgeType.RENEW);
-            acknowledge(consumer, poll(consumer), AcknowledgeType.RELEASE);
+            var job = renewed(consumer);
+            print(job);
+            consumer.acknowledge(job.get(0), AcknowledgeType.RENEW);
+            job = renewed(consumer);
+            print(job);
+            acknowledge(consumer, job, AcknowledgeType.RELEASE);
             acknowledge(consumer, poll(consumer), AcknowledgeType.ACCEPT);
         }
         configure("strict", "share.auto.offset.reset", "earliest");
@@ -102,18 +106,19 @@ public final class Scenarios {
         }
     }
 
-    /** The job lasts until a lock that began after its own has expired. */
+    /** The job lasts until a lock of another group, which began after its own, has expired. */
     private void longJob() throws Exception {
         create("jobs", Map.of());
-        send("jobs", 2, Map.of());
+        send("jobs", 1, Map.of());
+        configure("others", "share.auto.offset.reset", "earliest");
         configure("workers", "share.auto.offset.reset", "earliest");
-        try (var worker = shareConsumer("workers", 1); var stalled = shareConsumer("workers", 1); var idle = shareConsumer("workers", 2)) {
+        try (var worker = shareConsumer("workers", 1); var stalled = shareConsumer("others", 1); var idle = shareConsumer("others", 1)) {
             var job = poll(worker);
             poll(stalled);
             var returned = new ArrayList<ConsumerRecord<String, String>>();
             for (long end = System.nanoTime() + PATIENCE.toNanos(); returned.isEmpty() && System.nanoTime() < end; ) {
                 acknowledge(worker, job, AcknowledgeType.RENEW);
-                job = receive(worker);
+                job = renewed(worker);
                 idle.poll(Duration.ofMillis(500)).forEach(returned::add);
             }
             print(returned);
@@ -162,13 +167,15 @@ public final class Scenarios {
         }
     }
 
+    /** It polls once. A further poll that begins just as records arrive would make the client fetch ahead. */
     private static List<ConsumerRecord<String, String>> poll(KafkaShareConsumer<String, String> consumer) {
-        var records = receive(consumer);
+        var records = new ArrayList<ConsumerRecord<String, String>>();
+        consumer.poll(PATIENCE).forEach(records::add);
         print(records);
         return records;
     }
 
-    private static List<ConsumerRecord<String, String>> receive(KafkaShareConsumer<String, String> consumer) {
+    private static List<ConsumerRecord<String, String>> renewed(KafkaShareConsumer<String, String> consumer) {
         var records = new ArrayList<ConsumerRecord<String, String>>();
         // The poll that sends a renewal never returns its record, however long it waits.
         for (long end = System.nanoTime() + PATIENCE.toNanos(); records.isEmpty() && System.nanoTime() < end; ) {
