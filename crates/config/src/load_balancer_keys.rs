@@ -254,7 +254,9 @@ mod tests {
         for (key, text) in crate::pulsar_keys::file(0).lines().filter_map(|line| line.split_once('=')) {
             values.insert(key.to_owned(), text, Source::Set);
         }
-        assert_eq!(LoadBalancerKeys::parse(&values).unwrap().settings(), LoadBalancing::default());
+        let mut of_pulsar = LoadBalancing::default();
+        of_pulsar.splitting.unloads = true;
+        assert_eq!(LoadBalancerKeys::parse(&values).unwrap().settings(), of_pulsar);
     }
 
     #[test]
