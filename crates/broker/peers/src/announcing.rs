@@ -2,6 +2,7 @@
 //!
 //! A broker that does not answer is waited for only as long as a [`Proof`] lasts. Its next proof includes the change.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -36,16 +37,17 @@ impl Peers {
         let (members, now) = (self.members().await?, Instant::now());
         // One that was taken for dead wrongly registers again as soon as its watch tells it so.
         let lease_end = |member: &Member| member.left_at.filter(|_| self.is_dead(member)).unwrap_or(now) + Proof::LEASE;
-        let members = Vec::from_iter(members.iter().filter(|member| member.offer(service).is_some()));
+        let (members, unconcerned): (Vec<_>, Vec<_>) =
+            members.iter().partition(|member| member.offer(service).is_some());
         let brokers = Vec::from_iter(members.iter().map(|member| member.as_owner()));
         let calls =
             brokers.iter().zip(members).map(|(broker, one)| self.tell(service, broker, request, lease_end(one)));
         let answers = join_all(Vec::from_iter(calls)).await;
-        let (mut told, mut silent) = (Vec::new(), Vec::new());
+        let mut told = BTreeSet::from_iter(unconcerned.into_iter().map(Member::name));
         for (broker, has_answered) in brokers.iter().zip(answers) {
-            if has_answered? { told.push(broker) } else { silent.push(broker) }
+            told.extend(has_answered?.then(|| broker.name()));
         }
-        self.go_on_without(&silent, &told).await;
+        self.go_on_with(&told).await;
         Ok(())
     }
 

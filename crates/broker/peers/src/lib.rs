@@ -86,7 +86,7 @@ struct Inner {
     liveness: PeerLiveness,
     idle: IdleConnections,
     refusals: Refusals,
-    vouchers: Vouchers,
+    vouchers: Mutex<Vouchers>,
     max_answer_bytes: usize,
 }
 
@@ -115,7 +115,7 @@ impl Peers {
             liveness,
             idle: IdleConnections::default(),
             refusals: Refusals::default(),
-            vouchers: Vouchers::default(),
+            vouchers: Mutex::default(),
             // An answer may hold the largest message, also that of a broker with a higher limit.
             max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),
         }))

@@ -6,19 +6,18 @@
 //! The request is the time since the store has last answered the caller, in milliseconds as a big-endian 64-bit integer,
 //! and the URL of the caller's admin REST API. The answer is one byte, a [`Standing`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broker::Proof;
 use broker::api::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use metadata::REJOIN_TIME;
-use parking_lot::Mutex;
 use runtime::clock::session_time;
 use tokio::time::{sleep, timeout};
 
 use crate::calling::CONNECT_TIMEOUT;
-use crate::{Member, Owner, PULSAR, Peers, Problem, Service};
+use crate::{Member, PULSAR, Peers, Problem, Service};
 
 pub const VOUCHING: Service = Service { name: "vouching", ..PULSAR };
 
@@ -39,12 +38,14 @@ pub enum Standing {
     Vouched = 2,
 }
 
-/// What this broker has promised to the others, and what they have missed, by their names.
+/// What this broker has promised to the others, and what they have missed. The times are those of [`session_time`].
 #[derive(Default)]
-pub(crate) struct Vouchers(Mutex<BTreeMap<String, Voucher>>);
+pub(crate) struct Vouchers {
+    by_name: BTreeMap<String, Voucher>,
+    /// When this broker last completed a change. A broker without an entry has missed it, even if it has registered since.
+    changed_at: Option<Duration>,
+}
 
-/// The times are those of [`session_time`].
-#[derive(Default)]
 struct Voucher {
     expires_at: Duration,
     /// When this broker last completed a change without an answer of that one.
@@ -89,26 +90,17 @@ impl Peers {
         };
         let standing = match members.iter().any(|member| member.is_serving && member.name() == caller) {
             false => Standing::Unregistered,
-            true if is_away && self.0.vouchers.issue(caller, answered_at, &members) => Standing::Vouched,
+            true if is_away && self.0.vouchers.lock().issue(caller, answered_at, &members) => Standing::Vouched,
             true => Standing::Registered,
         };
         Ok(Bytes::copy_from_slice(&[standing as u8]))
     }
 
-    /// Call this before a change is confirmed that the `told` brokers have, and the `silent` ones may lack. The latter are
-    /// not vouched for until they have reached the store. It returns when only the former can still rely on this broker.
-    pub(crate) async fn go_on_without(&self, silent: &[&Owner], told: &[&Owner]) {
+    /// Call this before a change is confirmed that only the `told` brokers have or do not need. No other is vouched for until
+    /// it has caught up with the store. It returns when only the former can still rely on this broker.
+    pub(crate) async fn go_on_with(&self, told: &BTreeSet<&str>) {
         let now = session_time();
-        let is_among = |brokers: &[&Owner], name: &str| brokers.iter().any(|broker| broker.name() == name);
-        let last_expiry = {
-            let mut vouchers = self.0.vouchers.0.lock();
-            // Any other broker is not registered, and needs the store to change that.
-            vouchers.retain(|name, voucher| voucher.expires_at > now || is_among(told, name));
-            for broker in silent {
-                vouchers.entry(broker.name().to_owned()).or_default().missed_at = Some(now);
-            }
-            vouchers.iter().filter(|(name, _)| !is_among(told, name)).map(|(_, voucher)| voucher.expires_at).max()
-        };
+        let last_expiry = self.0.vouchers.lock().note_change(told, now);
         if let Some(left) = last_expiry.and_then(|expiry| expiry.checked_sub(now)) {
             sleep(left).await;
         }
@@ -120,17 +112,53 @@ impl Peers {
 }
 
 impl Vouchers {
-    /// Returns false if the broker has missed a change since the store has answered it.
-    fn issue(&self, name: &str, answered_at: Duration, members: &[Member]) -> bool {
-        let (mut vouchers, now) = (self.0.lock(), session_time());
-        if vouchers.len() > 2 * members.len() {
-            vouchers.retain(|name, voucher| voucher.expires_at > now || members.iter().any(|one| one.name() == name));
+    fn of(&mut self, name: &str) -> &mut Voucher {
+        let missed_at = self.changed_at;
+        self.by_name.entry(name.to_owned()).or_insert(Voucher { expires_at: Duration::ZERO, missed_at })
+    }
+
+    /// Returns when the last voucher expires of a broker that has not been told.
+    fn note_change(&mut self, told: &BTreeSet<&str>, now: Duration) -> Option<Duration> {
+        for name in told {
+            self.of(name);
         }
-        let voucher = vouchers.entry(name.to_owned()).or_default();
+        self.changed_at = Some(now);
+        self.by_name.retain(|name, voucher| voucher.expires_at > now || told.contains(&**name));
+        let mut last_expiry = None;
+        for (_, voucher) in self.by_name.iter_mut().filter(|(name, _)| !told.contains(name.as_str())) {
+            voucher.missed_at = Some(now);
+            last_expiry = last_expiry.max(Some(voucher.expires_at));
+        }
+        last_expiry
+    }
+
+    /// Returns false if the broker has missed a change since the store has answered it.
+    fn issue(&mut self, name: &str, answered_at: Duration, members: &[Member]) -> bool {
+        let now = session_time();
+        if self.by_name.len() > 2 * members.len() {
+            self.by_name
+                .retain(|name, voucher| voucher.expires_at > now || members.iter().any(|one| one.name() == name));
+        }
+        let voucher = self.of(name);
         let is_current = voucher.missed_at.is_none_or(|missed_at| missed_at < answered_at);
         if is_current {
             voucher.expires_at = now + Proof::LEASE;
         }
         is_current
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broker_that_was_not_told_must_have_caught_up_since_whether_it_was_registered_or_not() {
+        let (mut vouchers, at) = (Vouchers::default(), Duration::from_secs);
+        vouchers.note_change(&["early", "gone"].into(), at(10));
+        vouchers.note_change(&["early"].into(), at(20));
+        vouchers.note_change(&["early", "late"].into(), at(30));
+        let missed = ["early", "late", "gone", "unknown"].map(|name| vouchers.of(name).missed_at);
+        assert_eq!(missed, [None, Some(at(20)), Some(at(30)), Some(at(30))]);
     }
 }
