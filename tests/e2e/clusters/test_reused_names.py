@@ -147,5 +147,8 @@ def test_a_queue_that_is_declared_and_deleted_again_and_again_never_vanishes(tmp
         return failures
 
     with running_reference(tmp_path) as reference, concurrent.futures.ThreadPoolExecutor(CLIENTS) as pool:
+        for node in reference.all:
+            # The deployment's etcd is not compacted, and many rounds last long enough for a forecast.
+            node.announce("the metadata store is filling")
         failures = [failure for of_client in pool.map(play, range(CLIENTS)) for failure in of_client]
         assert not failures, f"{len(failures)} of {ROUNDS} rounds have failed: {failures}"
