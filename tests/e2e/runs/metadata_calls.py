@@ -8,6 +8,7 @@ import asyncio
 import concurrent.futures
 import pathlib
 import re
+import statistics
 import tempfile
 import threading
 import time
@@ -28,6 +29,8 @@ DECLARATIONS = 240
 ROUND_TRIP_SECONDS = 0.02
 # An idle cluster makes fewer calls than this in two seconds.
 QUIET_CALLS = 60
+# Brokers read the topics of a new bundle some seconds later, which falls into single rounds.
+ROUNDS = 7
 
 
 def etcd_calls(reference: Reference) -> int:
@@ -48,7 +51,7 @@ def wait_until_quiet(reference: Reference) -> None:
 
 
 def measure(reference: Reference, name: str, repeats: int, request: Callable[[int], object]) -> None:
-    """Prints the cost of one request. What the idle cluster does in as much time is subtracted."""
+    """Prints the median cost of one request. What the idle cluster does in as much time is subtracted."""
     pids = [node.process.pid for node in reference.all]
 
     def cost(work: Callable[[], object]) -> tuple[int, float, float]:
@@ -60,10 +63,15 @@ def measure(reference: Reference, name: str, repeats: int, request: Callable[[in
     for turn in range(len(pids)):
         request(turn)
     wait_until_quiet(reference)
-    calls, cpu, seconds = cost(lambda: [request(turn) for turn in range(repeats)])
-    idle_calls, idle_cpu, _ = cost(lambda: time.sleep(seconds))
-    figures = f"{(calls - idle_calls) / repeats:8.2f} calls {(cpu - idle_cpu) / repeats * 1000:8.2f} ms of CPU"
-    print(f"{name:48}{figures} {seconds / repeats * 1000:8.1f} ms", flush=True)
+
+    def one_round() -> tuple[float, float, float]:
+        calls, cpu, seconds = cost(lambda: [request(turn) for turn in range(repeats)])
+        idle_calls, idle_cpu, _ = cost(lambda: time.sleep(seconds))
+        return calls - idle_calls, cpu - idle_cpu, seconds
+
+    rounds = [one_round() for _ in range(ROUNDS)]
+    calls, cpu, seconds = (statistics.median(values) / repeats for values in zip(*rounds, strict=True))
+    print(f"{name:48}{calls:8.2f} calls {cpu * 1000:8.2f} ms of CPU {seconds * 1000:8.1f} ms", flush=True)
 
 
 def measure_requests(reference: Reference, view_partitions: int) -> None:
@@ -82,10 +90,10 @@ def measure_requests(reference: Reference, view_partitions: int) -> None:
             answer.result(ANSWER_SECONDS)
 
     requests: list[tuple[str, int, Callable[[int], object]]] = [
-        (f"Kafka metadata, {PARTITIONS} partitions", 300, lambda turn: admins[turn % 3].list_topics("t0")),
-        (f"Kafka metadata, all {TOPICS * PARTITIONS} partitions", 150, lambda turn: admins[turn % 3].list_topics()),
+        (f"Kafka metadata, {PARTITIONS} partitions", 150, lambda turn: admins[turn % 3].list_topics("t0")),
+        (f"Kafka metadata, all {TOPICS * PARTITIONS} partitions", 60, lambda turn: admins[turn % 3].list_topics()),
         ("ListOffsets of 100 partitions, new connection", 15, list_offsets),
-        ("Lookup by REST", 300, lambda turn: reference.all[turn % 3].call("GET", lookup(turn))),
+        ("Lookup by REST", 120, lambda turn: reference.all[turn % 3].call("GET", lookup(turn))),
         ("basic.get", 600, lambda turn: channels[turn % 3].basic_get("q")),
         ("hulse lag", 6, lambda _: output(reference.tool("lag"))),
     ]
