@@ -255,6 +255,7 @@ impl Sweep {
     }
 
     fn judge(self, roles: &[Role]) {
+        announce_the_final_stop();
         let Sweep { failures, proven, .. } = self;
         let figures = format!("{} of {} successors were harmed", failures.len(), proven.len());
         assert!(failures.is_empty(), "{figures}:\n{}", failures.join("\n"));
