@@ -47,7 +47,7 @@ async fn of_role(server: &mut HttpServer, role: &str) -> Result<Option<Namespace
     namespace(&home.unwrap_or_default()["namespace"])
 }
 
-/// Behind a proxy, the caller is the original principal.
+/// Behind a proxy, the caller is the client on whose behalf the proxy asks.
 fn refused_role(reason: &str) -> Option<&str> {
     let (original, rest) = reason.split_once("originalPrincipal [")?.1.split_once("] and clientAppId [")?;
     if original == "null" { Some(rest.split_once("] about operation")?.0) } else { Some(original) }
