@@ -9,6 +9,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -78,6 +79,12 @@ impl Watch {
         state.events.shrink_to(WATCH_QUEUE_EVENTS);
         state.waker = Some(cx.waker().clone());
         Poll::Pending
+    }
+
+    /// Returns the events as the causes of a [`runtime::BackgroundJob`]. That takes events ahead of its work, so it does
+    /// not suit a watch [with announcements](Self::with_announcements).
+    pub fn into_stream(mut self) -> impl Stream<Item = Event> + Send + Unpin {
+        stream::poll_fn(move |cx| self.poll_next(cx))
     }
 
     /// Makes this watch also report the changes that other processes [announce](crate::View::take_announcement), as

@@ -1,14 +1,17 @@
 //! Work that a server repeats in the background: periodically, after an event, or until it succeeds.
 //!
-//! The caller keeps its loop and its state. A [`BackgroundJob`] decides when the next run is due and what the log says
-//! about a failure, and [`job_reports`] tells the metrics and conditions. No task or timer is added for that.
+//! A [`BackgroundJob`] decides when the next run is due and what the log says about a failure, and [`job_reports`] tells
+//! the metrics and conditions. Work that has a cause waits for it with [`BackgroundJob::run`], and costs nothing until
+//! then. [`BackgroundJob::every`] is for work whose only cause is time. No task is added for either.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -27,12 +30,11 @@ const LONGEST_TIMER: Duration = Duration::from_secs(300);
 /// The schedule and the record of one loop. Dropping it withdraws its failure.
 ///
 /// ```text
-/// let mut job = BackgroundJob::new("count the topics of a tenant").about(&tenant);
-/// loop {
-///     job.record(count(&tenant).await);
-///     job.wait(INTERVAL).await;
-/// }
+/// let changes = store.watch(NODE).into_stream();
+/// BackgroundJob::new("read the mapping rules").run(changes, || reload(&rules)).await;
 /// ```
+///
+/// A loop that handles each of its events uses [`Self::record`] and the ways to wait directly.
 pub struct BackgroundJob {
     record: Arc<Record>,
     /// Tells this job from the others of its name.
@@ -43,6 +45,25 @@ pub struct BackgroundJob {
     /// The number of runs that have failed since the last success.
     failures: u32,
     has_warned: bool,
+    /// The delays after failures, unless the job is periodic.
+    backoff: Backoff,
+}
+
+/// What a [`BackgroundJob`] repeats: a closure that returns a future, or a type that keeps state between the runs.
+pub trait Work {
+    /// It must contain no secret.
+    type Error: Display;
+
+    fn run(&mut self) -> impl Future<Output = Result<Next, Self::Error>>;
+}
+
+/// When [`Work`] that has succeeded runs again. A closure that returns `()` asks for [`Next::OnCause`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    OnCause,
+    /// After this time, or after a cause that comes sooner.
+    Within(Duration),
+    Never,
 }
 
 /// The state of all jobs of one name.
@@ -89,6 +110,26 @@ pub fn job_reports() -> Vec<JobReport> {
     server_local::<Registry>().0.lock().values().filter_map(Weak::upgrade).map(report).collect()
 }
 
+impl From<()> for Next {
+    fn from((): ()) -> Next {
+        Next::OnCause
+    }
+}
+
+impl<W, F, T, E> Work for W
+where
+    W: FnMut() -> F,
+    F: Future<Output = Result<T, E>>,
+    T: Into<Next>,
+    E: Display,
+{
+    type Error = E;
+
+    async fn run(&mut self) -> Result<Next, E> {
+        self().await.map(Into::into)
+    }
+}
+
 impl BackgroundJob {
     /// A job that fails for longer than this is a warning and a condition. Shorter failures come with every failover.
     pub const PATIENCE: Duration = Duration::from_secs(300);
@@ -97,7 +138,15 @@ impl BackgroundJob {
     pub fn new(name: &'static str) -> Self {
         let record = server_local::<Registry>().record(name);
         let id = record.next_id.fetch_add(1, Ordering::Relaxed);
-        BackgroundJob { record, id, subject: None, patience: Self::PATIENCE, failures: 0, has_warned: false }
+        BackgroundJob {
+            record,
+            id,
+            subject: None,
+            patience: Self::PATIENCE,
+            failures: 0,
+            has_warned: false,
+            backoff: EVENT_BACKOFF,
+        }
     }
 
     /// Names what the job works on, such as a namespace, if a server has several of its name.
@@ -112,6 +161,54 @@ impl BackgroundJob {
     pub fn urgent(mut self) -> Self {
         self.patience = Duration::ZERO;
         self
+    }
+
+    /// Replaces the short delays after failures, for work whose attempts are expensive.
+    #[must_use]
+    pub fn with_backoff(mut self, backoff: Backoff) -> Self {
+        self.backoff = backoff;
+        self
+    }
+
+    /// Does the work now, and again after each cause. One run stands for all causes that came before it, and a run that
+    /// has failed is repeated without one. Returns when the work is done for good, or the causes have ended.
+    pub async fn run(mut self, causes: impl Stream, mut work: impl Work) {
+        let mut causes = pin!(causes.map(drop).fuse());
+        loop {
+            let next = self.record(work.run().await);
+            match next {
+                Some(Next::OnCause) => _ = causes.next().await,
+                Some(Next::Within(time)) => _ = self.wait_or(time, causes.next()).await,
+                Some(Next::Never) => return,
+                None => self.back_off().await,
+            }
+            while let Some(Some(())) = causes.next().now_or_never() {}
+            if causes.is_done() {
+                return;
+            }
+        }
+    }
+
+    /// Does the work now, and again `period` after each run, which is its cause. A failure [shortens](Self::wait) that.
+    pub async fn every(mut self, period: Duration, mut work: impl Work) {
+        loop {
+            let next = self.record(work.run().await);
+            match next {
+                Some(Next::OnCause) | None => self.wait(period).await,
+                Some(Next::Within(time)) => self.wait(time.min(period)).await,
+                Some(Next::Never) => return,
+            }
+        }
+    }
+
+    /// Asks now and after each cause whether something holds. Returns once it does, or the causes have ended.
+    pub async fn until<E: Display, F: Future<Output = Result<bool, E>>>(
+        self,
+        causes: impl Stream,
+        mut holds: impl FnMut() -> F,
+    ) {
+        let next = |holds| if holds { Next::Never } else { Next::OnCause };
+        self.run(causes, move || holds().map(move |result| result.map(next))).await;
     }
 
     /// Records the result of a run, and returns its value. The error must contain no secret.
@@ -179,14 +276,14 @@ impl BackgroundJob {
     /// Waits for `event`, which must be cancel-safe. Only a failure sets a timer, at whose end this returns `None`.
     pub async fn wait_for<T>(&self, event: impl Future<Output = T>) -> Option<T> {
         match self.failures.checked_sub(1) {
-            Some(earlier) => timeout(EVENT_BACKOFF.delay(earlier), event).await.ok(),
+            Some(earlier) => timeout(self.backoff.delay(earlier), event).await.ok(),
             None => Some(event.await),
         }
     }
 
     /// Waits until a run that has failed may be repeated. Unlike [`Self::wait_for`], no event shortens that.
     pub async fn back_off(&self) {
-        sleep(EVENT_BACKOFF.delay(self.failures.saturating_sub(1))).await;
+        sleep(self.backoff.delay(self.failures.saturating_sub(1))).await;
     }
 
     /// Repeats `run` until it succeeds.
@@ -255,6 +352,45 @@ mod tests {
             assert_eq!(millis_of(job.wait_for(pending::<()>())).await, for_event_ms);
             assert_eq!([job.wait_for(ready(1)).await, job.wait_or(PERIOD, ready(1)).await], [Some(1); 2]);
         }
+    }
+
+    /// Returns work that has these results in turn, and notes the milliseconds at which it runs.
+    fn scripted<'a>(results: &'a [Result<Next, &'static str>], times: &'a mut Vec<u128>) -> impl Work + 'a {
+        let began = Instant::now();
+        move || {
+            times.push(began.elapsed().as_millis());
+            ready(results[times.len() - 1])
+        }
+    }
+
+    /// Returns causes at these milliseconds from now, after which the stream ends.
+    fn causes_at(times_ms: &[u64]) -> impl Stream {
+        let began = Instant::now();
+        futures_util::stream::iter(times_ms)
+            .then(move |ms| tokio::time::sleep_until(began + Duration::from_millis(*ms)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_waits_for_its_cause_unless_it_has_failed_or_named_a_time() {
+        let (waits, soon) = (Ok(Next::OnCause), Ok(Next::Within(PERIOD)));
+        for (causes_ms, results, expected_ms) in [
+            (&[7000, 7000, 9000, 99_000][..], &[waits, waits, waits][..], &[0, 7000, 9000][..]),
+            (&[100, 99_000], &[Err("e"), Err("e"), waits], &[0, 250, 750]),
+            (&[7000, 99_000], &[soon, soon, Ok(Next::Never)], &[0, 5000, 7000]),
+            // Work that fails because its store is closed does not go on for ever.
+            (&[], &[Err("e")], &[0]),
+        ] {
+            let mut times = Vec::new();
+            BackgroundJob::new("test").run(causes_at(causes_ms), scripted(results, &mut times)).await;
+            assert_eq!(times, expected_ms, "{causes_ms:?} {results:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn periodic_work_runs_sooner_after_a_failure() {
+        let (results, mut times) = ([Ok(Next::OnCause), Err("e"), Ok(Next::OnCause), Ok(Next::Never)], Vec::new());
+        BackgroundJob::new("test").every(PERIOD, scripted(&results, &mut times)).await;
+        assert_eq!(times, [0, 5000, 6000, 11_000]);
     }
 
     #[test]

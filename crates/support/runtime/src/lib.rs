@@ -15,7 +15,7 @@
 //! | `rand::random`, `Uuid::new_v4` | [`random`] |
 //! | the hash maps of `std` | [`HashMap`], [`HashSet`] |
 //! | the TCP sockets of `std` and tokio | [`net`] |
-//! | a loop that sleeps, retries and logs its failures | [`BackgroundJob`] |
+//! | a loop that polls, retries and logs its failures | [`BackgroundJob`] |
 //! | a static that belongs to one server | [`server_local()`] |
 //! | a delay that doubles | [`Backoff`], [`RetryTimer`] |
 //! | TCP keepalive, to notice a frozen peer | [`Heartbeat`], [`Cutoff`] |
@@ -64,7 +64,7 @@ pub use cutoff::{Cutoff, GuardedSocket};
 pub use error_chain::ErrorChain;
 pub use hashing::{HashMap, HashSet, RandomState};
 pub use heartbeat::{Heartbeat, Liveness, Silence, probe};
-pub use jobs::{BackgroundJob, JobReport, job_reports};
+pub use jobs::{BackgroundJob, JobReport, Next, Work, job_reports};
 pub use server_local::server_local;
 pub use spawning::{
     Task, blocking, blocking_future, spawn, spawn_in, spawn_local, spawn_local_in, spawn_on, spawn_with_result,
