@@ -62,8 +62,13 @@ impl Ledgers {
                     }
                     return Ok(entries);
                 }
-                // Other bookies may hold the entry by now, because lost bookies are replaced.
-                Err(error) => layout = self.newer_layout(ledger, &layout).await.ok_or(error)?,
+                // Other bookies may hold the entry by now, because replicas are repaired and moved.
+                Err(error) => match self.newer_layout(ledger, &layout).await {
+                    Ok(Some(newer)) => layout = newer,
+                    // The bookies of a layout that may be outdated prove nothing.
+                    Err(unread @ LedgerError::Metadata { .. }) if error.proves_absence() => return Err(unread),
+                    Ok(None) | Err(_) => return Err(error),
+                },
             }
         }
     }
@@ -156,10 +161,10 @@ impl Ledgers {
     }
 
     /// Reloads the ledger's metadata and returns the new layout if its segments differ from `old`.
-    async fn newer_layout(&self, ledger: LedgerId, old: &Layout) -> Option<Arc<Layout>> {
-        let found = self.metadata_of(ledger).await.ok()?;
-        let newer = self.cache_layout(ledger, &found.metadata).ok()?;
-        (newer.segments != old.segments || newer.given_up != old.given_up).then_some(newer)
+    async fn newer_layout(&self, ledger: LedgerId, old: &Layout) -> Result<Option<Arc<Layout>>, LedgerError> {
+        let found = self.metadata_of(ledger).await?;
+        let newer = self.cache_layout(ledger, &found.metadata)?;
+        Ok((newer.segments != old.segments || newer.given_up != old.given_up).then_some(newer))
     }
 
     pub(super) async fn read_from(
