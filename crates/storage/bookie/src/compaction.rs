@@ -638,9 +638,9 @@ pub(crate) fn output_bytes(segment: &Segment) -> u64 {
     if segment.live.is_dead() { 0 } else { candidate(segment).output_bytes() }
 }
 
-/// Returns the size of the files that a minor compaction would free, minus what it would write, in bytes.
-pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> u64 {
-    let Some(PeriodicCompaction { threshold, .. }) = config.minor else { return 0 };
+/// Returns the size of the files that a compaction would free, minus what it would write, in bytes.
+pub(crate) fn reclaimable_bytes(state: &LogState, compaction: Option<PeriodicCompaction>) -> u64 {
+    let Some(PeriodicCompaction { threshold, .. }) = compaction else { return 0 };
     let candidates = state.segments.values().filter(|segment| is_candidate(segment)).map(candidate);
     candidates.map(|candidate| candidate.gain(threshold)).sum()
 }
@@ -653,6 +653,15 @@ pub(crate) fn has_space_to_reclaim(segment: &Segment, config: &CompactionConfig)
 }
 
 impl Shared {
+    /// Starts a major compaction now, unless the operator has suspended or limited it.
+    pub(crate) fn compact_ahead_of_schedule(&self) {
+        let (kind, config) = (CompactionKind::Major, &self.config.compaction);
+        let may_start = config.when_full && config.major.is_some_and(|major| pressure::may_start_early(kind, major));
+        if may_start && !self.compaction.status().is_suspended(kind) {
+            self.compaction.force(kind);
+        }
+    }
+
     /// Removes the files of freed segments, and returns the changes for the log to apply. Files that cannot be removed
     /// are retried on the next call.
     pub(crate) fn remove_garbage(&self) -> Vec<Change> {

@@ -137,8 +137,8 @@ pub use crate::state_machine::{
 pub use crate::stats::Stats;
 pub use crate::storage::{
     DiskLevel, DiskSpace, DiskUseConfig, DiskUseError, Doubts, FolderState, FolderStats, FoundFolder, LogFolder,
-    LostFolder, OpenStorageError, STORAGE_SYNC_POINTS, SYNC_MEMBERS, ScrubPass, ScrubStats, Storage, StorageConfig,
-    StorageReader, StorageState,
+    LostFolder, Occupancy, OpenStorageError, STORAGE_SYNC_POINTS, SYNC_MEMBERS, ScrubPass, ScrubStats, Storage,
+    StorageConfig, StorageReader, StorageState,
 };
 
 /// Every fsync that the log issues. Skipping any of them can lose acknowledged data.

@@ -71,4 +71,6 @@ features! {
 
     AmqpRefusedArguments: V0_8,
         "A new AMQP queue or policy with delayed retries is refused, and so are very large arguments without an effect.";
+    DiskLeveling: V0_8, "Closed ledgers move from the fullest nodes to the emptiest, unless diskLevelingMargin is 0.";
+    CountedNarrowing: V0_8, "After a removal, nodes read all ledgers again only if one of them has lost a replica.";
 }

@@ -578,7 +578,7 @@ impl BookieStateMachine {
             let ledgers = &mut self.shared.state.write().ledgers;
             ledgers.shrink_to(2 * ledgers.len());
         }
-        let reclaimable = reclaimable_bytes(&self.shared.state.read(), &self.shared.config.compaction);
+        let reclaimable = reclaimable_bytes(&self.shared.state.read(), self.shared.config.compaction.minor);
         // Do not request compaction again for space that it could not reclaim last time.
         self.early_compaction_bytes = self.early_compaction_bytes.min(reclaimable);
         if reclaimable >= self.early_compaction_bytes + MIN_RECLAIM_BYTES {
