@@ -63,8 +63,9 @@ const SETTLING: Duration = Duration::from_secs(15);
 /// The steps depend on which node owns what. A sweep ends when this many deletions in a row have had no new step.
 const MISSES: usize = 3;
 
-/// The number of steps that are drawn for each role.
+/// The number of steps that are drawn for each role. More are drawn while none has led to a successor.
 const DRAWN_STEPS: usize = 3;
+const MOST_DRAWN_STEPS: usize = 20;
 
 #[derive(Clone, Copy)]
 pub(super) struct Kind {
@@ -151,7 +152,10 @@ impl Kind {
                 sweep.play(role, note).await;
                 let steps = seen.take();
                 assert!(!steps.is_empty(), "{role:?}: the deletion has no step");
-                for _ in 0..DRAWN_STEPS {
+                for draw in 0..MOST_DRAWN_STEPS {
+                    if draw >= DRAWN_STEPS && !sweep.proven.is_empty() {
+                        break;
+                    }
                     let drawn = steps[runtime::random::value::<u32>() as usize % steps.len()].clone();
                     sweep.play(role, move |id| *id == drawn).await;
                 }
