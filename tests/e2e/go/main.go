@@ -41,6 +41,7 @@ var scenarios = []scenario{
 	{"redelivery", redelivery},
 	{"reader", reader},
 	{"seek", seek},
+	{"unloads", unloads},
 	{"schemas", schemas},
 	{"scalable", scalable},
 	{"terraform", terraform},

@@ -103,14 +103,7 @@ impl Connection {
                 return Err(CloseReason::AckSetTooLarge(kind));
             }
             Command::Ack(ack) => self.ack(ack),
-            Command::Flow(flow) => {
-                if let Some(consumer) = self.consumers.open(flow.consumer_id) {
-                    if flow.message_permits == 0 {
-                        return Err(CloseReason::NoPermits(flow.consumer_id));
-                    }
-                    consumer.flow(flow.message_permits);
-                }
-            }
+            Command::Flow(flow) => return self.flow(&flow),
             Command::RedeliverUnacknowledgedMessages(request) => self.redeliver(request),
             Command::Producer(_) | Command::Subscribe(_)
                 if let Some(refusal) = self.shared.config.text_limits.refusal(&command) =>

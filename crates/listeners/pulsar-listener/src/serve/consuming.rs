@@ -166,6 +166,22 @@ impl Connection {
         }
     }
 
+    pub(super) fn flow(&mut self, flow: &proto::CommandFlow) -> Result<(), CloseReason> {
+        match self.consumers.slots.get(&flow.consumer_id) {
+            Some(ConsumerSlot::Open(_)) if flow.message_permits == 0 => {
+                return Err(CloseReason::NoPermits(flow.consumer_id));
+            }
+            Some(ConsumerSlot::Open(consumer)) => consumer.flow(flow.message_permits),
+            // The Go client listens for a close only some time after the success of its request, and then sends its
+            // permits. It ignores a close that it has had before. Other clients could take that for a new consumer's.
+            None if self.session.peer().is_some_and(Peer::is_go) => {
+                self.answer(replies::close_consumer(flow.consumer_id, None));
+            }
+            Some(ConsumerSlot::Opening { .. }) | None => {}
+        }
+        Ok(())
+    }
+
     pub(super) fn ack(&mut self, ack: proto::CommandAck) {
         let transaction = ack.txnid_most_bits.zip(ack.txnid_least_bits);
         let transaction = transaction.map(|(most, least)| self.check_transaction(TxnId::new(most, least)));

@@ -7,12 +7,13 @@ use broker::BrokerConfig;
 use bytes::BytesMut;
 use pulsar_proto::frame::encode_command;
 use pulsar_proto::proto::base_command::Type;
+use pulsar_proto::proto::{CommandConnect, CommandPing};
 use pulsar_proto::{Command, NamespaceName, TopicName};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::PulsarListenerConfig;
-use super::client::{Client, DEADLINE, flow, producer, subscribe};
+use super::client::{Client, DEADLINE, connect_command, flow, producer, subscribe};
 use super::fixture::with_fixture;
 
 #[test]
@@ -118,6 +119,26 @@ fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_confirmed
         client.open_consumer(consumer_id, "other").await;
         client.send_command(flow(consumer_id, 1)).await;
         assert_eq!(client.next_type().await, Some(Type::Message));
+    });
+}
+
+#[test]
+fn only_the_go_client_is_told_again_that_the_consumer_of_its_permits_is_closed() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        for (library, is_told_again) in [("Pulsar Go 0.19.0", true), ("Pulsar-CPP-v4.0.1", false)] {
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(CommandConnect { client_version: library.into(), ..connect_command(21) }).await;
+            assert_eq!(client.next_type().await, Some(Type::Connected));
+            client.open_consumer(1, "t").await;
+            fixture.unload("t").await;
+            assert_eq!(client.next_type().await, Some(Type::CloseConsumer));
+            client.send_command(flow(1, 1000)).await;
+            if is_told_again {
+                assert_eq!(client.next_type().await, Some(Type::CloseConsumer));
+            }
+            client.send_command(Command::Ping(CommandPing {})).await;
+            assert_eq!(client.next_type().await, Some(Type::Pong), "{library}");
+        }
     });
 }
 
