@@ -51,6 +51,12 @@ pub(crate) enum Frame {
     Heartbeat,
 }
 
+/// Returns the channel of the frame with which the input begins, unless that is a heartbeat.
+pub(crate) fn next_channel(received: &[u8]) -> Option<u16> {
+    let [kind, high, low] = *received.first_chunk()?;
+    (kind != HEARTBEAT).then_some(u16::from_be_bytes([high, low]))
+}
+
 impl Framing for Frames {
     fn frame_len(received: &[u8]) -> Option<usize> {
         match *received.first_chunk::<HEAD_BYTES>()? {

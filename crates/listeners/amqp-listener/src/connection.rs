@@ -1,7 +1,7 @@
 //! One client connection: it handles frames in order, and between them passes on what its topics have answered.
 //!
-//! Publishes wait only for memory, and deliveries and acknowledgements never. Any other method is awaited before the next
-//! frame is read, and first waits for the connection's own publishes if its outcome depends on them.
+//! Publishes wait only for memory, and deliveries and acknowledgements never. Any other method is [awaited](waiting) before
+//! the next frame is read, and first waits for the connection's own publishes if its outcome depends on them.
 
 mod blocking;
 mod channels;
@@ -13,6 +13,7 @@ mod memory;
 mod pacing;
 mod publishing;
 mod rereading;
+mod waiting;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -39,6 +40,7 @@ use self::handshake::Terms;
 use self::memory::Memory;
 use self::pacing::Pacing;
 use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
+use self::waiting::SlowMethod;
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
 use crate::exchange_rights::ExchangeRights;
@@ -103,9 +105,12 @@ struct Connection {
     /// The channel whose `close-ok` has come last. Another thread of the client may still send a method on it.
     last_closed: Option<u16>,
     /// The channels that must be closed because of what a topic has answered.
-    failed: VecDeque<(u16, Exception)>,
+    failed: VecDeque<(u16, Exception, MethodId)>,
     /// The method that is being handled.
     method: MethodId,
+    slow_methods: Vec<SlowMethod>,
+    /// The connection has failed or is closing, so a method that waits must write nothing meanwhile.
+    is_ending: bool,
 
     producers: HashMap<TopicName, OpenProducer>,
     /// These are apart, because a tenant at its storage limit may store only dead letters.
@@ -259,6 +264,8 @@ impl Connection {
             last_closed: None,
             failed: VecDeque::new(),
             method: (0, 0),
+            slow_methods: Vec::new(),
+            is_ending: false,
             producers: HashMap::default(),
             dead_letter_producers: HashMap::default(),
             exchange_producers: HashMap::default(),
@@ -361,6 +368,7 @@ impl Connection {
             && self.fanouts.is_empty()
             && self.unread_bytes < MAX_UNREAD_BYTES
             && self.throttled_until.is_none()
+            && !self.is_behind_slow_method()
     }
 
     /// Writes the output, and waits until there may be something to do.
@@ -429,20 +437,6 @@ impl Connection {
         Err(Code::InternalError.because("a topic does not answer").into())
     }
 
-    /// Awaits what may itself wait for this connection's consumers to return to a queue that has moved.
-    async fn while_serving<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = Box::pin(work);
-        loop {
-            self.advance();
-            // Both branches are cancel-safe.
-            runtime::select! {
-                biased;
-                outcome = &mut work => return outcome,
-                () = self.links.outbox().ready() => {}
-            }
-        }
-    }
-
     /// Returns when everything that the client has sent so far has taken effect.
     async fn flush(&mut self) -> Result<(), Stop> {
         self.await_topics(Self::is_flushed).await
@@ -466,6 +460,7 @@ impl Connection {
             self.cancel_queue_consumers();
         }
         self.settle_written();
+        self.finish_slow_methods();
         self.cancel_consumers_of_deleted_queues();
         while let Some(event) = self.links.next_event() {
             match event {
@@ -580,6 +575,8 @@ impl Connection {
 
     /// What the client has published or rejected still takes effect, also if it has gone.
     async fn close(&mut self, mut stop: Stop) {
+        self.is_ending = true;
+        self.abandon_slow_methods();
         let is_stopping = matches!(stop, Stop::Transport(Closed::Stopping));
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         numbers.iter().for_each(|number| self.cancel_consumers_of(*number));
@@ -650,9 +647,7 @@ impl Connection {
 
     async fn delete_exclusive_queues(&mut self) {
         for queue in std::mem::take(&mut self.exclusive_queues) {
-            if let Err(error) = self.vhost().delete_queue(&queue).await {
-                info!(topic = %queue.topic, %error, "cannot delete an exclusive queue");
-            }
+            delete_exclusive_queue(self.vhost(), &queue).await;
         }
     }
 
@@ -701,6 +696,12 @@ impl Connection {
             self.transport.payload(part);
             self.transport.encode(|out| out.put_u8(FRAME_END));
         }
+    }
+}
+
+async fn delete_exclusive_queue(vhost: &Arc<VirtualHost>, queue: &Queue) {
+    if let Err(error) = vhost.delete_queue(queue).await {
+        info!(topic = %queue.topic, %error, "cannot delete an exclusive queue");
     }
 }
 

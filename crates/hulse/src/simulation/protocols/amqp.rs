@@ -2,6 +2,7 @@
 
 mod channel;
 mod fallible;
+mod multiplexed;
 
 use std::net::IpAddr;
 
@@ -11,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) use self::channel::*;
 pub(crate) use self::fallible::FallibleChannel;
+pub(crate) use self::multiplexed::Multiplexed;
 use super::{Access, Attempt, Client, Socket, connect, expect, long, poll_byte, read_long};
 use crate::simulation::cluster::{NAMESPACE, TENANT};
 
@@ -39,10 +41,15 @@ impl Amqp {
 
 /// Connects without heartbeats, and opens channel 1.
 async fn open_channel(broker: IpAddr, virtual_host: &str) -> Attempt<Socket> {
+    open_with_heartbeat(broker, virtual_host, 0).await
+}
+
+/// Allows two channels, and opens the first.
+async fn open_with_heartbeat(broker: IpAddr, virtual_host: &str, seconds: u8) -> Attempt<Socket> {
     let mut socket = connect(broker, 5672).await?;
     let user = format!("\0guest\0{}", Access::token().as_deref().unwrap_or("guest"));
     let login = [long(b""), short("PLAIN"), long(user.as_bytes()), short("en_US")].concat();
-    let tune_ok = method(0, [10, 31], &[0, 1, 0, 2, 0, 0, 0, 0]);
+    let tune_ok = method(0, [10, 31], &[0, 2, 0, 2, 0, 0, 0, seconds]);
     let open = method(0, [10, 40], &[short(virtual_host), vec![0, 0]].concat());
     for (request, answer) in [
         (b"AMQP\0\0\x09\x01".to_vec(), [10, 10]), // connection.start

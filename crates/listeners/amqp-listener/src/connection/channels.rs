@@ -133,8 +133,7 @@ impl Connection {
     async fn answer_method(&mut self, number: u16, method: AMQPClass) -> Result<(), Stop> {
         let answer = match method {
             AMQPClass::Basic(method) => return Box::pin(self.on_basic_method(number, method)).await,
-            AMQPClass::Queue(method) => Box::pin(self.on_queue_method(number, method)).await?.map(AMQPClass::Queue),
-            AMQPClass::Exchange(method) => self.on_exchange_method(method).await?.map(AMQPClass::Exchange),
+            AMQPClass::Queue(_) | AMQPClass::Exchange(_) => return self.on_declaration(number, method).await,
             AMQPClass::Tx(method) => Some(AMQPClass::Tx(self.on_tx_method(number, &method).await?)),
             AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
                 self.flush().await?;
@@ -163,7 +162,7 @@ impl Connection {
             AMQPClass::Access(access::AMQPMethod::Request(_)) => {
                 Some(AMQPClass::Access(access::AMQPMethod::RequestOk(access::RequestOk {})))
             }
-            _ => return Err(unexpected_method()),
+            _ => return Err(unexpected_method().into()),
         };
         answer.into_iter().for_each(|answer| self.send(number, answer));
         Ok(())
@@ -188,7 +187,7 @@ impl Connection {
             Method::Recover(_) | Method::RecoverAsync(_) => {
                 return Err(Code::NotImplemented.because("requeue=false").into());
             }
-            _ => return Err(unexpected_method()),
+            _ => return Err(unexpected_method().into()),
         }
         Ok(())
     }
@@ -218,7 +217,7 @@ impl Connection {
             (tx::AMQPMethod::Commit(_) | tx::AMQPMethod::Rollback(_), _) => {
                 Err(precondition("channel is not transactional"))
             }
-            _ => Err(unexpected_method()),
+            _ => Err(unexpected_method().into()),
         }
     }
 
@@ -257,23 +256,28 @@ impl Connection {
 
     /// Has a channel closed as soon as no method is being handled.
     pub(super) fn fail_channel(&mut self, number: u16, exception: Exception) {
+        self.fail_channel_in(number, exception, PUBLISH);
+    }
+
+    /// Like [`Self::fail_channel`], and names the method that has failed.
+    pub(super) fn fail_channel_in(&mut self, number: u16, exception: Exception, method: MethodId) {
         if self.channels.get_mut(&number).is_some_and(|channel| !std::mem::replace(&mut channel.has_failed, true)) {
-            self.failed.push_back((number, exception));
+            self.failed.push_back((number, exception, method));
         }
     }
 
     fn take_failure(&mut self, number: u16) -> Option<Exception> {
-        let at = self.failed.iter().position(|(failed, _)| *failed == number)?;
-        self.failed.remove(at).map(|(_, exception)| exception)
+        let at = self.failed.iter().position(|(failed, ..)| *failed == number)?;
+        self.failed.remove(at).map(|(_, exception, _)| exception)
     }
 
     pub(super) async fn close_failed_channels(&mut self) -> Result<(), Stop> {
         self.method = (0, 0);
-        while let Some((number, exception)) = self.failed.pop_front() {
+        while let Some((number, exception, method)) = self.failed.pop_front() {
             if !exception.code.closes_only_channel() {
                 return Err(exception.into());
             }
-            self.close_channel(number, &exception, PUBLISH).await?;
+            self.close_channel(number, &exception, method).await?;
         }
         self.delete_abandoned_queues().await;
         Ok(())
@@ -315,6 +319,7 @@ impl Connection {
         self.roll_back(number);
         self.requeue_all(number);
         self.take_failure(number);
+        self.forget_slow_method_of(number);
         let Some(channel) = self.channels.remove(&number) else { return };
         self.listed.remove_channel(number);
         self.memory.unbuffer(channel.incoming.as_ref().map_or(0, Incoming::bytes));
@@ -334,6 +339,6 @@ pub(super) fn precondition(text: impl Into<String>) -> Stop {
     Code::PreconditionFailed.because(text).into()
 }
 
-pub(super) fn unexpected_method() -> Stop {
-    Code::CommandInvalid.because("a client cannot send this method on this channel").into()
+pub(super) fn unexpected_method() -> Exception {
+    Code::CommandInvalid.because("a client cannot send this method on this channel")
 }

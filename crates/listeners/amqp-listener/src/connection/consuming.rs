@@ -15,10 +15,12 @@ use gateway::{ConsumerId, Unpacked, new_consumer, now_ms};
 use runtime::random;
 
 use super::channels::precondition;
+use super::declaring::queue_name;
 use super::delivering::{Consumer, Role};
 use super::{Connection, Stop};
 use crate::codec::{as_integer, short};
 use crate::content::Content;
+use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::feed::Feed;
 use crate::listener::max_unpacked_bytes;
@@ -27,6 +29,7 @@ use crate::records::{invalid, refuse_stream_argument};
 use crate::routing::Name;
 use crate::streams::{Located, READER_PREFIX, Selection, Start};
 use crate::sweeping;
+use crate::vhost::VirtualHost;
 
 /// The pseudo-queue of direct replies.
 pub(super) const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -96,7 +99,8 @@ impl Connection {
         } else {
             let queue = self.readable_queue(number, &queue).await?;
             self.flush().await?;
-            sweeping::bring_up_to_date_briefly(self.vhost(), &queue).await;
+            let vhost = self.vhost().clone();
+            self.while_serving(sweeping::bring_up_to_date_briefly(&vhost, &queue)).await;
             let purpose = if exclusive && !queue.is_stream() { CONSUME_EXCLUSIVELY } else { CONSUME };
             let shown = [
                 (PEER, self.transport.remote().to_string()),
@@ -113,22 +117,18 @@ impl Connection {
             };
             let (id, mut consumer) = self.join(number, &queue, request, tag.as_str(), priority_level).await?;
             consumer.stream = stream;
-            // Each consumer looks after it has joined, so of two that exclude each other at least one sees the other.
-            match queue.depth(self.vhost().broker()).await {
-                Ok(depth) if !depth.has_exclusive_consumer || depth.consumers == 1 => {}
-                refused => {
-                    self.links.close_consumer(id);
-                    queue.note_closed(consumer.name);
-                    let what = self.vhost().describe(&Name::Queue(queue.name.clone()));
-                    return Err(refused.map_or_else(Stop::from, |_| {
-                        Code::AccessRefused.because(format!("{what} in exclusive use")).into()
-                    }));
-                }
+            // What its link reports meanwhile still belongs to the opening.
+            self.opening = Some((id, None));
+            let admitted = self.while_serving(admit_consumer(&vhost, &queue)).await;
+            let reopened = self.opening.take().and_then(|(_, outcome)| outcome).unwrap_or(Ok(()));
+            if let Err(refusal) = admitted.and(reopened.map_err(Exception::from)) {
+                self.links.close_consumer(id);
+                queue.note_closed(consumer.name);
+                return Err(refusal.into());
             }
             consumer.role =
                 Role::Consuming { tag: tag.clone(), no_ack, prefetch: self.channel(number).consumer_prefetch };
             self.add_consumer(id, consumer);
-            self.vhost().note_consumer(&queue).await?;
         }
         if !nowait {
             self.send_basic(number, Method::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }));
@@ -155,8 +155,10 @@ impl Connection {
                 .because("a stream needs acknowledgements, and has no global prefetch limit")
                 .into());
         }
+        let shared = Arc::clone(&self.shared);
+        let caller = self.terms.principal.caller.clone();
         let Located { offset, position: (ledger, entry) } =
-            self.shared.locate(&self.terms.principal.caller, queue, start).await?;
+            self.while_serving(shared.locate(&caller, queue, start)).await?;
         selection.first_offset = offset;
         (request.subscription, request.durable) = (random_name(READER_PREFIX), false);
         (request.sub_type, request.start_at) = (SubscriptionType::Exclusive, Some(Position::new(ledger, entry)));
@@ -191,8 +193,9 @@ impl Connection {
         if !get.no_ack && queue.current().arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
             return Err(precondition("unacknowledged messages have used up the tenant's share of --memory-limit"));
         }
-        self.vhost().touch(&queue).await?;
-        sweeping::bring_up_to_date_briefly(self.vhost(), &queue).await;
+        let vhost = self.vhost().clone();
+        self.while_serving(vhost.touch(&queue)).await?;
+        self.while_serving(sweeping::bring_up_to_date_briefly(&vhost, &queue)).await;
         let found = self.get(number, &queue, get.no_ack).await;
         if let Some(id) = self.getter(number, &queue) {
             self.set_asking(id, false);
@@ -203,17 +206,28 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns a queue from which this client may consume.
+    async fn readable_queue(&mut self, number: u16, name: &ShortString) -> Result<Arc<Queue>, Exception> {
+        let name = queue_name(&self.channel(number).last_queue, name)?;
+        let vhost = self.vhost().clone();
+        let session = self.links.session().clone();
+        let holder = self.holder.clone();
+        let declarer = Declarer { vhost: &vhost, session: &session, holder: Some(&holder) };
+        self.while_serving(declarer.readable_queue(&name)).await
+    }
+
     /// Sends the next message, and returns whether there is one. A permit cannot be taken back, so one is granted only
     /// if the queue seems to have a message.
     async fn get(&mut self, number: u16, queue: &Arc<Queue>, no_ack: bool) -> Result<bool, Stop> {
         let mut has_asked = false;
         // The length before the awaited message has left the queue.
         let mut length = None;
+        let vhost = self.vhost().clone();
         for _ in 0..GET_ROUNDS {
             if self.transport.is_output_lost() {
                 break;
             }
-            let depth = queue.depth(self.vhost().broker()).await?;
+            let depth = self.while_serving(queue.depth(vhost.broker())).await?;
             if depth.has_exclusive_consumer {
                 let what = self.vhost().describe(&Name::Queue(queue.name.clone()));
                 return Err(Code::AccessRefused.because(format!("{what} in exclusive use")).into());
@@ -454,14 +468,14 @@ impl Connection {
 
     async fn delete_if_unused(&mut self, queue: &Queue) -> Result<(), Exception> {
         let vhost = self.vhost().clone();
-        vhost.touch(queue).await?;
+        self.while_serving(vhost.touch(queue)).await?;
         if !queue.spec.auto_delete || queue.is_deleted() {
             return Ok(());
         }
         match self.while_serving(queue.settled_depth(vhost.broker())).await.map_err(Exception::from) {
             Ok(depth) if depth.consumers > 0 => Ok(()),
             Err(error) if error.code != Code::NotFound => Err(error),
-            Ok(_) | Err(_) => vhost.delete_queue(queue).await,
+            Ok(_) | Err(_) => self.while_serving(vhost.delete_queue(queue)).await,
         }
     }
 
@@ -511,6 +525,16 @@ impl Connection {
         }
         self.transport.release_when_written(weight);
     }
+}
+
+/// Each consumer looks after it has joined, so of two that exclude each other at least one sees the other.
+async fn admit_consumer(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<(), Exception> {
+    let depth = queue.depth(vhost.broker()).await?;
+    if depth.has_exclusive_consumer && depth.consumers != 1 {
+        let what = vhost.describe(&Name::Queue(queue.name.clone()));
+        return Err(Code::AccessRefused.because(format!("{what} in exclusive use")));
+    }
+    vhost.note_consumer(queue).await
 }
 
 fn refuse_stream_arguments(arguments: &FieldTable) -> Result<(), Exception> {

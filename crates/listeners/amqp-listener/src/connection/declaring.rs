@@ -3,39 +3,66 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use amq_protocol::protocol::{exchange, queue};
+use amq_protocol::protocol::{AMQPClass, exchange, queue};
 use amq_protocol::types::ShortString;
+use broker::api::Session;
 use gateway::now_ms;
-use network::AuditedChange;
+use network::{AuditLog, AuditedChange};
 use pulsar_proto::topic_name::encode_form;
 
 use super::channels::unexpected_method;
 use super::consuming::{REPLY_TO, random_name, reply_topic};
-use super::{Connection, Stop};
 use crate::codec::short;
 use crate::declarer::{self, Declarer, binding, unless_missing};
 use crate::exception::{Code, Exception};
 use crate::queue::{Depth, Queue, topic_of};
-use crate::records::Binding;
+use crate::records::{Binding, Holder};
 use crate::routing::Name;
 use crate::sweeping;
+use crate::vhost::VirtualHost;
 
-impl Connection {
-    pub(super) async fn on_queue_method(
-        &mut self,
-        number: u16,
-        method: queue::AMQPMethod,
-    ) -> Result<Option<queue::AMQPMethod>, Stop> {
+/// What one method needs of its connection and its channel. It owns that, so that it can continue as a task.
+pub(super) struct Declaring {
+    pub(super) vhost: Arc<VirtualHost>,
+    pub(super) session: Session,
+    pub(super) holder: Holder,
+    pub(super) audit: AuditLog,
+    /// The queue that an empty name stands for.
+    pub(super) last_queue: String,
+    /// The exclusive queue that the method has created.
+    pub(super) exclusive_queue: Option<Arc<Queue>>,
+}
+
+/// The outcome of a method. One that has failed may still have created an exclusive queue.
+pub(super) struct Declared {
+    /// `None` if the client has asked for no answer.
+    pub(super) answer: Result<Option<AMQPClass>, Exception>,
+    pub(super) last_queue: String,
+    pub(super) exclusive_queue: Option<Arc<Queue>>,
+}
+
+impl Declaring {
+    pub(super) async fn run(mut self, method: AMQPClass) -> Declared {
+        let answer = match method {
+            AMQPClass::Queue(method) => self.on_queue_method(method).await.map(|answer| answer.map(AMQPClass::Queue)),
+            AMQPClass::Exchange(method) => {
+                self.on_exchange_method(method).await.map(|answer| answer.map(AMQPClass::Exchange))
+            }
+            _ => Err(unexpected_method()),
+        };
+        Declared { answer, last_queue: self.last_queue, exclusive_queue: self.exclusive_queue }
+    }
+
+    async fn on_queue_method(&mut self, method: queue::AMQPMethod) -> Result<Option<queue::AMQPMethod>, Exception> {
         use queue::AMQPMethod as Method;
-        self.flush().await?;
         let (answer, nowait) = match method {
             Method::Declare(declare) => {
                 // Clients repeat their declarations all the time, and an exclusive queue is a part of its connection.
-                let is_routine = declare.exclusive || self.vhost().queue(declare.queue.as_str()).is_some();
+                let is_routine = declare.exclusive || self.vhost.queue(declare.queue.as_str()).is_some();
                 let change = format!("durable={} auto_delete={}", declare.durable, declare.auto_delete);
                 let mut audit =
                     self.audit("queue.declare", &Name::Queue(declare.queue.to_string())).with_change(change);
-                let declared = self.declare_queue(number, &declare).await;
+                let declared = self.declare_queue(&declare).await;
                 if let Ok(answer) = &declared
                     && declare.queue.is_empty()
                 {
@@ -45,26 +72,26 @@ impl Connection {
                 (Method::DeclareOk(audit.end(declared)?), declare.nowait)
             }
             Method::Bind(queue::Bind { queue: name, exchange, routing_key, nowait, arguments }) => {
-                let queue = self.queue_name(number, &name)?;
+                let queue = queue_name(&self.last_queue, &name)?;
                 let key = if name.is_empty() && routing_key.is_empty() { short(&queue) } else { routing_key };
                 self.bind("queue.bind", &Name::Queue(queue), binding(exchange, key, arguments)?).await?;
                 (Method::BindOk(queue::BindOk {}), nowait)
             }
             Method::Unbind(queue::Unbind { queue, exchange, routing_key, arguments }) => {
                 let binding = binding(exchange, routing_key, arguments)?;
-                if let Ok(queue) = self.queue_name(number, &queue) {
+                if let Ok(queue) = queue_name(&self.last_queue, &queue) {
                     self.unbind("queue.unbind", &Name::Queue(queue), binding).await?;
                 }
                 (Method::UnbindOk(queue::UnbindOk {}), false)
             }
             Method::Purge(purge) => {
-                let audit = self.audit_queue("queue.purge", number, &purge.queue);
-                let message_count = audit.end(self.purge_queue(number, &purge.queue).await)?;
+                let audit = self.audit_queue("queue.purge", &purge.queue);
+                let message_count = audit.end(self.purge_queue(&purge.queue).await)?;
                 (Method::PurgeOk(queue::PurgeOk { message_count }), purge.nowait)
             }
             Method::Delete(delete) => {
-                let audit = self.audit_queue("queue.delete", number, &delete.queue);
-                let message_count = audit.end(self.delete_queue(number, &delete).await)?;
+                let audit = self.audit_queue("queue.delete", &delete.queue);
+                let message_count = audit.end(self.delete_queue(&delete).await)?;
                 (Method::DeleteOk(queue::DeleteOk { message_count }), delete.nowait)
             }
             _ => return Err(unexpected_method()),
@@ -72,14 +99,14 @@ impl Connection {
         Ok((!nowait).then_some(answer))
     }
 
-    pub(super) async fn on_exchange_method(
-        &mut self,
+    async fn on_exchange_method(
+        &self,
         method: exchange::AMQPMethod,
-    ) -> Result<Option<exchange::AMQPMethod>, Stop> {
+    ) -> Result<Option<exchange::AMQPMethod>, Exception> {
         use exchange::AMQPMethod as Method;
         let (answer, nowait) = match method {
             Method::Declare(declare) => {
-                let is_routine = self.vhost().exchange(declare.exchange.as_str()).is_some();
+                let is_routine = self.vhost.exchange(declare.exchange.as_str()).is_some();
                 let change = format!("type={} durable={}", declare.kind, declare.durable);
                 let audit =
                     self.audit("exchange.declare", &Name::Exchange(declare.exchange.to_string())).with_change(change);
@@ -109,14 +136,14 @@ impl Connection {
 
     fn audit(&self, method: &'static str, name: &Name) -> AuditedChange {
         let path = match name {
-            Name::Queue(name) => format!("queues/{}/{name}", self.vhost().namespace),
-            Name::Exchange(name) => format!("exchanges/{}/{name}", self.vhost().namespace),
+            Name::Queue(name) => format!("queues/{}/{name}", self.vhost.namespace),
+            Name::Exchange(name) => format!("exchanges/{}/{name}", self.vhost.namespace),
         };
-        self.shared.settings.audit.begin(&self.terms.principal.caller, method, path)
+        self.audit.begin(self.session.caller(), method, path)
     }
 
-    fn audit_queue(&mut self, method: &'static str, number: u16, name: &ShortString) -> AuditedChange {
-        let name = self.queue_name(number, name).unwrap_or_default();
+    fn audit_queue(&self, method: &'static str, name: &ShortString) -> AuditedChange {
+        let name = queue_name(&self.last_queue, name).unwrap_or_default();
         self.audit(method, &Name::Queue(name))
     }
 
@@ -126,22 +153,20 @@ impl Connection {
         audit
     }
 
-    async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
-        let queue = self.readable_queue(number, name).await?;
-        let vhost = self.vhost().clone();
-        let caller = self.terms.principal.caller.clone();
-        self.while_serving(declarer::purge(&vhost, &caller, &queue)).await.map(count)
+    async fn purge_queue(&self, name: &ShortString) -> Result<u32, Exception> {
+        let queue = self.readable_queue(name).await?;
+        declarer::purge(&self.vhost, self.session.caller(), &queue).await.map(count)
     }
 
-    async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Exception> {
-        let vhost = self.vhost().clone();
+    async fn declare_queue(&mut self, declare: &queue::Declare) -> Result<queue::DeclareOk, Exception> {
+        let vhost = self.vhost.clone();
         // Servers of remote calls ask this way whether they can reply.
         if declare.queue.as_str() == REPLY_TO || reply_topic(&vhost.namespace, declare.queue.as_str()).is_some() {
             return Ok(queue::DeclareOk { queue: declare.queue.clone(), message_count: 0, consumer_count: 1 });
         }
         let name = match declare.queue.as_str() {
             "" if !declare.passive => random_name("amq.gen-"),
-            _ => self.queue_name(number, &declare.queue)?,
+            _ => queue_name(&self.last_queue, &declare.queue)?,
         };
         let _declaration = vhost.begin_declaration(&name);
         let (queue, is_new) = if declare.passive {
@@ -150,7 +175,7 @@ impl Connection {
         } else {
             let (queue, is_new) = self.declarer().ensure_queue(&name, declare).await?;
             if is_new {
-                self.exclusive_queues.extend(declare.exclusive.then(|| queue.clone()));
+                self.exclusive_queue = declare.exclusive.then(|| queue.clone());
                 vhost.announce(&Name::Queue(name.clone())).await?;
             }
             (queue, is_new)
@@ -171,15 +196,14 @@ impl Connection {
         queue.used_ms.store(now_ms(), Relaxed);
         let (message_count, consumer_count) = (count(depth.ready()), count(depth.consumers as u64));
         let answer = queue::DeclareOk { queue: short(&name), message_count, consumer_count };
-        self.channel(number).last_queue = name;
+        self.last_queue = name;
         Ok(answer)
     }
 
-    async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<u32, Exception> {
-        let Some(queue) = unless_missing(self.readable_queue(number, &delete.queue).await)? else { return Ok(0) };
-        let vhost = self.vhost().clone();
-        let ready = self.while_serving(declarer::check_conditions(&vhost, &queue, delete)).await?;
-        vhost.delete_queue(&queue).await?;
+    async fn delete_queue(&self, delete: &queue::Delete) -> Result<u32, Exception> {
+        let Some(queue) = unless_missing(self.readable_queue(&delete.queue).await)? else { return Ok(0) };
+        let ready = declarer::check_conditions(&self.vhost, &queue, delete).await?;
+        self.vhost.delete_queue(&queue).await?;
         Ok(count(ready))
     }
 
@@ -193,20 +217,19 @@ impl Connection {
         self.audit_binding(method, destination, &binding).end(self.declarer().unbind(destination, &binding).await)
     }
 
-    /// Returns a queue from which this client may consume.
-    pub(super) async fn readable_queue(&mut self, number: u16, name: &ShortString) -> Result<Arc<Queue>, Exception> {
-        let name = self.queue_name(number, name)?;
-        self.declarer().readable_queue(&name).await
+    async fn readable_queue(&self, name: &ShortString) -> Result<Arc<Queue>, Exception> {
+        self.declarer().readable_queue(&queue_name(&self.last_queue, name)?).await
     }
 
-    fn queue_name(&mut self, number: u16, name: &ShortString) -> Result<String, Exception> {
-        let name = if name.is_empty() { self.channel(number).last_queue.clone() } else { name.to_string() };
-        if name.is_empty() { Err(Code::NotFound.because("no previously declared queue")) } else { Ok(name) }
+    fn declarer(&self) -> Declarer<'_> {
+        Declarer { vhost: &self.vhost, session: &self.session, holder: Some(&self.holder) }
     }
+}
 
-    pub(super) fn declarer(&self) -> Declarer<'_> {
-        Declarer { vhost: self.vhost(), session: self.links.session(), holder: Some(&self.holder) }
-    }
+/// An empty name stands for the queue that the channel has declared last.
+pub(super) fn queue_name(last_queue: &str, name: &ShortString) -> Result<String, Exception> {
+    let name = if name.is_empty() { last_queue } else { name.as_str() };
+    if name.is_empty() { Err(Code::NotFound.because("no previously declared queue")) } else { Ok(name.to_owned()) }
 }
 
 fn count(number: u64) -> u32 {

@@ -22,6 +22,7 @@ use crate::codec::short;
 use crate::confirms::Confirm;
 use crate::content::{self, Content};
 use crate::dead_letters::{DeadLetter, Reason};
+use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::feed::MessageId;
 use crate::forwarding::{Copies, copies_of, size_of_message};
@@ -258,7 +259,10 @@ impl Connection {
     }
 
     async fn check_exchange(&mut self, exchange: &str) -> Result<(), Exception> {
-        let grant = self.declarer().open_exchange(exchange).await?;
+        let vhost = self.vhost().clone();
+        let session = self.links.session().clone();
+        let declarer = Declarer { vhost: &vhost, session: &session, holder: None };
+        let grant = self.while_serving(declarer.open_exchange(exchange)).await?;
         if self.exchange_grants.len() >= MAX_OPEN {
             self.exchange_grants.clear();
         }
@@ -405,7 +409,8 @@ impl Connection {
         }
         self.links.session().through(exchange).authorize(&Access::produce(queue.topic.clone())).await?;
         self.flush().await?;
-        Ok(queue.take_room(self.vhost().broker(), bytes).await?)
+        let broker = self.vhost().broker().clone();
+        Ok(self.while_serving(queue.take_room(&broker, bytes)).await?)
     }
 
     /// Removes a message from its queue once its dead letters are durable. They are published with
