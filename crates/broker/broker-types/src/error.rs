@@ -61,7 +61,14 @@ pub struct BrokerError {
     pub message: String,
     /// The admin REST address of the broker that can serve the request.
     pub redirect_to: Option<Arc<WebAddress>>,
-    is_stopping: bool,
+    cause: Option<Cause>,
+}
+
+/// The causes of `ServiceNotReady` on which this process acts. They are not sent to other brokers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Stopping,
+    GaveWay,
 }
 
 /// The address of a broker's admin REST API.
@@ -80,7 +87,7 @@ impl fmt::Display for BrokerError {
 
 impl BrokerError {
     pub fn new(kind: BrokerErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), redirect_to: None, is_stopping: false }
+        Self { kind, message: message.into(), redirect_to: None, cause: None }
     }
 
     /// A `ServiceNotReady` error that redirects to the broker at `there`.
@@ -91,7 +98,20 @@ impl BrokerError {
 
     /// The `ServiceNotReady` error for requests that arrive while the broker is stopping.
     pub fn stopping() -> Self {
-        Self { is_stopping: true, ..Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping") }
+        Self { cause: Some(Cause::Stopping), ..Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping") }
+    }
+
+    /// The outcome of a blocked message whose room in the publish buffer has gone to a smaller tenant. The clients of all
+    /// protocols retry after its kind.
+    pub fn gave_way() -> Self {
+        let message = "the topic is blocked, and another tenant needs the publish buffer: send the message again later";
+        Self { cause: Some(Cause::GaveWay), ..Self::new(BrokerErrorKind::ServiceNotReady, message) }
+    }
+
+    /// Whether the same request may succeed later, here or at another broker. If it was a write, its outcome is unknown.
+    pub fn is_transient(&self) -> bool {
+        use BrokerErrorKind::{Metadata, Persistence, ServiceNotReady, TooManyRequests, Unknown};
+        matches!(self.kind, Unknown | Metadata | Persistence | ServiceNotReady | TooManyRequests)
     }
 
     /// Whether a tenant is at its limit of topics or connections. Unlike an overload, that does not pass by itself, so a
@@ -102,7 +122,12 @@ impl BrokerError {
 
     /// Whether this is [`Self::stopping`] of this process, and not the reply of another broker.
     pub fn is_stopping(&self) -> bool {
-        self.is_stopping
+        self.cause == Some(Cause::Stopping)
+    }
+
+    /// Whether this is [`Self::gave_way`] of this process.
+    pub fn has_given_way(&self) -> bool {
+        self.cause == Some(Cause::GaveWay)
     }
 }
 

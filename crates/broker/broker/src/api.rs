@@ -28,6 +28,7 @@ pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadMa
 pub use crate::migration::{MigratingTopic, Migration};
 pub use crate::moves::{BundleMoves, SplitPoint};
 pub use crate::orphans::{LedgerOwner, OrphanLedger, OrphanRemoval};
+pub use crate::own_outbox::{OwnOutbox, Receipt};
 pub use crate::owners::{BundleOwners, Owners};
 pub use crate::peer_brokers::{ForwardedRequest, LeaderAnswer, PeerBrokers, peer_url};
 pub use crate::peer_client::ScopedClient;

@@ -96,6 +96,7 @@ mod migration;
 mod moves;
 mod namespace_deletion;
 mod orphans;
+mod own_outbox;
 mod owners;
 mod partitioned;
 mod parts;

@@ -16,9 +16,10 @@ use pulsar_proto::{MessageId, TopicName};
 use runtime::clock;
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::options::PublishOptions;
-use topics::{NewProducer, Outgoing, Publish};
+use topics::{NewProducer, Publish};
 
 use crate::attaching::TopicClients;
+use crate::own_outbox::OwnOutbox;
 use crate::owners::Owners;
 use crate::parts::Resources;
 use crate::peer_client::PeerClient;
@@ -125,9 +126,12 @@ impl EventPublisher {
         event: Event,
         options: PublishOptions,
     ) -> Result<Position, BrokerError> {
-        let outbox = self.shards.new_outbox();
-        let request =
-            NewProducer { schema: Some(schema(avro)), options, ..shared_producer(topic.clone(), outbox.clone()) };
+        let mut outbox = OwnOutbox::new(self.shards.new_outbox());
+        let request = NewProducer {
+            schema: Some(schema(avro)),
+            options,
+            ..shared_producer(topic.clone(), outbox.outbox().clone())
+        };
         let (producer, created) = self.clients.create_producer(request).await?;
         let now = clock::unix();
         let metadata = MessageMetadata {
@@ -153,26 +157,9 @@ impl EventPublisher {
             deliver_at_ms: 0,
             transaction: None,
         });
-        let mut items = Vec::new();
-        let result = loop {
-            outbox.take(&mut items);
-            items.iter().for_each(|item| outbox.written(item.weight()));
-            let answer = items.drain(..).find_map(|item| match item {
-                Outgoing::Receipt { position, .. } => Some(Ok(position)),
-                Outgoing::SendError { kind, message, .. } => Some(Err(BrokerError::new(kind, &*message))),
-                Outgoing::CloseProducer { .. } => {
-                    let message = format!("topic {topic} was closed while an event was written to it");
-                    Some(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message)))
-                }
-                _ => None,
-            });
-            match answer {
-                Some(answer) => break answer,
-                None => outbox.ready().await,
-            }
-        };
+        let receipt = outbox.receipt().await;
         producer.close().await;
-        result
+        Ok(receipt?.position)
     }
 }
 

@@ -22,12 +22,13 @@ use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use runtime::clock;
 use topics::{
-    AccessMode, InitialPosition, NewConsumer, NewProducer, Outbox, Outgoing, Peer, ProducerHandle, ProducerOutcome,
-    SubscriptionType, TopicRequest,
+    AccessMode, InitialPosition, NewConsumer, NewProducer, Outbox, OutgoingMessage, Peer, ProducerHandle,
+    ProducerOutcome, SubscriptionType, TopicRequest,
 };
 
 use self::entries::NextEntry;
 use crate::catalog::Creation;
+use crate::own_outbox::OwnOutbox;
 use crate::serving::Broker;
 
 /// The number of messages that may be on their way to a replay. A batch counts as its number of messages.
@@ -52,7 +53,7 @@ pub struct SystemLog {
     max_batch_bytes: usize,
     producer: ProducerHandle,
     producer_name: String,
-    inbox: Inbox,
+    outbox: OwnOutbox,
     /// The number of the last batch that was appended.
     appended: u64,
     queued: VecDeque<NextEntry>,
@@ -69,12 +70,6 @@ pub struct SystemLog {
 struct InFlight {
     last_batch: u64,
     bytes: usize,
-}
-
-/// Receives what the topic sends to the log's producer or consumer.
-struct Inbox {
-    outbox: Arc<Outbox>,
-    arrived: VecDeque<Outgoing>,
 }
 
 impl Broker {
@@ -118,9 +113,8 @@ impl Broker {
         mut replay: impl FnMut(LogRecord) -> Result<(), E> + Send,
     ) -> Result<SystemLog, BrokerError> {
         check_system_log(topic)?;
-        let outbox = self.new_outbox();
-        let request = Box::new(writer(topic, &outbox));
-        let inbox = Inbox { outbox, arrived: VecDeque::new() };
+        let outbox = OwnOutbox::new(self.new_outbox());
+        let request = Box::new(writer(topic, outbox.outbox()));
         let ask = |reply| TopicRequest::CreateProducer { request, reply };
         let (producer, created) = match self.ask_topic(topic, Creation::Always, ask).await? {
             ProducerOutcome::Created(producer, created) => (producer, created),
@@ -131,7 +125,7 @@ impl Broker {
             max_batch_bytes: self.config().max_message_bytes.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES),
             producer,
             producer_name: created.name,
-            inbox,
+            outbox,
             appended: 0,
             queued: VecDeque::new(),
             in_flight: None,
@@ -144,28 +138,23 @@ impl Broker {
         let end = log.receipt().await?;
         log.in_flight = None;
 
-        let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
-        let consumer = self.subscribe(reader(topic, &inbox.outbox)).await?;
+        let mut outbox = OwnOutbox::new(self.new_outbox());
+        let consumer = self.subscribe(reader(topic, outbox.outbox())).await?;
         consumer.flow(PERMITS);
         loop {
-            match inbox.next().await {
-                Outgoing::Message(message) if message.position >= end => break,
-                Outgoing::Message(message) => {
-                    let position = message.position;
-                    let mut replay = |record| replay(record).map_err(|error| error.to_string());
-                    let messages = entries::read(message.entry, &mut replay).map_err(|why| {
-                        tracing::error!(%topic, %position, why, "cannot replay a system log: it stays unavailable");
-                        let message = format!("cannot replay entry {position} of {topic}: {why}");
-                        BrokerError::new(BrokerErrorKind::Metadata, message)
-                    })?;
-                    consumer.flow(messages);
-                    log.has_history = true;
-                    // Many long replays may share this thread with the heartbeats and the metadata session.
-                    tokio::task::yield_now().await;
-                }
-                Outgoing::CloseConsumer { .. } => return Err(closed(topic)),
-                _ => {}
+            let OutgoingMessage { position, entry, .. } = outbox.message().await?;
+            if position >= end {
+                break;
             }
+            let mut replay = |record| replay(record).map_err(|error| error.to_string());
+            let messages = entries::read(entry, &mut replay).map_err(|why| {
+                tracing::error!(%topic, %position, why, "cannot replay a system log: it stays unavailable");
+                BrokerError::new(BrokerErrorKind::Metadata, format!("cannot replay entry {position} of {topic}: {why}"))
+            })?;
+            consumer.flow(messages);
+            log.has_history = true;
+            // Many long replays may share this thread with the heartbeats and the metadata session.
+            tokio::task::yield_now().await;
         }
         consumer.close().await;
         Ok(log)
@@ -180,26 +169,22 @@ impl Broker {
         mut find: impl FnMut(LogRecord) -> Option<T> + Send,
     ) -> Result<T, BrokerError> {
         check_system_log(topic)?;
-        let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
-        let request = NewConsumer { start_at: Some(after.next_entry()), ..reader(topic, &inbox.outbox) };
-        let (consumer, mut found) = (self.subscribe(request).await?, None);
+        let mut outbox = OwnOutbox::new(self.new_outbox());
+        let request = NewConsumer { start_at: Some(after.next_entry()), ..reader(topic, outbox.outbox()) };
+        let consumer = self.subscribe(request).await?;
+        let mut found = None;
         consumer.flow(1);
         loop {
-            match inbox.next().await {
-                Outgoing::Message(message) => {
-                    let mut visit = |record| {
-                        found = found.take().or_else(|| find(record));
-                        Ok(())
-                    };
-                    let messages = entries::read(message.entry, &mut visit);
-                    if let Some(found) = found.take() {
-                        return Ok(found);
-                    }
-                    consumer.flow(messages.map_err(|why| BrokerError::new(BrokerErrorKind::Metadata, why))?);
-                }
-                Outgoing::CloseConsumer { .. } => return Err(closed(topic)),
-                _ => {}
+            let entry = outbox.message().await?.entry;
+            let mut visit = |record| {
+                found = found.take().or_else(|| find(record));
+                Ok(())
+            };
+            let messages = entries::read(entry, &mut visit);
+            if let Some(found) = found.take() {
+                return Ok(found);
             }
+            consumer.flow(messages.map_err(|why| BrokerError::new(BrokerErrorKind::Metadata, why))?);
         }
     }
 }
@@ -288,42 +273,8 @@ impl SystemLog {
     }
 
     async fn receipt(&mut self) -> Result<Position, BrokerError> {
-        loop {
-            match self.inbox.next().await {
-                Outgoing::Receipt { position, .. } => {
-                    self.end = position;
-                    return Ok(position);
-                }
-                Outgoing::SendError { kind, message, .. } => return Err(BrokerError::new(kind, &*message)),
-                Outgoing::CloseProducer { .. } => return Err(closed(&self.topic)),
-                _ => {}
-            }
-        }
-    }
-}
-
-impl Inbox {
-    /// Cancel-safe.
-    async fn next(&mut self) -> Outgoing {
-        loop {
-            if let Some(item) = self.arrived.pop_front() {
-                self.outbox.written(item.weight());
-                return item;
-            }
-            let mut items = Vec::new();
-            self.outbox.take(&mut items);
-            if items.is_empty() {
-                self.outbox.ready().await;
-            }
-            self.arrived.extend(items);
-        }
-    }
-}
-
-impl Drop for Inbox {
-    fn drop(&mut self) {
-        // Returns what is still queued to the broker's memory budget.
-        self.outbox.close();
+        self.end = self.outbox.receipt().await?.position;
+        Ok(self.end)
     }
 }
 
@@ -343,10 +294,6 @@ fn check_system_log(topic: &TopicName) -> Result<(), BrokerError> {
         "{topic} is not a system log: its name must start with `__system_log_`, and that of its namespace with `__`"
     );
     Err(BrokerError::new(BrokerErrorKind::InvalidTopicName, message))
-}
-
-fn closed(topic: &TopicName) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("{topic} was closed"))
 }
 
 fn writer(topic: &TopicName, outbox: &Arc<Outbox>) -> NewProducer {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use broker::Broker;
-use broker::api::{NewProducer, Outgoing, Publish, TopicName, shared_producer};
+use broker::api::{NewProducer, OwnOutbox, Publish, TopicName, shared_producer};
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
@@ -36,9 +36,9 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
     let name = format!("persistent://pulsar/{}/healthcheck", broker.config().broker_id.replace(['[', ']'], ""));
     let topic =
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    let outbox = broker.new_outbox();
+    let mut outbox = OwnOutbox::new(broker.new_outbox());
     // The message is not confidential, so the producer claims encryption to pass a policy that requires it.
-    let request = NewProducer { encrypted: true, ..shared_producer(topic, outbox.clone()) };
+    let request = NewProducer { encrypted: true, ..shared_producer(topic, outbox.outbox().clone()) };
     let (producer, created) = broker.internal_session().create_producer(request).await?;
     let (payload, payload_crc) = message(&created.name)?;
     producer.send(Publish {
@@ -53,23 +53,9 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         deliver_at_ms: 0,
         transaction: None,
     });
-    let mut answers = Vec::new();
-    let result = loop {
-        outbox.ready().await;
-        outbox.take(&mut answers);
-        let answer = answers.drain(..).find_map(|outgoing| match outgoing {
-            Outgoing::Receipt { .. } => Some(Ok(())),
-            Outgoing::SendError { message, .. } => {
-                Some(Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, message.to_string())))
-            }
-            _ => None,
-        });
-        if let Some(answer) = answer {
-            break answer;
-        }
-    };
+    let receipt = outbox.receipt().await;
     producer.close().await;
-    result
+    receipt.map(drop).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.message))
 }
 
 fn message(producer: &str) -> Result<(Bytes, u32), Refusal> {

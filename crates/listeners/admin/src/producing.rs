@@ -12,7 +12,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use broker::api::{
-    NewProducer, Outbox, Outgoing, Peer, Position, Producer, PublishHeader, REST_PRODUCER, SchemaType, TopicName,
+    NewProducer, OwnOutbox, Peer, Position, Producer, PublishHeader, REST_PRODUCER, SchemaType, TopicName,
     ValidPublish, shared_producer,
 };
 use bytes::Bytes;
@@ -130,13 +130,13 @@ async fn produce(
         client_version: None,
         role: caller.original_principal().or(caller.role()).map(Arc::from),
     };
-    let outbox = admin.broker.new_outbox();
+    let outbox = OwnOutbox::new(admin.broker.new_outbox());
     let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
-    let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(&outbox)) };
+    let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(outbox.outbox())) };
     let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
     let publishes = validate(&producer, messages, created.schema_version).map_err(bad)?;
     let disconnected = client.map(|Extension(client)| client.disconnected());
-    let outcomes = send(&producer, &outbox, &admin.network.account(topic.tenant()), publishes, disconnected).await;
+    let outcomes = send(&producer, outbox, &admin.network.account(topic.tenant()), publishes, disconnected).await;
 
     let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
     let to_json = |outcome: &Outcome| match outcome {
@@ -243,7 +243,7 @@ pub(crate) fn validate(
 /// would overfill the queues to the bookies.
 pub(crate) async fn send(
     producer: &Producer,
-    outbox: &Outbox,
+    outbox: OwnOutbox,
     account: &PublishAccount,
     publishes: Vec<ValidPublish>,
     disconnected: Option<impl Future<Output = ()>>,
@@ -265,7 +265,7 @@ pub(crate) async fn send(
 /// The messages of one request that have been sent.
 struct Sending<'a> {
     producer: &'a Producer,
-    outbox: &'a Outbox,
+    outbox: OwnOutbox,
     outcomes: Vec<Outcome>,
     /// The room of each message that has no outcome yet, oldest first.
     unanswered: VecDeque<Lease>,
@@ -310,30 +310,14 @@ impl Sending<'_> {
     /// Collects the outcomes of all that is sent. Returns false if the producer is closed or a receipt takes too long.
     /// This is cancel-safe.
     async fn await_outcomes(&mut self) -> bool {
-        let mut received = Vec::new();
         while !self.unanswered.is_empty() {
-            if timeout(RECEIPT_TIMEOUT, self.outbox.ready()).await.is_err() {
+            let Ok(Ok(outcome)) = timeout(RECEIPT_TIMEOUT, self.outbox.receipt_for(self.producer)).await else {
                 return false;
-            }
-            self.outbox.take(&mut received);
-            self.outbox.written(received.iter().map(Outgoing::weight).sum());
-            for outgoing in received.drain(..) {
-                match outgoing {
-                    Outgoing::Receipt { position, .. } => self.on_outcome(Ok(position)),
-                    Outgoing::SendError { message, .. } => self.on_outcome(Err(message)),
-                    Outgoing::Limits { limits, .. } => self.producer.set_limits(limits),
-                    Outgoing::CloseProducer { .. } => return false,
-                    // The other items are for consumers.
-                    _ => {}
-                }
-            }
+            };
+            self.outcomes.push(outcome.map(|receipt| receipt.position).map_err(|error| error.message.into()));
+            self.unanswered.pop_front();
         }
         true
-    }
-
-    fn on_outcome(&mut self, outcome: Outcome) {
-        self.outcomes.push(outcome);
-        self.unanswered.pop_front();
     }
 }
 

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Share};
+use broker::api::Share;
 
 /// A message that must wait at least this long for a rate limit counts as blocked.
 pub const LONG_WAIT: Duration = Duration::from_millis(200);
@@ -30,20 +30,9 @@ pub const HELD: &str = "held";
 pub const RELEASED: &str = "released";
 pub const NO_PUBLISH: u64 = u64::MAX;
 
-const REFUSAL: &str = "the topic is blocked, and another tenant needs the publish buffer: send the message again later";
-
 /// Like [`Share::reclaimed`], for a message that is known to stay blocked. It may end at once.
 pub async fn give_way(share: Share) {
     if !share.is_reclaimed() {
         share.reclaimed().await;
     }
-}
-
-/// The outcome of a message that has given way. The clients of all protocols retry after this kind.
-pub fn refusal() -> BrokerError {
-    BrokerError::new(BrokerErrorKind::ServiceNotReady, REFUSAL)
-}
-
-pub(crate) fn is_refusal(error: &BrokerError) -> bool {
-    error.message == REFUSAL
 }

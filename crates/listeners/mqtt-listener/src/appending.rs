@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    BrokerError, BrokerErrorKind, Outgoing, ProducerSequence, PublishHeader, Sequencing, TopicName, shared_producer,
+    BrokerError, BrokerErrorKind, OwnOutbox, ProducerSequence, PublishHeader, Sequencing, TopicName, shared_producer,
 };
 use gateway::Message;
 use mqtt_proto::{Reason, Version};
@@ -14,8 +14,8 @@ use runtime::HashMap;
 
 use crate::calls::{self, Answer, Request, RetainedMessage, SequencedEntry};
 use crate::flights::{Append, Appended, Sequence};
-use crate::listener::{OwnOutbox, Shared};
-use crate::refusal::{is_transient, reason_of, unavailable};
+use crate::listener::Shared;
+use crate::refusal::{reason_of, unavailable};
 use crate::retaining::Update;
 
 /// The codes of an answer besides the reason codes of failures.
@@ -57,7 +57,7 @@ pub(crate) async fn append(
                     pause_ms = answer.pause_ms.max(pause_ms);
                     answer.codes
                 }
-                Err(error) if is_transient(&error) => return Err(error),
+                Err(error) if error.is_transient() => return Err(error),
                 Err(error) => vec![reason_of(&error).0; part.len()],
             };
             for ((at, _), code) in part.iter().zip(&codes) {
@@ -98,14 +98,16 @@ fn entry_of(Append { sequence, message, .. }: &Append<Incoming>) -> SequencedEnt
 /// Stores entries in a topic of this broker, and returns a code for each. After an error the outcome is unknown.
 pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<Answer, BrokerError> {
     let topic = TopicName::parse(&request.topic).map_err(|error| unavailable(error.to_string()))?;
-    let (session, outbox) = (shared.session_of(request.role.as_deref().map(Arc::from)), OwnOutbox::new(shared));
+    let session = shared.session_of(request.role.as_deref().map(Arc::from));
+    let mut outbox = OwnOutbox::new(shared.broker.new_outbox());
     let mut codes = vec![SKIPPED; request.entries.len()];
-    let producer = match session.create_producer(shared_producer(topic.clone(), outbox.0.clone())).await {
+    let producer = match session.create_producer(shared_producer(topic.clone(), outbox.outbox().clone())).await {
         Ok((producer, _)) => producer,
         Err(error) if reason_of(&error) == Reason::SERVER_BUSY => return Err(error),
         Err(error) => return Ok(Answer { codes: vec![reason_of(&error).0; codes.len()], ..Answer::default() }),
     };
-    let (mut unanswered, mut bytes) = (0, 0);
+    let mut sent = 0;
+    let mut bytes = 0;
     for (at, SequencedEntry { producer: id, number, entry }) in request.entries.iter().enumerate() {
         let header = PublishHeader { sequence_id: at as u64, messages: 1, ..PublishHeader::default() };
         let valid = PayloadBlock::parse(entry.clone()).ok().and_then(|block| producer.validate(header, block).ok());
@@ -117,32 +119,16 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<An
         let sequence = ProducerSequence { producer: *id, epoch: 0, first: *number };
         let sequencing = if topic.is_persistent() { Sequencing::Idempotent(sequence) } else { Sequencing::Unchecked };
         producer.send_uncharged(publish.with_sequencing(sequencing));
-        (unanswered, bytes) = (unanswered + 1, bytes + entry.len());
+        sent += 1;
+        bytes += entry.len();
     }
-    let (sent, mut items) = (unanswered, Vec::new());
-    while unanswered > 0 {
-        outbox.0.ready().await;
-        outbox.0.take(&mut items);
-        for item in items.drain(..) {
-            let (at, code) = match item {
-                Outgoing::Receipt { sequence_id, .. } => (sequence_id, STORED),
-                Outgoing::SendError { sequence_id, kind: BrokerErrorKind::PreconditionFailed, .. } => {
-                    (sequence_id, OUT_OF_SEQUENCE)
-                }
-                Outgoing::SendError { sequence_id, kind, message, .. } => match BrokerError::new(kind, &*message) {
-                    error if is_transient(&error) => return Err(error),
-                    error => (sequence_id, reason_of(&error).0),
-                },
-                Outgoing::CloseProducer { .. } if unanswered > 0 => return Err(unavailable("the topic was closed")),
-                Outgoing::Limits { limits, .. } => {
-                    producer.set_limits(limits);
-                    continue;
-                }
-                _ => continue,
-            };
-            codes[at as usize] = code;
-            unanswered -= 1;
-        }
+    for code in &mut codes[..sent as usize] {
+        *code = match outbox.receipt_for(&producer).await? {
+            Ok(_) => STORED,
+            Err(error) if error.kind == BrokerErrorKind::PreconditionFailed => OUT_OF_SEQUENCE,
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => reason_of(&error).0,
+        };
     }
     if codes.contains(&OUT_OF_SEQUENCE) {
         // The topic recognizes only the last few messages of a producer, but it knows the last number.

@@ -18,7 +18,7 @@ use crate::appending;
 use crate::listener::Shared;
 use crate::names::Scope;
 use crate::records::{IdValue, SessionKey};
-use crate::refusal::{is_transient, unavailable};
+use crate::refusal::unavailable;
 use crate::rule_changes;
 
 /// Answers a [`Request`].
@@ -504,7 +504,7 @@ pub(crate) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
     let mut backoff = Backoff::new(FIRST_DELAY, LONGEST_DELAY);
     while Instant::now() < deadline {
         match timeout_at(deadline, attempt()).await {
-            Ok(Err(error)) if is_transient(&error) => last = Some(error),
+            Ok(Err(error)) if error.is_transient() => last = Some(error),
             Ok(outcome) => return outcome,
             Err(_) => break,
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use authentication::Authenticator;
 use authorization::Caller;
 use broker::api::{
-    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Pool, Session, TenantBudget, TopicName,
+    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Pool, Session, TenantBudget, TopicName,
 };
 use gateway::Gateway;
 use metadata::MetadataStore;
@@ -131,9 +131,6 @@ pub(crate) struct Traffic {
     messages: AtomicU64,
     bytes: AtomicU64,
 }
-
-/// The outbox of a task without a connection. Closing it returns its memory, and tells topics that its owner is gone.
-pub(crate) struct OwnOutbox(pub(crate) Arc<Outbox>);
 
 struct MqttPort(Arc<Shared>);
 
@@ -314,17 +311,5 @@ impl Traffic {
     pub(crate) fn count(&self, payload_bytes: usize) {
         self.messages.fetch_add(1, Relaxed);
         self.bytes.fetch_add(payload_bytes as u64, Relaxed);
-    }
-}
-
-impl OwnOutbox {
-    pub(crate) fn new(shared: &Shared) -> OwnOutbox {
-        OwnOutbox(shared.broker.new_outbox())
-    }
-}
-
-impl Drop for OwnOutbox {
-    fn drop(&mut self) {
-        self.0.close();
     }
 }

@@ -42,11 +42,6 @@ pub(crate) fn filter_reason_of(error: &BrokerError) -> Reason {
     }
 }
 
-/// Whether work that no client waits for, such as a will, is tried again.
-pub(crate) fn is_transient(error: &BrokerError) -> bool {
-    reason_of(error) == Reason::SERVER_BUSY || error.is_tenant_limit()
-}
-
 /// Reports to the audit trail that `mqttAclFile` denies `access` to a name.
 pub(crate) fn audit_acl_refusal(caller: &Caller, access: &str, name: &str) {
     telemetry::audit_refusal(caller.role(), None, caller.address(), &format_args!("{access} by mqttAclFile"), name);

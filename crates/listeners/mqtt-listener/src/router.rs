@@ -49,7 +49,7 @@ use self::table::{Link, Permission, Table};
 use crate::listener::{Settings, Shared};
 use crate::names::{self, Filter, Subscription};
 use crate::records::{Actor, SessionKey};
-use crate::refusal::{is_transient, unavailable};
+use crate::refusal::unavailable;
 use crate::rules::Rules;
 use crate::subscription_names::{self, HOLDER_PREFIX};
 use crate::topic_index::{Waiting, Watched};
@@ -219,7 +219,7 @@ impl Router {
     async fn catch_up(&self, topic: &TopicName, audience: Audience, is_required: bool) -> Result<(), BrokerError> {
         let refusal = |link: &Link| match link {
             Link::Failed(error) if is_required && error.is_tenant_limit() => Some((**error).clone()),
-            Link::Failed(error) if !is_transient(error) && error.kind != BrokerErrorKind::ConsumerBusy => {
+            Link::Failed(error) if !error.is_transient() && error.kind != BrokerErrorKind::ConsumerBusy => {
                 Some((**error).clone())
             }
             _ => None,
@@ -448,7 +448,7 @@ pub(crate) async fn may_consume(
     let name = subscription_names::of_session(key);
     let consume = authorization::Permission::Topic(TopicOperation::Consume);
     match Box::pin(shared.broker.authorize(caller, consume, Resource::Subscription(topic, &name))).await {
-        Err(AuthorizationError::Undecided(error)) if is_transient(&error) => Err(error),
+        Err(AuthorizationError::Undecided(error)) if error.is_transient() => Err(error),
         decision => Ok(decision.is_ok()),
     }
 }
@@ -465,7 +465,7 @@ pub(crate) async fn may_keep(shared: &Shared, actor: &Actor, topic: &TopicName) 
     let namespace = topic.namespace();
     let acls = match Box::pin(shared.broker.acls(&namespace)).await {
         Ok(acls) => acls,
-        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) if error.is_transient() => return Err(error),
         // The grants are unreadable.
         Err(_) => return Ok(true),
     };

@@ -40,7 +40,7 @@ use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
 use crate::partition::{DeletedNamespaces, Partition, Resident};
 use crate::records::{Actor, Header, SessionKey, StoredSession, Will};
-use crate::refusal::{is_transient, reason_of, unavailable};
+use crate::refusal::{reason_of, unavailable};
 use crate::rules::Rules;
 use crate::subscription_names;
 use crate::topic_index::{Interest, NewTopic, Waiting, Watched};
@@ -402,7 +402,7 @@ impl Session {
         let mut deletions = stream::iter(topics).map(delete).buffer_unordered(CONCURRENT_TOPICS).boxed();
         async move {
             while let Some(deleted) = deletions.next().await {
-                deleted.or_else(|error| if is_transient(&error) { Err(error) } else { Ok(()) })?;
+                deleted.or_else(|error| if error.is_transient() { Err(error) } else { Ok(()) })?;
             }
             Ok(())
         }
@@ -619,7 +619,7 @@ async fn find_topics(
             _ if filter.has_wildcard() => known,
             Some(topic) if includes_exact => {
                 let current = match shared.gateway.partitions(&topic, false).await {
-                    Err(error) if is_transient(&error) => return Err(error),
+                    Err(error) if error.is_transient() => return Err(error),
                     // Subscribing creates the topic again if that is allowed.
                     partitions => partitions.unwrap_or_else(|_| vec![topic.clone()]),
                 };

@@ -25,7 +25,6 @@ use crate::calls::{self, Request};
 use crate::listener::Shared;
 use crate::names::{Subscription, has_levels};
 use crate::records::SessionKey;
-use crate::refusal::is_transient;
 use crate::rules::Rules;
 use crate::session::CONCURRENT_TOPICS;
 
@@ -85,7 +84,7 @@ pub(crate) fn is_incidental<'a>(
 pub(crate) async fn make_lasting(shared: &Shared, name: &str, topics: &[TopicName]) -> Result<(), BrokerError> {
     for topic in topics.iter().filter(|topic| !has_levels(topic)) {
         let mut properties = match shared.broker.subscription_properties(topic, name).await {
-            Err(error) if !is_transient(&error) => continue,
+            Err(error) if !error.is_transient() => continue,
             properties => properties?,
         };
         if SubscriptionFlag::Incidental.is_in(&properties) {
@@ -120,7 +119,7 @@ pub(crate) async fn check_unused(session: &Session, name: &str, topics: &[TopicN
             part.iter().map(|topic| calls::persist(PATIENCE, move || is_taken(session, name, topic))).collect();
         for (topic, found) in part.iter().zip(join_all(looks).await) {
             // After any other error there is no such subscription, or the session cannot open it either.
-            if found.or_else(|error| if is_transient(&error) { Err(error) } else { Ok(false) })? {
+            if found.or_else(|error| if error.is_transient() { Err(error) } else { Ok(false) })? {
                 let why = "another client's subscription has the name of its session";
                 info!(%topic, subscription = name, why, "an MQTT filter is refused");
                 return Err(BrokerError::new(BrokerErrorKind::NotAllowed, why));
@@ -150,7 +149,7 @@ async fn choose(
 
 async fn is_nobody_else_s(shared: &Arc<Shared>, topic: &TopicName, name: &str) -> Result<bool, BrokerError> {
     let properties = match shared.broker.subscription_properties(topic, name).await {
-        Err(error) if !is_transient(&error) => return Ok(false),
+        Err(error) if !error.is_transient() => return Ok(false),
         properties => properties?,
     };
     if claims::is_private(name, &properties) || name.strip_suffix(':').is_some_and(is_ambiguous) {

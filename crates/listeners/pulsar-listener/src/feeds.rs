@@ -133,7 +133,7 @@ impl Connection {
         let must_reopen = match feed.request_id {
             Some(request_id) => {
                 self.answer(refusal(feed.id.0, request_id, error.clone()));
-                is_transient(&error) && matches!(feed.id.0, Watched::Layout | Watched::ScalableTopics)
+                error.is_transient() && matches!(feed.id.0, Watched::Layout | Watched::ScalableTopics)
             }
             // A client that came back would create the deleted topic again.
             None => error.kind != BrokerErrorKind::TopicNotFound,
@@ -150,18 +150,11 @@ pub(super) async fn patiently<T, F: Future<Output = Result<T, BrokerError>>>(
     loop {
         // The box keeps an open feed small.
         match Box::pin(request()).await {
-            Err(error) if is_transient(&error) && Instant::now() < until => {}
+            Err(error) if error.is_transient() && Instant::now() < until => {}
             result => return result,
         }
         backoff.wait().await;
     }
-}
-
-fn is_transient(error: &BrokerError) -> bool {
-    matches!(
-        error.kind,
-        BrokerErrorKind::Metadata | BrokerErrorKind::ServiceNotReady | BrokerErrorKind::TooManyRequests
-    )
 }
 
 fn refusal(kind: Watched, id: u64, reason: BrokerError) -> Command {

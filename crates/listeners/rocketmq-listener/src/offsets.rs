@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use broker::api::{
     Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, Charge, Consumer, Fetch, FetchedEntry,
-    InitialPosition, IsolationLevel, LogHandle, NewConsumer, Outbox, Outgoing, Position, Purpose, SeekTo,
-    SubscriptionType, TenantBudget, TopicName,
+    InitialPosition, IsolationLevel, LogHandle, NewConsumer, OwnOutbox, Position, Purpose, SeekTo, SubscriptionType,
+    TenantBudget, TopicName,
 };
 use runtime::HashMap;
 use tokio::sync::Mutex;
@@ -72,7 +72,10 @@ struct Cursor {
 }
 
 /// A consumer without permits. It acknowledges, and stands for the client in the topic's statistics.
-struct Attached(Consumer);
+struct Attached {
+    consumer: Consumer,
+    outbox: OwnOutbox,
+}
 
 /// What this connection last read or wrote. Others may have changed the offset since.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -231,7 +234,7 @@ impl GroupQueue {
         while let Some(entry) = passed.pop_front_if(|(end, _)| Some(*end) <= committed) {
             newest = Some(entry);
         }
-        if let Some(((end, position), Attached(consumer))) = newest.zip(cursor.consumer.as_ref())
+        if let Some(((end, position), Attached { consumer, .. })) = newest.zip(cursor.consumer.as_ref())
             && end > last
         {
             consumer.ack(AckRequest { ack: Ack::Cumulative(AckId { position, ack_set: None }), request_id: None });
@@ -276,11 +279,12 @@ impl GroupQueue {
         if asked > offsets.end {
             return Err(Refusal::invalid(format!("{asked} is beyond the end of {}, {}", self.partition, offsets.end)));
         }
-        let (offset, consumer) = (asked.max(offsets.start), self.attach(client, cursor).await?);
+        let offset = asked.max(offsets.start);
+        let attached = self.attach(client, cursor).await?;
         let stored = self.stored(client, log).await?.unwrap_or(offsets.start).max(offsets.start);
         if offset < stored {
             let entry = entry_at(log, offset).await?;
-            consumer.seek(SeekTo::Position { position: entry.position, ack_set: None }).await?;
+            attached.consumer.seek(SeekTo::Position { position: entry.position, ack_set: None }).await?;
             self.set_offset_in_batch(client, (entry.first_offset < offset).then_some(offset)).await?;
             cursor.consumer = None;
         } else if offset > stored {
@@ -290,15 +294,12 @@ impl GroupQueue {
                 first if is_within && first > stored => entry_at(log, first - 1).await?,
                 _ => last,
             };
-            acknowledge_through(
-                consumer,
-                if whole.next_offset() <= offset { whole.position } else { Position::EARLIEST },
-            )
-            .await?;
+            let through = if whole.next_offset() <= offset { whole.position } else { Position::EARLIEST };
+            attached.acknowledge_through(through).await?;
             self.set_offset_in_batch(client, is_within.then_some(offset)).await?;
         } else {
             // The offset that was read may be that of a pull, or of a commit that is still being written.
-            acknowledge_through(consumer, Position::EARLIEST).await?;
+            attached.acknowledge_through(Position::EARLIEST).await?;
             let broker = &client.shared.broker;
             let properties = broker.subscription_properties(&self.partition, &self.group).await?;
             if properties.contains_key(OFFSET_IN_BATCH) {
@@ -322,13 +323,13 @@ impl GroupQueue {
 
     /// Returns the consumer, and opens it if necessary. A new subscription starts at the first message, so a crash
     /// before it is moved on only repeats messages.
-    async fn attach<'a>(&self, client: &Client, cursor: &'a mut Cursor) -> Result<&'a Consumer, Refusal> {
+    async fn attach<'a>(&self, client: &Client, cursor: &'a mut Cursor) -> Result<&'a mut Attached, Refusal> {
         cursor.open_consumer();
         let consumer = match cursor.consumer.take() {
             Some(consumer) => consumer,
             None => {
                 let name = client.heartbeat.borrow().as_ref().map(|(heartbeat, _)| heartbeat.client_id().to_owned());
-                let outbox = client.shared.broker.new_outbox();
+                let outbox = OwnOutbox::new(client.shared.broker.new_outbox());
                 let request = NewConsumer {
                     // Of the types that allow several consumers, only this one takes cumulative acknowledgements.
                     sub_type: SubscriptionType::Failover,
@@ -336,60 +337,29 @@ impl GroupQueue {
                     initial_position: InitialPosition::Earliest,
                     force_topic_creation: false,
                     peer: client.peer.clone(),
-                    ..gateway::new_consumer(self.partition.clone(), &self.group, &outbox)
+                    ..gateway::new_consumer(self.partition.clone(), &self.group, outbox.outbox())
                 };
-                Attached(Box::pin(client.session.subscribe(request)).await?)
+                Attached { consumer: Box::pin(client.session.subscribe(request)).await?, outbox }
             }
         };
-        Ok(&cursor.consumer.insert(consumer).0)
+        Ok(cursor.consumer.insert(consumer))
     }
 }
 
 impl Cursor {
     /// Returns the consumer unless the topic has closed it.
     fn open_consumer(&mut self) -> Option<&Attached> {
-        let is_close = |item: &Outgoing| matches!(item, Outgoing::CloseConsumer { .. });
-        self.consumer.take_if(|Attached(consumer)| take_items(&consumer.outbox).iter().any(is_close));
+        self.consumer.take_if(|attached| attached.outbox.skip_to_close());
         self.consumer.as_ref()
     }
 }
 
-impl Drop for Attached {
-    fn drop(&mut self) {
-        // Returns what is still queued to the broker's memory budget.
-        self.0.outbox.close();
+impl Attached {
+    /// Acknowledges all entries up to a position, and returns when that and all earlier acknowledgements are durable.
+    async fn acknowledge_through(&mut self, position: Position) -> Result<(), BrokerError> {
+        self.consumer.ack(AckRequest { ack: Ack::Cumulative(AckId { position, ack_set: None }), request_id: Some(0) });
+        self.outbox.ack_response().await
     }
-}
-
-/// Acknowledges all entries up to a position, and returns when that and all earlier acknowledgements are durable.
-async fn acknowledge_through(consumer: &Consumer, position: Position) -> Result<(), Refusal> {
-    consumer.ack(AckRequest { ack: Ack::Cumulative(AckId { position, ack_set: None }), request_id: Some(0) });
-    loop {
-        let mut outcome = None;
-        for item in take_items(&consumer.outbox) {
-            match item {
-                Outgoing::AckResponse { error: None, .. } => outcome = Some(Ok(())),
-                Outgoing::AckResponse { error: Some((kind, message)), .. } => {
-                    outcome = Some(Err(BrokerError::new(kind, &*message).into()));
-                }
-                Outgoing::CloseConsumer { .. } => return Err(Refusal::unavailable("the subscription was closed")),
-                _ => {}
-            }
-        }
-        match outcome {
-            Some(outcome) => return outcome,
-            None => consumer.outbox.ready().await,
-        }
-    }
-}
-
-fn take_items(outbox: &Outbox) -> Vec<Outgoing> {
-    let mut items = Vec::new();
-    outbox.take(&mut items);
-    if !items.is_empty() {
-        outbox.written(items.iter().map(Outgoing::weight).sum());
-    }
-    items
 }
 
 /// Returns the entry that holds an offset, or the next one after a gap.

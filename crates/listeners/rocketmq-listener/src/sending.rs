@@ -8,7 +8,7 @@ use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::Bytes;
 use futures_util::future::Either;
 use gateway::now_ms;
-use gateway::reclaiming::{self, LONG_WAIT, give_way};
+use gateway::reclaiming::{LONG_WAIT, give_way};
 use prost::Message as _;
 use tokio::sync::MutexGuard;
 
@@ -209,7 +209,7 @@ async fn wait_for_rate_limits(client: &Client, tenant: &str, terms: Terms) -> Re
         // Neither branch has anything to lose.
         runtime::select! {
             biased;
-            () = reclaimed, if terms.is_retried && wait >= LONG_WAIT => return Err(reclaiming::refusal().into()),
+            () = reclaimed, if terms.is_retried && wait >= LONG_WAIT => return Err(BrokerError::gave_way().into()),
             () = tokio::time::sleep(wait.min(RATE_CHECK_INTERVAL)) => {}
         }
     }

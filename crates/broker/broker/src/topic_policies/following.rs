@@ -3,7 +3,6 @@
 //!
 //! Each event is a message of the namespace's `__change_events` topic, and holds the topic-level policies of one topic.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +14,12 @@ use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::BackgroundJob;
 use tenancy::{NamespaceEphemeralData, Owner};
-use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
+use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Peer, SubscriptionType};
 
 use super::events::{Schemas, StoredEvent};
 use super::followed::{FollowedNamespace, Progress};
 use super::{TopicPolicyStore, change_events_topic};
+use crate::own_outbox::OwnOutbox;
 use crate::peer_client::ScopedClient;
 use crate::system_events::position;
 
@@ -196,16 +196,16 @@ impl TopicPolicyStore {
 
 /// The source of the events: the topic on this broker, or a reader connected to its owner.
 enum EventSource {
-    Local { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
+    Local { consumer: ConsumerHandle, outbox: OwnOutbox },
     Remote { reader: client::Reader, owner: Arc<NamespaceEphemeralData>, _client: ScopedClient },
 }
 
 impl EventSource {
     async fn local(store: &TopicPolicyStore, topic: &TopicName) -> Result<Self, BrokerError> {
-        let outbox = store.shards.new_outbox();
-        let consumer = store.clients.subscribe(reader(topic, &outbox)).await?;
+        let outbox = OwnOutbox::new(store.shards.new_outbox());
+        let consumer = store.clients.subscribe(reader(topic, outbox.outbox())).await?;
         consumer.flow(PERMITS);
-        Ok(EventSource::Local { consumer, outbox, arrived: VecDeque::new() })
+        Ok(EventSource::Local { consumer, outbox })
     }
 
     async fn remote(
@@ -237,25 +237,11 @@ impl EventSource {
         topic: &TopicName,
     ) -> Result<Option<(Position, Vec<StoredEvent>)>, BrokerError> {
         match self {
-            EventSource::Local { consumer, outbox, arrived } => loop {
-                match arrived.pop_front() {
-                    Some(Outgoing::Message(message)) => {
-                        consumer.flow(1);
-                        return Ok(Some((message.position, store.events_in(topic, message.entry))));
-                    }
-                    Some(Outgoing::CloseConsumer { .. }) => return Ok(None),
-                    Some(_) => {}
-                    None => {
-                        let mut items = Vec::new();
-                        outbox.take(&mut items);
-                        if items.is_empty() {
-                            outbox.ready().await;
-                        }
-                        items.iter().for_each(|item| outbox.written(item.weight()));
-                        arrived.extend(items);
-                    }
-                }
-            },
+            EventSource::Local { consumer, outbox } => {
+                let Ok(message) = outbox.message().await else { return Ok(None) };
+                consumer.flow(1);
+                Ok(Some((message.position, store.events_in(topic, message.entry))))
+            }
             EventSource::Remote { reader, owner, .. } => loop {
                 for _ in 0..CHECKS_PER_PROBE {
                     if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {

@@ -1,29 +1,26 @@
 //! The log of a transaction coordinator: a system topic whose entries are bare records, as in Pulsar.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use broker_types::{BrokerError, BrokerErrorKind};
+use broker_types::BrokerError;
 use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, ConsumerHandle, EntryChoice, InitialPosition, NewConsumer, NewProducer,
-    Outbox, Outgoing, Peer, ProducerHandle, ProducerOutcome, Publish, SubscriptionRequest, SubscriptionType,
-    TopicRequest, Unacked,
+    Outbox, Peer, ProducerHandle, ProducerOutcome, Publish, SubscriptionRequest, SubscriptionType, TopicRequest,
+    Unacked,
 };
 
 use crate::catalog::Creation;
+use crate::own_outbox::{OwnOutbox, Receipt};
 use crate::routing::TopicRouter;
 
 /// A log with a single writer, which reads it back when it starts. The cursor tracks which records are still needed.
 pub(super) struct RecordLog {
     producer: ProducerHandle,
     consumer: ConsumerHandle,
-    /// The queue on which the topic delivers write receipts and close notices.
-    outbox: Arc<Outbox>,
-    /// Items taken from `outbox` that have not been handled yet.
-    arrived: VecDeque<Outgoing>,
+    outbox: OwnOutbox,
     /// Number of records sent so far, which provides their sequence ids.
     written: u64,
     /// Number of records that are durable.
@@ -62,8 +59,7 @@ impl RecordLog {
         let log = RecordLog {
             producer,
             consumer,
-            outbox,
-            arrived: VecDeque::new(),
+            outbox: OwnOutbox::new(outbox),
             written: 0,
             confirmed: 0,
             held_back: Vec::new(),
@@ -135,33 +131,11 @@ impl RecordLog {
     /// # Errors
     /// The log accepts no more writes, or the outcome of a write is unknown.
     pub(super) async fn next(&mut self) -> Result<Position, BrokerError> {
-        loop {
-            match self.arrived.pop_front() {
-                Some(Outgoing::Receipt { position, sequence_id, .. }) => {
-                    self.confirmed += 1;
-                    // The coordinator takes each receipt for that of its oldest unconfirmed record.
-                    assert_eq!(
-                        sequence_id, self.confirmed,
-                        "the records of a transaction log are confirmed out of order"
-                    );
-                    return Ok(position);
-                }
-                Some(Outgoing::SendError { kind, message, .. }) => return Err(BrokerError::new(kind, &*message)),
-                Some(Outgoing::CloseProducer { .. } | Outgoing::CloseConsumer { .. }) => {
-                    return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "the log was closed"));
-                }
-                Some(_) => {}
-                None => {
-                    let mut items = Vec::new();
-                    self.outbox.take(&mut items);
-                    if items.is_empty() {
-                        self.outbox.ready().await;
-                    }
-                    items.iter().for_each(|item| self.outbox.written(item.weight()));
-                    self.arrived.extend(items);
-                }
-            }
-        }
+        let Receipt { sequence_id, position } = self.outbox.receipt().await?;
+        self.confirmed += 1;
+        // The coordinator takes each receipt for that of its oldest unconfirmed record.
+        assert_eq!(sequence_id, self.confirmed, "the records of a transaction log are confirmed out of order");
+        Ok(position)
     }
 
     /// Acknowledges records that are no longer needed, so that they can be deleted.

@@ -31,12 +31,6 @@ impl Drop for Task {
     }
 }
 
-/// Whether the same request may succeed when the topic has been opened again, here or elsewhere.
-pub(super) fn is_transient(kind: BrokerErrorKind) -> bool {
-    use BrokerErrorKind::{Metadata, Persistence, ServiceNotReady, TooManyRequests, Unknown};
-    matches!(kind, Unknown | Metadata | Persistence | ServiceNotReady | TooManyRequests)
-}
-
 /// Repeats `attempt` while it fails transiently or with one of the kinds `also`, until `deadline` if there is one.
 pub(super) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
     delay: Duration,
@@ -54,7 +48,7 @@ pub(super) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
             match attempt().await {
                 // A link that is opened again waits, because its connection had been admitted.
                 Err(error) if error.is_tenant_limit() && delay.is_zero() => return Err(error),
-                Err(error) if is_transient(error.kind) || also.contains(&error.kind) => last = error,
+                Err(error) if error.is_transient() || also.contains(&error.kind) => last = error,
                 outcome => return outcome,
             }
             backoff.wait().await;

@@ -15,13 +15,13 @@ use runtime::{TaskKind, random};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::opening::{FIRST_DELAY, PATIENCE, Task, is_transient, persist};
+use super::opening::{FIRST_DELAY, PATIENCE, Task, persist};
 use super::relayed::{Admission, Relayed};
 use super::remote::RemoteProducer;
 use super::send_queue::SendQueue;
 use super::{Context, Incarnation, LinkEvent, Links, Notice, Opened, ProducerId};
 use crate::Message;
-use crate::reclaiming::{self, LONG_WAIT};
+use crate::reclaiming::LONG_WAIT;
 
 /// For how long after the start of an opening [`Links::check_producer`] waits for it.
 const CHECK_PATIENCE: Duration = Duration::from_secs(3);
@@ -276,7 +276,7 @@ impl<T> Links<T> {
             return;
         };
         match answer {
-            Err(error) if is_transient(error.kind) => link.interrupt(&self.context, &error),
+            Err(error) if error.is_transient() => link.interrupt(&self.context, &error),
             answer => {
                 link.deadline = None;
                 link.queue.answer(sequence_id, answer);
@@ -296,7 +296,7 @@ impl<T> Links<T> {
         if let State::Open(Opened::Remote(producer)) = &link.state {
             producer.take_back();
         }
-        self.on_producer_opened(id, Err(reclaiming::refusal()));
+        self.on_producer_opened(id, Err(BrokerError::gave_way()));
     }
 
     pub(super) fn on_dropped(&mut self, id: Incarnation) {
@@ -306,7 +306,7 @@ impl<T> Links<T> {
         link.deadline = None;
         // Otherwise the same publishes would travel back and forth for as long as the debt lasts.
         let context = Context { opens_without_debt: true, ..self.context.clone() };
-        link.interrupt(&context, &reclaiming::refusal());
+        link.interrupt(&context, &BrokerError::gave_way());
         link.report(&mut self.events);
     }
 
@@ -421,7 +421,7 @@ impl<T> ProducerLink<T> {
                     // Some clients take an exceeded quota for final, but this one may only stand for a long debt.
                     let is_quota = error.kind == BrokerErrorKind::ProducerBlockedQuotaExceeded;
                     if is_quota && context.opens_without_debt && context.is_retried {
-                        reclaiming::refusal()
+                        BrokerError::gave_way()
                     } else {
                         error
                     }

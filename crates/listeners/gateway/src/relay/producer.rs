@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::pieces::{Chunked, Cuts, Piece, Place, cut, uncut};
 use super::{ClientEnd, current, refusal};
 use crate::links::{PATIENCE, Relayed};
-use crate::reclaiming::{self, LONG_WAIT, give_way};
+use crate::reclaiming::{LONG_WAIT, give_way};
 use crate::{Gateway, LinkEvent, Links, ProducerId, now_ms};
 
 /// No publish is cut while pieces of this weight are unconfirmed. The listener has charged the publishes themselves.
@@ -209,7 +209,7 @@ pub(super) async fn start(
     let pauses = gateway.pauses.clone();
     runtime::spawn(TaskKind::Job("relay of a producer"), async move {
         let closed = relay.finish().await;
-        if closed.as_ref().is_err_and(reclaiming::is_refusal) {
+        if closed.as_ref().is_err_and(BrokerError::has_given_way) {
             pauses.begin(relay.request.topic.clone());
         }
         // The name must be free before the client's close is answered, which dropping the sender does.
@@ -355,7 +355,7 @@ impl Relay {
                 () = self.links.outbox().ready() => {}
                 () = sleep_until(self.paused_until), if self.has_unsent() => {}
                 () = async { give_way(buffer.share(tenant)).await }, if is_blocked && closing.is_none() => {
-                    self.failure = Some(reclaiming::refusal());
+                    self.failure = Some(BrokerError::gave_way());
                 }
                 () = sleep_until(self.finishes_until.unwrap_or(self.paused_until)), if self.finishes_until.is_some() => {}
                 () = sleep_until(idle_at.unwrap_or(self.paused_until)), if idle_at.is_some() => journal.clear_idle().await,

@@ -23,7 +23,6 @@ use crate::flights::{Event, Feed, MessageId};
 use crate::listener::Shared;
 use crate::mapping::{Recipient, expiry_of, expiry_reason};
 use crate::names::{self, Subscription};
-use crate::refusal::is_transient;
 use crate::retained::message_of;
 use crate::router::Span;
 use crate::session::Session;
@@ -448,7 +447,7 @@ async fn fetch_page(
         let Some(topic) = shared.rules().topic(&filter.scope, &message.path) else { continue };
         match session.authorize(&Access::Consume { topic, subscription: Some(own_name.clone()) }).await {
             Ok(()) => page.messages.push(message),
-            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) if error.is_transient() => return Err(error),
             Err(_) => {}
         }
     }

@@ -18,7 +18,7 @@ use tracing::{debug, info};
 use super::{Connection, Request};
 use crate::flights::{Event, Feed};
 use crate::names::{Subscription, has_levels, path_of};
-use crate::refusal::{filter_reason_of, is_transient};
+use crate::refusal::filter_reason_of;
 use crate::router::{Backlog, Backlogs, Span, Stamp};
 use crate::rules::Rules;
 use crate::session::{CONCURRENT_TOPICS, Session};
@@ -387,7 +387,7 @@ impl Connection {
         if was_open && error.kind == BrokerErrorKind::TopicNotFound && !topic.is_persistent() {
             // It was unloaded, and exists again only when somebody opens it.
             self.feeds.queued.push_back(feed);
-        } else if may_return || is_transient(error) || error.kind == BrokerErrorKind::ConsumerBusy {
+        } else if may_return || error.is_transient() || error.kind == BrokerErrorKind::ConsumerBusy {
             if !has_failed && !may_return {
                 info!(client_id, %topic, %error, "cannot subscribe for an MQTT client, will try again");
             }

@@ -16,7 +16,7 @@ use crate::calls::KeepStep;
 use crate::listener::Shared;
 use crate::names::{Filter, Scope, Subscription};
 use crate::records::{Actor, SessionKey};
-use crate::refusal::{filter_reason_of, is_transient};
+use crate::refusal::filter_reason_of;
 use crate::router::{self, Audience, Backlog, Grants, Lease};
 use crate::session::{MAX_OWN_TOPICS, Session, watch};
 use crate::subscription_names;
@@ -369,7 +369,7 @@ async fn prepare_router(
     lease.tap(shared, audience, Some(actor), required, is_earliest).await.map_err(refused)?;
     match lease.catch_up(&shared.router, audience, required).await {
         // A wildcard gets an unavailable topic when that is back.
-        Err(error) if is_transient(&error) && filter.has_wildcard() && !is_earliest => {}
+        Err(error) if error.is_transient() && filter.has_wildcard() && !is_earliest => {}
         outcome => outcome.map_err(refused)?,
     }
     if *is_routed {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, BrokerError, InitialPosition, NewConsumer, Outbox, Peer, Position, SubscriptionFlag, SubscriptionType,
-    TopicName, unpinned,
+    Ack, AckId, BrokerError, InitialPosition, NewConsumer, Outbox, OwnOutbox, Peer, Position, SubscriptionFlag,
+    SubscriptionType, TopicName, unpinned,
 };
 use bytes::Bytes;
 use gateway::{Bounds, ConsumerId, LinkEvent, Links, Unpacked, new_consumer};
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::backlog::{Backlog, Span, Stamp, before, start_after};
 use super::inbox::Item;
 use super::keeping::{PAGE_PATIENCE, ask_for_positions};
-use crate::listener::{OwnOutbox, Shared};
+use crate::listener::Shared;
 use crate::names::{self, Subscription, path_of};
 use crate::records::SessionKey;
 use crate::refusal::unavailable;
@@ -124,9 +124,10 @@ pub(crate) async fn read_subscription(
 
 impl OwnLinks {
     pub(super) fn new(shared: &Shared) -> OwnLinks {
-        let (outbox, session) = (OwnOutbox::new(shared), shared.broker.internal_session().session());
+        let (outbox, session) =
+            (OwnOutbox::new(shared.broker.new_outbox()), shared.broker.internal_session().session());
         let peer = Peer { client_version: Some("MQTT".into()), ..Peer::default() };
-        OwnLinks { links: Links::new(&shared.gateway, session, peer, Arc::clone(&outbox.0)), _outbox: outbox }
+        OwnLinks { links: Links::new(&shared.gateway, session, peer, Arc::clone(outbox.outbox())), _outbox: outbox }
     }
 }
 

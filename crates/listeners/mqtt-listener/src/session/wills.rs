@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{BrokerError, Feature, Peer};
+use broker::api::{BrokerError, Feature, OwnOutbox, Peer};
 use futures_util::future::BoxFuture;
 use gateway::{LinkEvent, Links, ProducerOptions, now_ms};
 use mqtt_proto::Publish;
@@ -19,10 +19,10 @@ use tracing::info;
 use super::Session;
 use super::absence::RETRY_DELAY_MS;
 use crate::calls::{self, RetainedMessage};
-use crate::listener::{OwnOutbox, Shared};
+use crate::listener::Shared;
 use crate::partition::DeletedNamespaces;
 use crate::records::Will;
-use crate::refusal::{is_transient, unavailable};
+use crate::refusal::unavailable;
 use crate::routing::Destination;
 
 /// For how long a returning client waits for its will to be stored.
@@ -183,7 +183,7 @@ impl Session {
                 partition.check_tenure(&shared).await?;
             }
             match publish(&shared, shared.session_of(roles), origin, will).await {
-                Err(error) if !is_transient(&error) => {
+                Err(error) if !error.is_transient() => {
                     info!(client_id = &*key.client_id, %error, "the will of an MQTT client is refused");
                     Ok(())
                 }
@@ -205,8 +205,8 @@ async fn publish(
     let (destination, retain) = (Destination::find(shared, &rules, &session, &publish.topic).await?, publish.retain);
     let _update = retain.then(|| shared.retaining.begin(&destination.scope, &destination.path));
     let mut message = shared.settings.mapping.to_message(publish, origin, now_ms());
-    let outbox = OwnOutbox::new(shared);
-    let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.0.clone());
+    let outbox = OwnOutbox::new(shared.broker.new_outbox());
+    let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.outbox().clone());
     let mapped =
         rules.of_path(&destination.scope, &destination.path).map(|rule| (rule.partitioning, &*destination.path));
     let topic = destination.topics[destination.place(&mut message, mapped, origin)].clone();
