@@ -38,5 +38,6 @@ mod upgrades;
 mod upkeep;
 mod users;
 mod view;
+mod waiting_requests;
 mod write_cache;
 mod year;

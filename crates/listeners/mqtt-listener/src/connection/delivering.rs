@@ -51,6 +51,8 @@ pub(super) struct Delivering {
     /// The next page of the first scan.
     page: Option<BoxFuture<'static, Result<Answer, BrokerError>>>,
     retained: VecDeque<(Arc<Subscription>, RetainedMessage)>,
+    /// The subscriptions whose SUBACK has not been sent.
+    pub(super) unanswered: Vec<Arc<Subscription>>,
     held_bytes: usize,
     /// The number that the last entry of a non-persistent topic was given.
     last_number: i64,
@@ -97,6 +99,12 @@ impl Delivering {
     pub(super) fn must_read_ahead(&self) -> bool {
         let sizes = self.retained.iter().map(|(_, message)| message.path.len() + message.entry.len());
         !self.scans.is_empty() && sizes.sum::<usize>() < READ_AHEAD_BYTES
+    }
+
+    /// Takes the next retained message, unless it must follow a SUBACK.
+    #[inline]
+    fn next_retained(&mut self) -> Option<(Arc<Subscription>, RetainedMessage)> {
+        self.retained.pop_front_if(|(subscription, _)| !has_filter(&self.unanswered, subscription))
     }
 
     pub(super) fn cancel_retained(&mut self, filter: &str) {
@@ -201,12 +209,8 @@ impl Connection {
 
     /// Offers messages to the flights while the client has room for them.
     pub(super) fn deliver(&mut self, session: &mut Session) {
-        // The messages of a new filter follow its SUBACK.
-        let is_subscribing = matches!(
-            self.request,
-            Some(Request::Recording(_) | Request::Opening(_) | Request::Scanning(_) | Request::Answering(_))
-        );
-        if self.ending.is_some() || is_subscribing {
+        // An answer waits until the journal is idle, which deliveries could prevent.
+        if self.ending.is_some() || matches!(self.request, Some(Request::Recording(_) | Request::Answering(_))) {
             return;
         }
         self.return_withheld_permits();
@@ -220,10 +224,9 @@ impl Connection {
             {
                 return;
             }
-            if let Some((subscription, retained)) = self.delivering.retained.pop_front() {
+            if let Some((subscription, retained)) = self.delivering.next_retained() {
                 self.offer_retained(session, &subscription, &retained);
-            } else if !self.delivering.scans.is_empty() {
-                // A retained message must not overtake a newer one.
+            } else if self.is_current_entry_early() {
                 return;
             } else if self.delivering.current.is_some() {
                 self.offer_next(session);
@@ -240,6 +243,18 @@ impl Connection {
             }
         }
         self.transport.outbox().wake();
+    }
+
+    /// Whether the entry that is being offered matches a filter whose SUBACK or retained messages must come first.
+    #[inline]
+    fn is_current_entry_early(&mut self) -> bool {
+        let Delivering { current, unanswered, scans, .. } = &self.delivering;
+        if unanswered.is_empty() && scans.is_empty() {
+            return false;
+        }
+        let Some(reader) = current.as_ref().and_then(|current| self.feeds.reader(&current.feed)) else { return false };
+        let mut new = unanswered.iter().chain(scans.iter().map(|(subscription, _)| subscription));
+        new.any(|new| has_filter(&reader.subscriptions, new))
     }
 
     /// Fetches the next page of retained messages when the last one is used up, and returns whether it has arrived.
@@ -428,6 +443,10 @@ impl Connection {
             self.apply(session, Event::Offer { source, qos: message.qos, message });
         }
     }
+}
+
+fn has_filter(subscriptions: &[Arc<Subscription>], like: &Subscription) -> bool {
+    subscriptions.iter().any(|subscription| subscription.filter.text() == like.filter.text())
 }
 
 /// Returns the next retained messages of a subscription, without those of topics that the client may not read.

@@ -172,7 +172,8 @@ impl Connection {
             };
             Ok(Accepted { subscription, is_new: since_ms.is_none(), topics })
         };
-        let filters = filters.into_iter().map(|filter| filter.and_then(&mut accept)).collect();
+        let filters = Vec::from_iter(filters.into_iter().map(|filter| filter.and_then(&mut accept)));
+        self.delivering.unanswered = filters.iter().flatten().map(|filter| Arc::clone(&filter.subscription)).collect();
         self.request = Some(Request::Recording(Box::new(Subscribing { id, start, filters })));
     }
 
@@ -261,7 +262,10 @@ impl Connection {
                 Some(Request::Scanning(answer)) if !self.delivering.must_read_ahead() => {
                     self.request = Some(Request::Answering(answer));
                 }
-                Some(Request::Answering(answer)) if session.journal.is_idle() => return self.send(&answer),
+                Some(Request::Answering(answer)) if session.journal.is_idle() => {
+                    self.delivering.unanswered = Vec::new();
+                    return self.send(&answer);
+                }
                 request => return self.request = request,
             }
         }

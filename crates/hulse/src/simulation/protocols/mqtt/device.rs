@@ -141,6 +141,11 @@ impl Device {
         self.expect(0x90).await.strip_prefix(&head[..]).unwrap().to_vec()
     }
 
+    /// Subscribes at QoS 1, and does not wait for the answer.
+    pub(crate) async fn begin_subscribing(&mut self, filter: &str) {
+        self.write(&packet(0x82, &[&[0, 1], &self.block(&[]), &text(filter), &[1]])).await;
+    }
+
     pub(crate) async fn unsubscribe(&mut self, filter: &str) {
         self.write(&packet(0xa2, &[&[0, 1], &self.block(&[]), &text(filter)])).await;
         self.expect(0xb0).await;
