@@ -107,6 +107,7 @@ mod placement;
 mod probing;
 mod proof;
 mod publishing;
+pub mod readable;
 mod registration;
 mod replication;
 mod roles;

@@ -169,7 +169,14 @@ mod tests {
             // The estimate goes by the earlier batches.
             (100, 100_000, 100, None),
         ] {
-            let backlog = Backlog { subscription: "s".into(), entries, messages, is_exact: true, start: None };
+            let backlog = Backlog {
+                subscription: "s".into(),
+                entries,
+                messages,
+                is_exact: true,
+                has_markers: false,
+                start: None,
+            };
             let topic = TopicName::parse("persistent://public/default/t").unwrap();
             let subscription = SubscriptionMetrics { subscription: "s".to_owned(), delayed, ..Default::default() };
             let (mut large, mut found) = (LargeBacklogs::default(), Findings::default());

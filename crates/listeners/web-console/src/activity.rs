@@ -10,11 +10,13 @@ use std::time::Duration;
 use admin::reply::{self, Answer};
 use admin::{Routes, TopicInPath, get};
 use authorization::{Permission, TopicOperation};
-use broker::api::{Broker, BrokerError, Domain, TopicName};
+use broker::api::{Broker, BrokerError, Domain, IsolationLevel, TopicName};
+use broker::readable::{self, Reader};
 use broker_checks::is_internal;
 use network::Question;
 use runtime::clock::since_start;
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::history::History;
 use self::history::{Point, Round};
@@ -66,14 +68,31 @@ pub(crate) async fn own_backlogs(broker: &Broker, question: &Question) -> Result
     let collector = broker.stats_collector();
     let mut parts = collector.figures_by_name(parts_of(broker, question.topic("topic")?).await?).await;
     collector.count_backlogs(&mut parts).await;
+    let deadline = Instant::now() + PATIENCE / 2;
     let mut answer = json!({});
-    for part in &parts {
-        for one in &part.backlogs {
+    for part in &mut parts {
+        for one in &mut part.backlogs {
+            if one.has_markers && one.entries > 0 {
+                let counting = count_readable(broker, &part.topic, &one.subscription, one.entries);
+                let counted = timeout_at(deadline, counting).await.ok().flatten();
+                one.is_exact = counted.is_some();
+                one.messages = counted.unwrap_or(one.messages);
+            }
             answer[part.topic.as_str()][&*one.subscription] =
                 json!({ "entries": one.entries, "messages": one.messages, "exact": one.is_exact });
         }
     }
     Ok(answer)
+}
+
+/// Counts a backlog without the markers of transactions and the aborted messages, unless it is long.
+async fn count_readable(broker: &Broker, topic: &TopicName, subscription: &str, entries: u64) -> Option<u64> {
+    if entries > readable::MAX_COUNTED_ENTRIES {
+        return None;
+    }
+    let mut log = broker.internal_session().inspect_log(topic).await.ok()?;
+    let reader = Reader { topic, subscription, isolation: IsolationLevel::ReadCommitted, from_index: 0 };
+    readable::count(broker, &mut log, reader, entries).await.ok()?.messages
 }
 
 pub(crate) async fn own_history(console: &Console, question: &Question) -> Result<Vec<Point>, BrokerError> {

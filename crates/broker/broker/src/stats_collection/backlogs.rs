@@ -31,7 +31,7 @@ pub(super) struct BacklogCounter {
 }
 
 enum Indexes {
-    Read(Range<u64>),
+    Read { indexes: Range<u64>, is_transactional: bool },
     Unknown { retry_at: Duration },
 }
 
@@ -51,7 +51,7 @@ impl BacklogCounter {
             *known = missing.iter().filter_map(|start| known.remove_entry(&start.position)).collect();
         }
         missing.retain(|start| match known.get(&start.position) {
-            Some(Indexes::Read(_)) => false,
+            Some(Indexes::Read { .. }) => false,
             Some(Indexes::Unknown { retry_at }) => *retry_at <= began,
             None => true,
         });
@@ -65,8 +65,10 @@ impl BacklogCounter {
             known.extend(join_all(reading).await);
         }
         for backlog in backlogs {
-            if let Some(Indexes::Read(first)) = backlog.start.as_ref().and_then(|start| known.get(&start.position)) {
-                backlog.count_from(first);
+            let first = backlog.start.as_ref().and_then(|start| known.get(&start.position));
+            if let Some(Indexes::Read { indexes, is_transactional }) = first {
+                backlog.has_markers |= is_transactional;
+                backlog.count_from(indexes);
             }
         }
     }
@@ -74,7 +76,10 @@ impl BacklogCounter {
     async fn read(&self, start: &BacklogStart) -> (Position, Indexes) {
         let at = start.position;
         let read = timeout(READ_TIMEOUT, start.locations.read(&self.storage, at.ledger, at.entry, at.entry, 0)).await;
-        let indexes = read.ok().and_then(|entries| entries.ok()?.first()?.indexes());
-        (at, indexes.map_or(Indexes::Unknown { retry_at: since_start() + RETRY_DELAY }, Indexes::Read))
+        let indexes = read.ok().and_then(|entries| {
+            let first = entries.ok()?.into_iter().next()?;
+            Some(Indexes::Read { indexes: first.indexes()?, is_transactional: first.facts.is_transactional })
+        });
+        (at, indexes.unwrap_or(Indexes::Unknown { retry_at: since_start() + RETRY_DELAY }))
     }
 }

@@ -146,6 +146,11 @@ impl LogHandle {
         if self.hides_expired { self.log.shared.unexpired_offsets() } else { self.log.shared.offsets() }
     }
 
+    /// Whether the topic has encountered a transaction since it was opened, so that some offsets may be markers.
+    pub fn has_markers(&self) -> bool {
+        self.log.shared.status().is_ok_and(|status| status.has_markers)
+    }
+
     /// Whether a reader may be at `offset`. One that has read messages that are lost waits for the next one.
     #[inline]
     pub fn is_in_range(&self, offset: u64, offsets: LogOffsets) -> bool {

@@ -24,6 +24,8 @@ pub(crate) struct LogStatus {
     pub prefers_log: bool,
     /// A dispatch rate limit is exceeded, so readers get nothing for now.
     pub is_throttled: bool,
+    /// A transaction has been encountered since the topic was opened.
+    pub has_markers: bool,
     pub stable: u64,
     pub end: u64,
     /// The offset of the next message. It is beyond `end` if offsets have just been skipped.

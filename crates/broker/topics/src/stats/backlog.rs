@@ -12,6 +12,8 @@ pub struct Backlog {
     /// Before [`Self::count_from`], it is estimated from the batches that were stored since the topic was opened.
     pub messages: u64,
     pub is_exact: bool,
+    /// The topic is known to have transactions. Their markers and aborted messages count as messages here.
+    pub has_markers: bool,
     /// The entry whose indexes would improve the estimate.
     pub start: Option<Box<BacklogStart>>,
 }

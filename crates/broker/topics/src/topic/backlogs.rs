@@ -41,8 +41,9 @@ impl<'a> Backlogs<'a> {
     pub(super) fn messages(self, subscription: &Subscription, stored: &TopicCounters) -> Backlog {
         let (cursor, entries) = (subscription.cursor, self.entries(subscription));
         let messages = Backlog::estimate(entries, stored.messages_in, stored.entries_in);
-        let backlog =
-            Backlog { subscription: subscription.name.clone(), entries, messages, is_exact: entries == 0, start: None };
+        let has_markers = self.followers.transactions.is_tracking();
+        let subscription = subscription.name.clone();
+        let backlog = Backlog { subscription, entries, messages, is_exact: entries == 0, has_markers, start: None };
         let Some(log) = self.log.managed().filter(|_| entries > 0) else { return backlog };
         let Some(position) = log.nth_unacked(cursor, 1) else { return backlog };
         let later_entries = log.entries_after(position);

@@ -212,6 +212,7 @@ impl FetchedTopic<'_> {
             prefers_log: self.policies.log.is_some(),
             is_compacted: self.compaction.has_ledger(),
             is_throttled,
+            has_markers: transactions.is_tracking(),
             stable: if transactions.is_at_end() {
                 transactions.first_open_index().unwrap_or(end)
             } else {

@@ -1,4 +1,4 @@
-//! The lag of groups, in offsets and in time, and the reason why one stands still.
+//! The lag of groups, in records and in time, and the reason why one stands still.
 //!
 //! Every partition of a group's topics counts. Where it has committed nothing, all stored records do.
 //!
@@ -74,6 +74,9 @@ pub(super) struct TopicLag {
     pub(super) topic: String,
     pub(super) state: &'static str,
     pub(super) lag: Option<u64>,
+    /// The lag is too long to read, and includes the markers of transactions.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lag_is_estimate: bool,
     /// For how long the oldest record after the commits has been stored.
     lag_seconds: Option<u64>,
     stall: Option<&'static str>,
@@ -92,6 +95,8 @@ struct PartitionLag {
     offset: u64,
     end: Option<u64>,
     lag: Option<u64>,
+    #[serde(skip)]
+    lag_is_estimate: bool,
     lag_seconds: Option<u64>,
     stall: Option<&'static str>,
     committed_at: Option<u64>,
@@ -324,6 +329,7 @@ impl TopicLag {
 
     fn add(&mut self, partition: &PartitionLag) {
         self.lag = self.lag.zip(partition.lag).map(|(sum, lag)| sum.saturating_add(lag));
+        self.lag_is_estimate |= partition.lag_is_estimate;
         self.lag_seconds = self.lag_seconds.zip(partition.lag_seconds).map(|(most, seconds)| most.max(seconds));
         self.committed_at = self.committed_at.max(partition.committed_at);
         self.uncommitted_partitions += u32::from(partition.committed_at.is_none() && partition.lag > Some(0));
@@ -360,8 +366,8 @@ impl PartitionLag {
             "Stable" => is_late.then_some("notCommitting"),
             _ => Some("rebalancing"),
         };
-        let (lag, lag_seconds) = (Some(log.lag(offset)), waited_ms.map(|ms| ms / 1000));
-        PartitionLag { end: Some(log.end), lag, lag_seconds, stall, ..unknown }
+        let (lag, lag_seconds) = (Some(log.lag(asked)), waited_ms.map(|ms| ms / 1000));
+        PartitionLag { end: Some(log.end), lag, lag_is_estimate: log.is_estimate(asked), lag_seconds, stall, ..unknown }
     }
 }
 

@@ -219,7 +219,7 @@ fn group(item: &Value) -> Row {
         name: text(&item["group"]).to_owned(),
         tenant: item["tenant"].as_str().map(str::to_owned),
         messages,
-        is_exact: messages.is_some(),
+        is_exact: messages.is_some() && item["lagIsEstimate"] != true,
         seconds: item["lagSeconds"].as_u64(),
         is_connected: item["state"] != "Empty",
         reason: item["stall"].as_str().map(|stall| match stall {
