@@ -71,9 +71,12 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
     # The client may have fetched them again by itself, so it must hold them for certain when it closes.
     assert ask("poll first") == records(range(5, 10), 2)
     assert ask("close first") == ask("open second workers jobs") == "ok"
-    for delivery in range(3, 6):
+    for delivery in (3, 4):
         assert ask("poll second") == records(range(5, 10), delivery)
         assert ask("acknowledge second rrrrr") == "ok"
+    for offset in range(5, 10):
+        assert ask("poll second") == records([offset], 5)
+        assert ask("acknowledge second r") == "ok"
     assert (subscription()["type"], subscription()["msgBacklog"]) == ("Shared", 0)
 
     # What a Pulsar producer sends in chunks is one record, and all of its chunks are acknowledged with it.

@@ -8,6 +8,7 @@ mod users;
 
 pub(crate) use self::acls::{check as check_acl, views as acl_views};
 pub(crate) use self::configs::views as config_views;
+pub(crate) use self::topics::check_not_internal;
 use crate::{Api, Area, Code, Refusal, Settings, api};
 
 /// Kafka's numbers for the operations that an ACL allows.
@@ -35,6 +36,7 @@ impl Area for Admin {
         api!(DescribeConfigs, 1..=4, configs::describe),
         api!(AlterConfigs, 0..=2, configs::replace),
         api!(IncrementalAlterConfigs, 0..=1, configs::alter),
+        api!(ListConfigResources, 0..=1, configs::resources::list),
         api!(DescribeAcls, 1..=3, acls::describe),
         api!(CreateAcls, 1..=3, acls::create),
         api!(DeleteAcls, 1..=3, acls::delete),

@@ -127,9 +127,11 @@ impl Call {
     /// Decodes the body in bounded memory. The error is the reply that closes the connection, as Kafka does.
     pub(crate) fn decode<R: Decodable>(&self, mut body: Bytes) -> Result<R, Reply> {
         let max_fields = match self.key {
-            ApiKey::DescribeProducers | ApiKey::DescribeShareGroupOffsets | ApiKey::AlterPartitionReassignments => {
-                MAX_EXPLAINED_FIELDS
-            }
+            ApiKey::DescribeProducers
+            | ApiKey::DescribeShareGroupOffsets
+            | ApiKey::AlterShareGroupOffsets
+            | ApiKey::DeleteShareGroupOffsets
+            | ApiKey::AlterPartitionReassignments => MAX_EXPLAINED_FIELDS,
             _ => MAX_FIELDS,
         };
         decode_within(&mut body, self.version, max_fields).map_err(|error| {

@@ -35,9 +35,10 @@ pub fn kafka_request(input: &[u8]) {
     );
 }
 
-/// Parses the input as each SASL token, and as a topic name.
+/// Parses the input as each SASL token, as a topic name, and as the start of a share group.
 pub fn kafka_text(input: &[u8]) {
     let _ = (sasl::messages::plain(input), sasl::messages::oauth_bearer(input), ClientFirst::parse(input));
+    let _ = str::from_utf8(input).map(share_groups::OffsetReset::parse);
     if let Ok(first) = ClientFirst::parse(b"n,,n=user,r=a") {
         let challenged =
             Challenged::new(Hash::Sha256, first, vec![Verifier::new(Hash::Sha256, 1, b"salt", b"key")], "b");

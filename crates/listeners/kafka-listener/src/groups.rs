@@ -31,7 +31,8 @@ use policies::acls::Operation;
 use runtime::HashMap;
 use tracing::{debug, warn};
 
-pub(crate) use self::access::check_group_id;
+pub(crate) use self::access::{check_group_id, may_on_configs};
+pub(crate) use self::admin::authorized_operations;
 pub(crate) use self::machine::Tenure;
 use self::machine::{Machine, ask};
 pub(crate) use self::replication::REPLICATE_OFFSETS;

@@ -11,6 +11,7 @@ use network::{Inspector, Question, json_answer};
 
 use crate::admin::{acl_views, config_views};
 use crate::groups::{progress, views};
+use crate::share_groups::start;
 use crate::{Client, Code, Cx, Refusal, Shared, records, transactions};
 
 pub(crate) const INSPECTOR: &str = "kafka";
@@ -31,6 +32,8 @@ impl Inspector for Shared {
                 "add-acl" => acl_views::add(&self, &question).await,
                 "remove-acl" => acl_views::remove(&self, &question).await,
                 "transactions" => transactions::list_open(&self, &question).await,
+                start::MEASURE => start::answer_measure(&self, &question).await,
+                start::MOVE => start::answer_move(&self, &question).await,
                 progress::VERB => return json_answer(&progress::answer(&self, &question).await?),
                 _ => return Err(question.unknown()),
             };

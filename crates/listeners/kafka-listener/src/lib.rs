@@ -31,6 +31,8 @@
 //! | what operators see and reset | `inspection`, `groups::views`, `groups::lag` |
 //! | the audit records of their changes | `audit` |
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
+//! | share groups | `share_groups` |
+//! | the stored configs of a group | `group_nodes` |
 //! | which error code a broker error becomes | `refusal` |
 //! | what `hulse check-source` learns about a Kafka cluster | `compatibility` |
 
@@ -46,6 +48,7 @@ mod discovery;
 mod epochs;
 #[doc(hidden)]
 pub mod fuzz;
+mod group_nodes;
 mod groups;
 mod inspection;
 mod internal_topics;

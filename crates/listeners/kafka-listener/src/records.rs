@@ -55,6 +55,7 @@ pub(crate) use network::in_background;
 pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::prefixes::Prefixes;
 pub(crate) use self::produce::permitted_topic;
+pub(crate) use self::queries::first_offset_from;
 pub(crate) use self::readers::{count_readers, list_readers};
 pub(crate) use self::reading::{joined_batch, read_options};
 pub(crate) use self::requests::{FetchRequest, ProduceRequest};

@@ -8,20 +8,27 @@
 //! | `window` | locks and delivery counts of one partition (state machine) |
 //! | `partition` | the consumer that fills a window and reports its progress |
 //! | `session` | ShareFetch and ShareAcknowledge |
-//! | `versions` | the fields that version 2 adds to them |
+//! | `versions` | the versions of requests that the library lacks |
 //! | `reading` | the record batches for acquired offsets |
 //! | `membership` | the members of a group and their epochs (state machine) |
 //! | `coordinator` | heartbeats, and describing, listing and deleting groups |
-//! | `offsets` | the start offsets of a group |
-//! | `config` | the group configs |
+//! | `stored_topics` | the topics of a group, for a coordinator that has not seen its members |
+//! | `offsets` | the requests about the start offsets of a group |
+//! | `start` | the start offset and the lag on one partition, at its owner |
+//! | `subscriptions` | deleting the subscriptions of a group |
+//! | `config`, `offset_reset` | the group configs |
 
 mod config;
 mod coordinator;
 mod membership;
+mod offset_reset;
 mod offsets;
 mod partition;
 mod reading;
 mod session;
+pub(crate) mod start;
+mod stored_topics;
+mod subscriptions;
 mod versions;
 mod window;
 
@@ -30,11 +37,15 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 
 pub(crate) use self::coordinator::{delete, list};
+pub(crate) use self::offset_reset::OffsetReset;
 pub(crate) use self::versions::fuzz_requests;
 use crate::{Api, Area, Code, Refusal, Settings, api};
 
 /// The longest id of a group or a member, in bytes.
 const MAX_ID_BYTES: usize = 255;
+
+/// The most topics of a member, and of a group.
+const MAX_TOPICS: usize = 1000;
 
 /// The share groups that this broker coordinates, and the partitions that it serves to share groups.
 #[derive(Default)]
@@ -49,7 +60,9 @@ impl Area for ShareGroups {
     const APIS: &'static [Api] = &[
         api!(ShareGroupHeartbeat, 1..=1, coordinator::heartbeat),
         api!(ShareGroupDescribe, 1..=1, coordinator::describe),
-        api!(DescribeShareGroupOffsets, 0..=0, offsets::describe),
+        Api::raw(ApiKey::DescribeShareGroupOffsets, 0..=1, offsets::serve_describe),
+        api!(AlterShareGroupOffsets, 0..=0, offsets::alter),
+        api!(DeleteShareGroupOffsets, 0..=0, offsets::delete),
         Api::raw(ApiKey::ShareFetch, 1..=2, session::serve_fetch),
         Api::raw(ApiKey::ShareAcknowledge, 1..=2, session::serve_acknowledge),
     ];

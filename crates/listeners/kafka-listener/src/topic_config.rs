@@ -3,6 +3,7 @@
 
 use broker::api::log_configs::has_cleanup_policy;
 
+use crate::share_groups::OffsetReset;
 use crate::{Code, Refusal};
 
 pub(crate) use broker::api::log_configs::Configs;
@@ -38,6 +39,7 @@ pub(crate) enum Kind {
     Long {
         min: i64,
     },
+    OffsetReset,
     Ratio,
     Text,
     OneOf(&'static [&'static str]),
@@ -49,7 +51,7 @@ pub(crate) const fn define(name: &'static str, default: &'static str, kind: Kind
     Definition { name, default, kind }
 }
 
-/// The topic configs of Kafka 2.8 to 4.1. Those that describe Kafka's files and replicas are only stored and
+/// The topic configs of Kafka 2.8 to 4.3. Those that describe Kafka's files and replicas are only stored and
 /// returned, because Kafka Streams, Connect and MirrorMaker set them.
 pub(crate) const TOPIC_CONFIGS: &[Definition] = &[
     define(CLEANUP_POLICY, "delete", Kind::List(&["compact", "delete"])),
@@ -146,7 +148,7 @@ impl Kind {
     pub(crate) fn type_id(self) -> i8 {
         match self {
             Kind::Boolean => 1,
-            Kind::Text | Kind::OneOf(_) => 2,
+            Kind::Text | Kind::OneOf(_) | Kind::OffsetReset => 2,
             Kind::Int { .. } | Kind::Between(_) => 3,
             Kind::Long { .. } => 5,
             Kind::Ratio => 6,
@@ -167,6 +169,7 @@ impl Kind {
                 format!("a whole number from {min} to {max}"),
             ),
             Kind::Long { min } => (value.parse().is_ok_and(|n: i64| n >= min), format!("a whole number from {min}")),
+            Kind::OffsetReset => (OffsetReset::parse(value).is_some(), OffsetReset::EXPECTED.to_owned()),
             Kind::Ratio => (value.parse().is_ok_and(|n: f64| (0.0..=1.0).contains(&n)), "0 to 1".to_owned()),
             Kind::Text | Kind::List([]) => return None,
             Kind::OneOf(words) => (words.contains(&value), format!("one of {}", words.join(", "))),

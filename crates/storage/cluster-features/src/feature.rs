@@ -69,6 +69,8 @@ features! {
     PostgresFilteredPublications: V0_7,
         "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.";
 
+    KafkaShareGroupNodes: V0_8,
+        "Kafka's share groups store their topics, so that admin clients find them after a restart, and can start `by_duration`.";
     AmqpRefusedArguments: V0_8,
         "A new AMQP queue or policy with delayed retries is refused, and so are very large arguments without an effect.";
     DiskLeveling: V0_8, "Closed ledgers move from the fullest nodes to the emptiest, unless diskLevelingMargin is 0.";

@@ -1,14 +1,13 @@
 //! Describes and alters the configs of topics, groups and brokers.
-//!
-//! The configs of a group are in the node `/kafka/group-configs/<tenant>/group-<id>`.
 
+pub(super) mod resources;
 pub(crate) mod views;
 
 use std::sync::Arc;
 
 use authorization::{Access, Permission, PolicyName};
 use broker::api::log_configs::{DEFAULT_RETENTION_MINUTES, keeps_messages, retention_of};
-use broker::api::{Resource, RetentionPolicies, TopicName};
+use broker::api::{Feature, Resource, RetentionPolicies, TopicName};
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
@@ -21,19 +20,19 @@ use kafka_protocol::protocol::StrBytes;
 use network::AuditedChange;
 use policies::PersistencePolicies;
 use policies::acls::{self, Operation, Verdict};
-use pulsar_proto::topic_name::encode_form;
-use serde::{Deserialize, Serialize};
 
 use super::topics::check_not_internal;
 use super::{invalid_request, outcome, to_completion};
+use crate::group_nodes::GroupNode;
 use crate::repeated::{merge_repeated, widen};
 use crate::rights::Admission;
+use crate::share_groups::OffsetReset;
 use crate::topic_config::{
     self, CLEANUP_POLICY, Configs, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS, RETENTION_BYTES,
     RETENTION_MS, TOPIC_CONFIGS, define, items,
 };
 use crate::topology::replication_factor;
-use crate::{Code, Cx, Refusal, Settings, ShareSettings, stored, text};
+use crate::{Code, Cx, Refusal, Settings, ShareSettings, text};
 
 // Kafka's numbers for the types of resources.
 const TOPIC: i8 = 2;
@@ -58,10 +57,13 @@ const MAX_DESCRIBED_RESOURCES: usize = 10_000;
 
 /// [`of_group`] replaces the defaults that the broker has keys for.
 const GROUP_CONFIGS: &[Definition] = &[
+    // The two intervals let Kafka save the work of its assignors. Hulse assigns at once.
+    define("consumer.assignment.interval.ms", "0", Kind::Int { min: 0 }),
     define("consumer.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("consumer.session.timeout.ms", "45000", Kind::Int { min: 1 }),
     define(crate::groups::REPLICATE_OFFSETS, "true", Kind::OneOf(&["true", "false"])),
-    define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
+    define("share.assignment.interval.ms", "0", Kind::Int { min: 0 }),
+    define(OffsetReset::CONFIG, "latest", Kind::OffsetReset),
     define("share.delivery.count.limit", "5", Kind::Between(ShareSettings::DELIVERIES)),
     define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed", "read_uncommitted"])),
@@ -79,26 +81,12 @@ pub(super) struct Described {
     kind: Kind,
 }
 
-/// The value of a group's node.
-#[derive(Default, Serialize, Deserialize)]
-struct GroupRecord {
-    configs: Configs,
-}
-
 /// The changes that a request makes to the configs of one resource.
 struct Changes {
     /// Whether the configs that are not named return to their defaults.
     replaces_all: bool,
     /// The operation, the name and the value.
     operations: Vec<(i8, StrBytes, Option<StrBytes>)>,
-}
-
-impl Cx {
-    /// Returns the configs that have been set on a group.
-    pub(crate) async fn group_config(&self, group: &str) -> Result<Configs, Refusal> {
-        let (record, _) = stored::read::<GroupRecord>(&*self.shared.store, &group_path(self, group)).await?;
-        Ok(record.unwrap_or_default().configs)
-    }
 }
 
 impl Changes {
@@ -460,15 +448,14 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
             if cx.admit(Operation::AlterConfigs, acls::Kind::Group, name).await? == Admission::Implicit {
                 cx.authorize(Permission::TenantAdmin, tenant, Code::GroupAuthorizationFailed).await?;
             }
-            if validates_only {
-                return changes.apply(&mut cx.group_config(name).await?, GROUP_CONFIGS);
-            }
-            let change = |record: Option<GroupRecord>| {
-                let mut record = record.unwrap_or_default();
-                changes.apply(&mut record.configs, GROUP_CONFIGS)?;
-                Ok(Some(record).filter(|record| !record.configs.is_empty()))
+            let change = |node: &mut GroupNode| {
+                changes.apply(&mut node.configs, GROUP_CONFIGS)?;
+                check_understood(cx, &node.configs)
             };
-            stored::update(&*cx.shared.store, &group_path(cx, name), change).await
+            if validates_only {
+                return change(&mut cx.group_node(name).await?);
+            }
+            cx.change_group_node(name, change).await
         }
         BROKER | BROKER_LOGGER => Err(invalid_request(
             "brokers have Pulsar's configuration keys: change them with `hulse admin brokers update-dynamic-config`",
@@ -477,23 +464,10 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
     }
 }
 
-fn group_path(cx: &Cx, group: &str) -> String {
-    format!(
-        "{}/group-{}",
-        crate::catalog::group_configs_path(cx.client.metadata_namespace.tenant()),
-        encode_form(group)
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn golden_group_record() {
-        let golden = r#"{"version":1,"configs":{"share.auto.offset.reset":"earliest"}}"#;
-        let record: GroupRecord = stored::decode("", golden.as_bytes()).unwrap();
-        assert_eq!(record.configs["share.auto.offset.reset"], "earliest");
-        assert_eq!(stored::encode(&record), golden);
-    }
+/// Refuses a start by duration while a broker of 0.7.0 may serve the group. That would start at the end, and skip records.
+fn check_understood(cx: &Cx, configs: &Configs) -> Result<(), Refusal> {
+    let reset = configs.get(OffsetReset::CONFIG).and_then(|text| OffsetReset::parse(text));
+    let Some(OffsetReset::ByDuration(_)) = reset else { return Ok(()) };
+    let allowed = cx.broker().cluster_version().require(Feature::KafkaShareGroupNodes, "by_duration");
+    allowed.map_err(|error| Refusal::new(Code::InvalidConfig, error.to_string()))
 }

@@ -199,7 +199,7 @@ async fn current_topic(cx: &Cx, name: &str, purpose: Permission) -> Result<Arc<T
     cx.shared.current_topic(&cx.visible_topic_name(name, purpose).await?).await
 }
 
-pub(super) fn check_not_internal(topic: &Topic) -> Result<(), Refusal> {
+pub(crate) fn check_not_internal(topic: &Topic) -> Result<(), Refusal> {
     if topic.is_internal() {
         return Err(Refusal::new(Code::InvalidTopicException, format!("{} is managed by the broker", topic.name)));
     }

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 
+use authorization::Permission;
 use broker::api::{Resource, TopicName};
 use kafka_groups::{Answer, Call, GroupError, MAX_STRING_BYTES, Resolved, Topic};
 use policies::acls::{Kind, Operation};
@@ -35,6 +36,16 @@ pub(crate) async fn check_group_id(cx: &Cx, group: &str, operation: Operation) -
         cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await?;
     }
     Ok(admission)
+}
+
+/// Returns whether an ACL allows an operation on the configs of a group, or the client is an admin of its tenant.
+pub(crate) async fn may_on_configs(cx: &Cx, group: &str, operation: Operation) -> Result<bool, Refusal> {
+    let tenant = Resource::Tenant(cx.client.metadata_namespace.tenant());
+    match cx.admission(operation, Kind::Group, group).await? {
+        Some(Admission::Explicit) => Ok(true),
+        Some(Admission::Implicit) => cx.may(Permission::TenantAdmin, tenant).await,
+        None => Ok(false),
+    }
 }
 
 impl Group<'_> {

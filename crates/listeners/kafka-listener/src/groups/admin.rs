@@ -13,18 +13,19 @@ use kafka_protocol::protocol::StrBytes;
 use policies::acls::{Kind, Operation};
 use runtime::HashSet;
 
-use super::{Group, error_code, mismatch};
+use super::{Group, error_code, may_on_configs, mismatch};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
 /// Returns the bit set of the ACL operations that a client has on a group that it may describe. The smallest number
 /// means that it has not asked.
-pub(super) async fn authorized_operations(cx: &Cx, id: &str, is_asked: bool) -> i32 {
+pub(crate) async fn authorized_operations(cx: &Cx, id: &str, is_asked: bool) -> i32 {
     if !is_asked {
         return i32::MIN;
     }
-    let mut bits = 0;
-    for operation in [Operation::Read, Operation::Delete, Operation::Describe] {
+    let may_alter = may_on_configs(cx, id, Operation::AlterConfigs).await.unwrap_or(false);
+    let mut bits = i32::from(may_alter) << Operation::AlterConfigs as i32;
+    for operation in [Operation::Read, Operation::Delete, Operation::Describe, Operation::DescribeConfigs] {
         bits |= i32::from(matches!(cx.admission(operation, Kind::Group, id).await, Ok(Some(_)))) << operation as i32;
     }
     bits

@@ -135,6 +135,14 @@ async fn find(
     }
 }
 
+/// Returns the offset of the first record of a partition whose timestamp is at least `time_ms`, or else the end.
+pub(crate) async fn first_offset_from(cx: &Cx, topic: &Arc<Topic>, index: i32, time_ms: i64) -> Result<u64, Refusal> {
+    let mut open = open_resolved(cx, topic, topic.partition(index)?, index).await?;
+    let end = open.log.offsets().map_err(|error| open.refusal(&error))?.end;
+    let found = find(cx, &mut open, time_ms.max(0), IsolationLevel::ReadUncommitted, Instant::now()).await;
+    Ok(found.map_err(|error| open.refusal(&error))?.map_or(end, |found| found.offset))
+}
+
 /// An epoch ends where the log may have been truncated since, or else where the log ends.
 pub(super) async fn offset_for_leader_epoch(
     cx: Cx,

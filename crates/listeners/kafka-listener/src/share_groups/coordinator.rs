@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
-use broker::api::{BrokerErrorKind, Charge, NamespaceName, Purpose, Resource, SubscriptionFlag, TopicName, claims};
+use broker::api::{Charge, NamespaceName, Purpose, Resource, TopicName};
 use kafka_groups::Listing;
 use kafka_protocol::messages::{
     ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
@@ -18,24 +18,17 @@ use policies::acls::{Kind, Operation};
 use runtime::clock::session_time;
 use runtime::{HashMap, HashSet};
 
-use super::check_id;
 use super::config::GroupConfig;
 use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, Membership, Profile};
-use super::partition::CONSUMER_NAME;
+use super::{MAX_TOPICS, check_id, stored_topics, subscriptions};
 use crate::context::{CONSUME, DESCRIBE};
-use crate::groups::{Tenure, check_group_id};
+use crate::groups::{Tenure, authorized_operations, check_group_id};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
-
-/// The most topics of a member, and of a group.
-const MAX_TOPICS: usize = 1000;
 
 /// The estimated memory of a group, and of each topic that it remembers.
 const GROUP_BYTES: usize = 1024;
 const TOPIC_BYTES: usize = 256;
-
-/// The ACL operations that a client has on a group that it may describe: READ, DELETE and DESCRIBE.
-const GROUP_OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
 
 /// The groups that this broker coordinates, by metadata namespace and id.
 #[derive(Default)]
@@ -47,6 +40,13 @@ struct Group {
     topics: BTreeSet<TopicName>,
     tenure: Tenure,
     memory: Charge,
+}
+
+/// What the requests of admin clients need to know about a group.
+#[derive(Default)]
+pub(super) struct FoundGroup {
+    has_members: bool,
+    pub(super) topics: BTreeSet<TopicName>,
 }
 
 impl Directory {
@@ -90,11 +90,6 @@ impl Directory {
             namespaces.remove(namespace);
         }
     }
-
-    /// The topics of a group, if it is known.
-    pub(super) fn topics(&self, cx: &Cx, id: &str) -> Option<BTreeSet<TopicName>> {
-        self.with(cx, id, |group| group.topics.clone())
-    }
 }
 
 impl Group {
@@ -105,10 +100,40 @@ impl Group {
             self.memory.force_resize(bytes);
         }
     }
+}
 
-    fn state(&self) -> &'static str {
-        if self.membership.members.is_empty() { "Empty" } else { "Stable" }
+impl FoundGroup {
+    pub(super) fn check_empty(&self) -> Result<(), Refusal> {
+        if self.has_members { Err(Refusal::new(Code::NonEmptyGroup, "the group has members")) } else { Ok(()) }
     }
+}
+
+fn state(has_members: bool) -> &'static str {
+    if has_members { "Stable" } else { "Empty" }
+}
+
+/// Returns a group that this broker coordinates, if it has had members here or has stored topics.
+pub(super) async fn find(cx: &Cx, id: &str) -> Result<Option<FoundGroup>, Refusal> {
+    let stored = stored_topics::read(cx, id).await.map_err(retriable)?;
+    let known = directory(cx).with(cx, id, |group| FoundGroup {
+        has_members: !group.membership.members.is_empty(),
+        topics: group.topics.clone(),
+    });
+    let mut found = known.or_else(|| (!stored.is_empty()).then(FoundGroup::default));
+    found.iter_mut().for_each(|group| group.topics.extend(stored.iter().map(|topic| topic.name.clone())));
+    Ok(found)
+}
+
+/// Changes the topics that the coordinator has in memory, and makes it know the group.
+pub(super) fn change_topics(
+    cx: &Cx,
+    id: &str,
+    tenure: &Tenure,
+    change: impl FnOnce(&mut BTreeSet<TopicName>),
+) -> Result<(), Refusal> {
+    directory(cx).reserve(cx, id, tenure.clone(), TOPIC_BYTES)?;
+    directory(cx).with(cx, id, |group| change(&mut group.topics));
+    Ok(())
 }
 
 fn directory(cx: &Cx) -> &Directory {
@@ -127,7 +152,7 @@ pub(super) fn retriable(refusal: Refusal) -> Refusal {
     refusal.retried_as(Code::CoordinatorLoadInProgress)
 }
 
-fn not_found() -> Refusal {
+pub(super) fn not_found() -> Refusal {
     Refusal::new(Code::GroupIdNotFound, "there is no share group with this id")
 }
 
@@ -180,12 +205,12 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
 
 /// Succeeds if the group has no topics, or the client may consume one of them. A deleted topic has lost its grants, and
 /// does not count against the client.
-async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
+pub(super) async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
     if cx.admit(Operation::Read, Kind::Group, id).await? == Admission::Explicit {
         return Ok(());
     }
     let mut verdict = Ok(());
-    for topic in directory(cx).topics(cx, id).unwrap_or_default() {
+    for topic in find(cx, id).await?.unwrap_or_default().topics {
         if cx.may(CONSUME, Resource::Subscription(&topic, id)).await? {
             return Ok(());
         }
@@ -264,11 +289,12 @@ async fn may_describe(cx: &Cx, topics: &BTreeSet<TopicName>) -> Result<bool, Ref
 
 pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> ShareGroupDescribeResponse {
     let (mut groups, mut seen) = (Vec::new(), HashSet::default());
-    let operations = if request.include_authorized_operations { GROUP_OPERATIONS } else { i32::MIN };
     // With repeated ids a small request could ask for a huge response.
     for id in request.group_ids.into_iter().filter(|id| seen.insert(id.clone())) {
         let group = match describe_group(&cx, &id).await {
-            Ok(group) => group.with_authorized_operations(operations),
+            Ok(group) => group.with_authorized_operations(
+                authorized_operations(&cx, &id, request.include_authorized_operations).await,
+            ),
             Err(refusal) => {
                 described::DescribedGroup::default().with_error_code(refusal.code()).with_error_message(refusal.text())
             }
@@ -280,24 +306,24 @@ pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> Shar
 
 async fn describe_group(cx: &Cx, id: &str) -> Result<described::DescribedGroup, Refusal> {
     coordinate(cx, id, Operation::Describe).await?;
-    let found = directory(cx).with(cx, id, |group| (description(group), group.topics.clone()));
-    let (description, topics) = found.ok_or_else(not_found)?;
-    if !may_describe(cx, &topics).await? {
+    let known = directory(cx).with(cx, id, |group| description(&group.membership));
+    // The topics are read second, so that they cover every member of the description.
+    if !may_describe(cx, &find(cx, id).await?.ok_or_else(not_found)?.topics).await? {
         return Err(Refusal::new(
             Code::TopicAuthorizationFailed,
             "the group has topics that the role may not describe",
         ));
     }
-    Ok(description)
+    Ok(known.unwrap_or_else(|| description(&Membership::new(0))))
 }
 
-fn description(group: &Group) -> described::DescribedGroup {
+fn description(membership: &Membership) -> described::DescribedGroup {
     let name = |name: &String| kafka_protocol::messages::TopicName(text(name));
     let topic = |one: &AssignedTopic| {
         let topic = described::TopicPartitions::default().with_topic_id(one.id).with_topic_name(name(&one.name));
         topic.with_partitions((0..one.partitions as i32).collect())
     };
-    let members = group.membership.members.iter().map(|(id, member)| {
+    let members = membership.members.iter().map(|(id, member)| {
         let Profile { client_id, client_host, rack, subscribed, assignment } = &member.profile;
         described::Member::default()
             .with_member_id(text(id))
@@ -311,29 +337,35 @@ fn description(group: &Group) -> described::DescribedGroup {
             )
     });
     described::DescribedGroup::default()
-        .with_group_state(text(group.state()))
-        .with_group_epoch(group.membership.epoch)
-        .with_assignment_epoch(group.membership.epoch)
+        .with_group_state(text(state(!membership.members.is_empty())))
+        .with_group_epoch(membership.epoch)
+        .with_assignment_epoch(membership.epoch)
         .with_assignor_name(text("simple"))
         .with_members(members.collect())
 }
 
 /// Returns the share groups that this broker coordinates and the client may describe.
 pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
-    let ids: Vec<String> = directory(cx)
-        .0
-        .lock()
-        .get(&cx.client.metadata_namespace)
-        .into_iter()
-        .flat_map(HashMap::keys)
-        .cloned()
-        .collect();
+    let namespace = &cx.client.metadata_namespace;
+    let mut ids =
+        BTreeSet::from_iter(directory(cx).0.lock().get(namespace).into_iter().flat_map(HashMap::keys).cloned());
+    for id in cx.groups_with_nodes().await.map_err(retriable)? {
+        if ids.contains(&id) || cx.group_node(&id).await.map_err(retriable)?.share_topics.is_empty() {
+            continue;
+        }
+        match cx.shared.areas.groups.coordinate_share_group(&cx.shared, namespace, &id).await {
+            Ok(_) => _ = ids.insert(id),
+            Err(Refusal { code: Code::NotCoordinator | Code::GroupIdNotFound, .. }) => {}
+            Err(refusal) => return Err(refusal),
+        }
+    }
     let mut listings = Vec::new();
     for id in ids {
-        if let Some((state, topics)) = directory(cx).with(cx, &id, |group| (group.state(), group.topics.clone()))
+        if let Some(FoundGroup { has_members, topics }) = find(cx, &id).await?
             && cx.admission(Operation::Describe, Kind::Group, &id).await?.is_some()
             && may_describe(cx, &topics).await?
         {
+            let state = state(has_members);
             listings.push(Listing { group: id, protocol_type: "share".to_owned(), state, kind: "share" });
         }
     }
@@ -342,59 +374,19 @@ pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
 
 /// Deletes a share group without members, and its subscriptions.
 pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
-    let found = directory(cx).with(cx, id, |group| (group.membership.members.is_empty(), group.topics.clone()));
-    let (is_empty, topics) = found.ok_or_else(not_found)?;
-    for topic in &topics {
+    let listed = stored_topics::read(cx, id).await.map_err(retriable)?.iter().map(|topic| topic.id).collect();
+    let found = find(cx, id).await?.ok_or_else(not_found)?;
+    for topic in &found.topics {
         let permission = Permission::Topic(TopicOperation::Unsubscribe);
         cx.authorize(permission, Resource::Subscription(topic, id), Code::GroupAuthorizationFailed)
             .await
             .map_err(retriable)?;
     }
-    if !is_empty {
-        return Err(Refusal::new(Code::NonEmptyGroup, "the group has members"));
-    }
-    let mut subscriptions = Vec::new();
-    for topic in &topics {
-        subscriptions.push(cx.broker().find().subscription(topic, id).await.map_err(|error| retriable(error.into()))?);
-    }
-    for topic in &topics {
-        if has_other_users(cx, topic, id).await.map_err(retriable)? {
-            return Err(Refusal::new(
-                Code::NonEmptyGroup,
-                "the group's subscription has Pulsar consumers or another owner",
-            ));
-        }
-    }
-    for subscription in &subscriptions {
-        // The consumer of a partition outlives the group's last member, so it has to be closed by force.
-        match cx.broker().delete_subscription(subscription, true).await {
-            Err(error)
-                if matches!(error.kind, BrokerErrorKind::SubscriptionNotFound | BrokerErrorKind::TopicNotFound) => {}
-            deleted => deleted.map_err(|error| retriable(error.into()))?,
-        }
-    }
+    found.check_empty()?;
+    subscriptions::delete(cx, id, &found.topics).await.map_err(retriable)?;
+    stored_topics::remove(cx, id, &listed).await.map_err(retriable)?;
     if let Some(groups) = directory(cx).0.lock().get_mut(&cx.client.metadata_namespace) {
         groups.remove(id);
     }
     Ok(())
-}
-
-/// Returns whether any partition of a topic has a Pulsar client's consumer on the subscription, or has it for an MQTT
-/// session, an AMQP queue or the broker.
-async fn has_other_users(cx: &Cx, topic: &TopicName, subscription: &str) -> Result<bool, Refusal> {
-    let topic = match cx.shared.current_topic(topic).await {
-        Err(refusal) if refusal.code == Code::UnknownTopicOrPartition => return Ok(false),
-        topic => topic?,
-    };
-    for index in (0..).take(topic.partitions as usize) {
-        let stats = cx.broker().topic_stats(&topic.partition(index)?).await?;
-        let Some(found) = stats.subscriptions.get(subscription) else { continue };
-        if claims::is_private(subscription, &found.subscription_properties)
-            || SubscriptionFlag::WorkQueue.is_in(&found.subscription_properties)
-            || found.consumers.iter().any(|consumer| consumer.consumer_name != CONSUMER_NAME)
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -1,24 +1,51 @@
-//! DescribeShareGroupOffsets: the oldest record of each partition that a group has not finished.
+//! The requests that describe, alter and delete the start offsets of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use authorization::{Permission, TopicOperation};
-use broker::api::{BrokerErrorKind, Resource, TopicName};
+use broker::api::Resource;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use kafka_protocol::messages::alter_share_group_offsets_request::AlterShareGroupOffsetsRequestTopic as AlteredTopic;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup as Asked;
-use kafka_protocol::messages::describe_share_group_offsets_response::{
-    DescribeShareGroupOffsetsResponseGroup as GroupOffsets,
-    DescribeShareGroupOffsetsResponsePartition as PartitionOffset,
-    DescribeShareGroupOffsetsResponseTopic as TopicOffsets,
+use kafka_protocol::messages::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsRequest,
+    DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, alter_share_group_offsets_response as altered,
+    delete_share_group_offsets_response as deleted,
 };
-use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse};
-use policies::acls::Operation;
+use policies::acls::{Kind, Operation};
+use uuid::Uuid;
 
-use super::coordinator::{coordinate, retriable};
-use super::outcome;
-use crate::repeated::{merge_repeated, widen};
-use crate::{Code, Cx, Refusal, Topic, text};
+use super::config::GroupConfig;
+use super::coordinator::{self, coordinate, retriable};
+use super::start::{Place, Start};
+use super::{outcome, stored_topics, subscriptions, versions};
+use crate::context::CONSUME;
+use crate::groups::Tenure;
+use crate::repeated::{merge_repeated, remove_repeated, widen};
+use crate::rights::Admission;
+use crate::{Call, Code, ConnectionState, Cx, Refusal, Reply, Topic};
 
-pub(super) async fn describe(cx: Cx, request: DescribeShareGroupOffsetsRequest) -> DescribeShareGroupOffsetsResponse {
+/// The partitions of a topic whose owners are asked at the same time.
+const CONCURRENT_PARTITIONS: usize = 8;
+
+/// The answer of DescribeShareGroupOffsets about one topic.
+pub(super) struct TopicOffsets {
+    pub(super) name: String,
+    pub(super) id: Uuid,
+    /// `None` stands for a partition that the group has not read, or that does not exist.
+    pub(super) partitions: Vec<(i32, Result<Option<Start>, Refusal>)>,
+}
+
+pub(super) fn serve_describe(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    let request = match versions::decode_describe(&call, body) {
+        Ok(request) => request,
+        Err(close) => return close,
+    };
+    Reply::Later(Box::pin(describe(state.cx(&call), request)))
+}
+
+async fn describe(cx: Cx, request: DescribeShareGroupOffsetsRequest) -> Reply {
     let mut groups = Vec::new();
     let wanted = merge_repeated(
         request.groups,
@@ -26,12 +53,9 @@ pub(super) async fn describe(cx: Cx, request: DescribeShareGroupOffsetsRequest) 
         |first, other| widen(&mut first.topics, other.topics),
     );
     for asked in wanted {
-        let topics = offsets_of(&cx, &asked).await.map_err(retriable);
-        let (code, message) = outcome(&topics);
-        let group = GroupOffsets::default().with_group_id(asked.group_id).with_topics(topics.unwrap_or_default());
-        groups.push(group.with_error_code(code).with_error_message(message));
+        groups.push((asked.group_id.to_string(), offsets_of(&cx, &asked).await.map_err(retriable)));
     }
-    DescribeShareGroupOffsetsResponse::default().with_groups(groups)
+    Reply::Now(versions::encode_offsets(&groups, cx.version).into())
 }
 
 async fn offsets_of(cx: &Cx, asked: &Asked) -> Result<Vec<TopicOffsets>, Refusal> {
@@ -42,7 +66,7 @@ async fn offsets_of(cx: &Cx, asked: &Asked) -> Result<Vec<TopicOffsets>, Refusal
         wanted.entry(topic.topic_name.to_string()).or_default().extend(&topic.partitions);
     }
     if asked.topics.is_none() {
-        for name in cx.shared.areas.share_groups.groups.topics(cx, group).unwrap_or_default() {
+        for name in coordinator::find(cx, group).await?.map(|found| found.topics).unwrap_or_default() {
             let name = cx.kafka_name(&name);
             match cx.topic(&name).await {
                 Ok(topic) => _ = wanted.insert(name, (0..topic.partitions as i32).collect()),
@@ -51,47 +75,151 @@ async fn offsets_of(cx: &Cx, asked: &Asked) -> Result<Vec<TopicOffsets>, Refusal
             }
         }
     }
+    let config = GroupConfig::read(cx, group).await?;
     let mut topics = Vec::new();
     for (name, indexes) in wanted {
-        let (topic, mut partitions) = (cx.topic(&name).await, Vec::new());
-        for index in indexes {
-            let start = match &topic {
-                Ok(topic) => start_offset(cx, topic, index, group).await,
-                Err(refusal) => Err(refusal.clone()),
-            };
-            let (code, message) = outcome(&start);
-            let start = start.ok().flatten().map_or(-1, |offset| offset as i64);
-            let partition = PartitionOffset::default().with_partition_index(index).with_start_offset(start);
-            partitions.push(partition.with_leader_epoch(-1).with_error_code(code).with_error_message(message));
-        }
-        let offsets = TopicOffsets::default().with_topic_name(kafka_protocol::messages::TopicName(text(name)));
-        topics.push(offsets.with_topic_id(topic.map(|topic| topic.id).unwrap_or_default()).with_partitions(partitions));
+        let topic = monitored_topic(cx, group, &name).await;
+        let measure = |index| {
+            let (topic, config) = (&topic, &config);
+            async move {
+                let start = match topic {
+                    Ok(topic) => Place { group, topic, index }.measure(cx, config).await,
+                    Err(refusal) => Err(refusal.clone()),
+                };
+                (index, start.or_else(|no| if no.code == Code::UnknownTopicOrPartition { Ok(None) } else { Err(no) }))
+            }
+        };
+        let partitions: Vec<_> = stream::iter(indexes).map(measure).buffered(CONCURRENT_PARTITIONS).collect().await;
+        check_lasting(partitions.iter().map(|(_, start)| start))?;
+        topics.push(TopicOffsets { name, id: topic.map(|topic| topic.id).unwrap_or_default(), partitions });
     }
     Ok(topics)
 }
 
-/// Returns `None` if the group has not read the partition, or another broker serves it.
-async fn start_offset(cx: &Cx, topic: &Topic, index: i32, group: &str) -> Result<Option<u64>, Refusal> {
-    let partition = topic.partition(index)?;
-    let consume = Permission::Topic(TopicOperation::Consume);
-    cx.authorize(consume, Resource::Subscription(&partition, group), Code::TopicAuthorizationFailed).await?;
-    if !cx.broker().lookup(&partition).await?.local || !has_subscription(cx, &partition, group).await? {
-        return Ok(None);
+/// Returns a topic on which the client may see the group's offsets. As for consumer groups, an ACL on the group lets a
+/// monitor see them without the permission to consume.
+async fn monitored_topic(cx: &Cx, group: &str, name: &str) -> Result<std::sync::Arc<Topic>, Refusal> {
+    let topic = cx.topic(name).await?;
+    if cx.admit(Operation::Describe, Kind::Group, group).await? == Admission::Implicit {
+        cx.authorize(CONSUME, Resource::Subscription(&topic.name, group), Code::TopicAuthorizationFailed).await?;
     }
-    // The end is read first, so that a record that arrives meanwhile is not reported as finished.
-    let offsets = cx.client.session.open_log(&partition).await?.offsets();
-    let end = offsets.map_err(|error| Refusal::new(Code::NotLeaderOrFollower, error.to_string()))?.end;
-    // A peek does not see the records that only the compacted ledger has.
-    let unfinished = cx.shared.areas.share_groups.partitions.start(&partition, group);
-    let Some(oldest) = cx.broker().peek(&partition, group, 1).await? else { return Ok(unfinished.or(Some(end))) };
-    let Some(last) = oldest.index else { return Ok(None) };
-    let count = oldest.metadata.num_messages_in_batch.and_then(|count| u64::try_from(count).ok()).unwrap_or(1).max(1);
-    Ok(unfinished.filter(|start| *start <= last).or(Some((last + 1).saturating_sub(count))))
+    Ok(topic)
 }
 
-async fn has_subscription(cx: &Cx, partition: &TopicName, name: &str) -> Result<bool, Refusal> {
-    match cx.broker().subscriptions(partition).await {
-        Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(false),
-        names => Ok(names?.iter().any(|other| other == name)),
+pub(super) async fn alter(cx: Cx, request: AlterShareGroupOffsetsRequest) -> AlterShareGroupOffsetsResponse {
+    let given = request.topics.iter().flat_map(|topic| {
+        let name = topic.topic_name.as_str();
+        topic.partitions.iter().map(move |one| format!("{name:.256}:{}={}", one.partition_index, one.start_offset))
+    });
+    let audit = cx.audit_group("AlterShareGroupOffsets", &request.group_id).with_change(crate::audit::list(given));
+    let mut response = AlterShareGroupOffsetsResponse::default();
+    let mut first_refusal = Ok(());
+    let altering = async {
+        let group = request.group_id.as_str();
+        let tenure = coordinate(&cx, group, Operation::Read).await?;
+        coordinator::check_any_topic(&cx, group).await?;
+        coordinator::find(&cx, group).await?.map_or(Ok(()), |found| found.check_empty())?;
+        for wanted in &request.topics {
+            let (id, results) = alter_topic(&cx, group, &tenure, wanted).await?;
+            let mut topic = altered::AlterShareGroupOffsetsResponseTopic::default();
+            for (asked, result) in wanted.partitions.iter().zip(results) {
+                let mut partition = altered::AlterShareGroupOffsetsResponsePartition::default();
+                (partition.error_code, partition.error_message) = outcome(&result);
+                topic.partitions.push(partition.with_partition_index(asked.partition_index));
+                first_refusal = first_refusal.clone().and(result);
+            }
+            response.responses.push(topic.with_topic_name(wanted.topic_name.clone()).with_topic_id(id));
+        }
+        Ok(())
+    };
+    let result = altering.await.map_err(retriable);
+    (response.error_code, response.error_message) = outcome(&result);
+    let _ = audit.end(result.and(first_refusal));
+    response
+}
+
+/// Returns the id of the topic, and the result for each partition.
+async fn alter_topic(
+    cx: &Cx,
+    group: &str,
+    tenure: &Tenure,
+    wanted: &AlteredTopic,
+) -> Result<(Uuid, Vec<Result<(), Refusal>>), Refusal> {
+    let topic = async {
+        let topic = cx.topic_for(&wanted.topic_name, CONSUME).await?;
+        cx.authorize(CONSUME, Resource::Subscription(&topic.name, group), Code::TopicAuthorizationFailed).await?;
+        crate::admin::check_not_internal(&topic)?;
+        subscriptions::check_unshared(cx, &topic.name, group).await?;
+        Ok::<_, Refusal>(topic)
+    };
+    let topic = &topic.await;
+    let move_one = |(index, offset): (i32, i64)| async move {
+        let topic = topic.as_ref().map_err(Refusal::clone)?;
+        let negative = |_| Refusal::new(Code::InvalidRequest, "a start offset must not be negative");
+        Place { group, topic, index }.move_to(cx, u64::try_from(offset).map_err(negative)?).await
+    };
+    let moves = Vec::from_iter(wanted.partitions.iter().map(|one| (one.partition_index, one.start_offset)));
+    let results: Vec<_> = stream::iter(moves).map(move_one).buffered(CONCURRENT_PARTITIONS).collect().await;
+    let Ok(topic) = topic else { return check_lasting(&results).map(|()| (Uuid::nil(), results)) };
+    if results.iter().any(Result::is_ok) {
+        stored_topics::add(cx, group, topic).await?;
+        coordinator::change_topics(cx, group, tenure, |topics| _ = topics.insert(topic.name.clone()))?;
     }
+    check_lasting(&results)?;
+    Ok((topic.id, results))
+}
+
+pub(super) async fn delete(cx: Cx, mut request: DeleteShareGroupOffsetsRequest) -> DeleteShareGroupOffsetsResponse {
+    remove_repeated(&mut request.topics, |topic| topic.topic_name.clone());
+    let given = request.topics.iter().map(|topic| format!("{:.256}", topic.topic_name.as_str()));
+    let audit = cx.audit_group("DeleteShareGroupOffsets", &request.group_id).with_change(crate::audit::list(given));
+    let mut response = DeleteShareGroupOffsetsResponse::default();
+    let mut first_refusal = Ok(());
+    let deleting = async {
+        let group = request.group_id.as_str();
+        let tenure = coordinate(&cx, group, Operation::Delete).await?;
+        coordinator::check_any_topic(&cx, group).await?;
+        let found = coordinator::find(&cx, group).await?.ok_or_else(coordinator::not_found)?;
+        found.check_empty()?;
+        for wanted in &request.topics {
+            let result = delete_topic(&cx, group, &tenure, &found, &wanted.topic_name).await;
+            check_lasting([&result])?;
+            let mut topic = deleted::DeleteShareGroupOffsetsResponseTopic::default();
+            (topic.error_code, topic.error_message) = outcome(&result);
+            topic.topic_id = result.as_ref().copied().unwrap_or_default();
+            response.responses.push(topic.with_topic_name(wanted.topic_name.clone()));
+            first_refusal = first_refusal.clone().and(result.map(drop));
+        }
+        Ok(())
+    };
+    let result = deleting.await.map_err(retriable);
+    (response.error_code, response.error_message) = outcome(&result);
+    let _ = audit.end(result.and(first_refusal));
+    response
+}
+
+/// Deletes the group's subscription on a topic, and returns the id of that.
+async fn delete_topic(
+    cx: &Cx,
+    group: &str,
+    tenure: &Tenure,
+    found: &coordinator::FoundGroup,
+    name: &str,
+) -> Result<Uuid, Refusal> {
+    let topic = cx.topic_for(name, CONSUME).await?;
+    let permission = Permission::Topic(TopicOperation::Unsubscribe);
+    cx.authorize(permission, Resource::Subscription(&topic.name, group), Code::TopicAuthorizationFailed).await?;
+    if !found.topics.contains(&topic.name) {
+        return Err(Refusal::new(Code::UnknownTopicOrPartition, "the group has no offsets for the topic"));
+    }
+    subscriptions::delete(cx, group, &[topic.name.clone()].into()).await?;
+    stored_topics::remove(cx, group, &[topic.id].into()).await?;
+    coordinator::change_topics(cx, group, tenure, |topics| _ = topics.remove(&topic.name))?;
+    Ok(topic.id)
+}
+
+/// Fails with the first error that may pass. Admin clients repeat a request only after an error for the whole group.
+fn check_lasting<'a, T: 'a>(results: impl IntoIterator<Item = &'a Result<T, Refusal>>) -> Result<(), Refusal> {
+    let mut refusals = results.into_iter().filter_map(|result| result.as_ref().err());
+    refusals.find(|refusal| refusal.code == Code::NotLeaderOrFollower).map_or(Ok(()), |refusal| Err(refusal.clone()))
 }

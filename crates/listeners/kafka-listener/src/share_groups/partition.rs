@@ -9,22 +9,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckRequest, Broker, ConsumerHandle, NewConsumer, Outbox, Outgoing, OutgoingMessage, Peer,
-    Position, SubscribeOptions, SubscriptionType, TopicName,
+    Ack, AckId, AckIds, AckRequest, ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, OutgoingMessage,
+    Peer, Position, SubscribeOptions, SubscriptionType, TopicName,
 };
+use futures_util::future::join;
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 use runtime::TaskKind;
-use runtime::clock::since_start;
+use runtime::clock::{since_start, unix_ms};
 use rustc_hash::FxHashMap;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
+use tracing::debug;
 
 use super::config::GroupConfig;
+use super::start::{self, Place};
 use super::window::{Acquired, Allowance, Dispatched, Lock, NotLocked, Progress, Verdict, Window};
-use crate::{Code, Refusal};
+use super::{OffsetReset, stored_topics};
+use crate::{Code, Cx, Refusal, Topic};
 
 /// The name of the consumer that stands for all members of a group.
 pub(super) const CONSUMER_NAME: &str = "kafka-share-group";
@@ -42,7 +46,7 @@ const MAX_INCOMPLETE_MESSAGES: usize = 100;
 #[derive(Clone, Default)]
 pub(super) struct SharePartitions(Arc<Mutex<FxHashMap<Key, Arc<SharePartition>>>>);
 
-type Key = (TopicName, Arc<str>);
+pub(super) type Key = (TopicName, Arc<str>);
 
 struct SharePartition {
     state: Mutex<State>,
@@ -90,21 +94,12 @@ pub(super) struct Receipt(Option<oneshot::Receiver<Result<(), Refusal>>>);
 
 impl SharePartitions {
     /// Joins the readers of a partition, and subscribes for the first one. The caller has checked the permission.
-    pub(super) fn join(
-        &self,
-        broker: &Broker,
-        topic: &TopicName,
-        group: &Arc<str>,
-        config: GroupConfig,
-        peer: Peer,
-    ) -> Holder {
-        let key = (topic.clone(), Arc::clone(group));
+    pub(super) fn join(&self, cx: &Cx, (topic, index): (Arc<Topic>, i32), key: Key, config: GroupConfig) -> Holder {
         let mut partitions = self.0.lock();
         if let Some(outdated) = partitions.get(&key).filter(|open| open.reads_uncommitted != config.reads_uncommitted) {
             outdated.close(&mut outdated.state.lock(), closed());
         }
         if let Some(holder) = partitions.get(&key).and_then(SharePartition::new_holder) {
-            holder.partition.state.lock().window.limits = config.limits;
             return holder;
         }
         let state = State {
@@ -120,14 +115,16 @@ impl SharePartitions {
             state: Mutex::new(state),
             changed: Arc::default(),
             reads_uncommitted: config.reads_uncommitted,
-            outbox: broker.new_outbox(),
+            outbox: cx.broker().new_outbox(),
         });
         partitions.insert(key.clone(), Arc::clone(&partition));
-        let (all, broker, driven) = (self.clone(), broker.clone(), Arc::clone(&partition));
+        let (all, cx, driven) = (self.clone(), cx.clone(), Arc::clone(&partition));
         // The task ends when the topic closes the consumer, which it does at the latest when the broker stops.
         runtime::spawn(TaskKind::Critical("Kafka share partition"), async move {
-            match Box::pin(subscribe(&broker, &key, config, peer, Arc::clone(&driven.outbox))).await {
-                Ok(consumer) => driven.run(consumer).await,
+            let place = Place { group: &key.1, topic: &topic, index };
+            match Box::pin(subscribe(&cx, place, config, Arc::clone(&driven.outbox))).await {
+                // Records are delivered also while the metadata store is away.
+                Ok(consumer) => _ = join(driven.run(consumer), Box::pin(list_topic(cx, place))).await,
                 Err(refusal) => driven.close(&mut driven.state.lock(), refusal),
             }
             driven.outbox.close();
@@ -139,22 +136,44 @@ impl SharePartitions {
         Holder { partition, id: 0 }
     }
 
-    /// Returns the offset of the oldest unfinished record that a group has been sent.
-    pub(super) fn start(&self, topic: &TopicName, group: &str) -> Option<u64> {
-        self.0.lock().get(&(topic.clone(), group.into()))?.state.lock().window.start()
+    /// See [`Window::unfinished_in`].
+    pub(super) fn unfinished(&self, topic: &TopicName, group: &str, offsets: Range<u64>) -> (Option<u64>, u64) {
+        let partitions = self.0.lock();
+        let open = partitions.get(&(topic.clone(), group.into()));
+        open.map_or((None, 0), |open| open.state.lock().window.unfinished_in(offsets))
+    }
+}
+
+/// After a failure, the next member that opens a partition of the topic tries again.
+async fn list_topic(cx: Cx, Place { group, topic, .. }: Place<'_>) {
+    if let Err(refusal) = stored_topics::add(&cx, group, topic).await {
+        debug!(group, topic = %topic.name, error = refusal.message, "cannot store a topic of a Kafka share group");
     }
 }
 
 async fn subscribe(
-    broker: &Broker,
-    (topic, group): &Key,
+    cx: &Cx,
+    place: Place<'_>,
     config: GroupConfig,
-    peer: Peer,
     outbox: Arc<Outbox>,
 ) -> Result<ConsumerHandle, Refusal> {
+    let initial_position = match config.offset_reset {
+        OffsetReset::Earliest => InitialPosition::Earliest,
+        OffsetReset::Latest => InitialPosition::Latest,
+        OffsetReset::ByDuration(age) => {
+            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            start::begin_at_time(cx, place, unix_ms().saturating_sub(age_ms) as i64).await?;
+            InitialPosition::Earliest
+        }
+    };
+    let peer = Peer {
+        address: format!("/{}", cx.client.address).into(),
+        client_version: None,
+        role: cx.client.caller.role().map(Arc::from),
+    };
     let request = NewConsumer {
-        topic: topic.clone(),
-        subscription: group.to_string(),
+        topic: place.topic.partition(place.index)?,
+        subscription: place.group.to_owned(),
         sub_type: SubscriptionType::Shared,
         consumer_id: 0,
         name: CONSUMER_NAME.to_owned(),
@@ -162,7 +181,7 @@ async fn subscribe(
         durable: true,
         replicated: false,
         start_at: None,
-        initial_position: config.initial_position,
+        initial_position,
         start_rollback: None,
         read_compacted: false,
         force_topic_creation: false,
@@ -180,7 +199,7 @@ async fn subscribe(
         peer,
         outbox,
     };
-    Ok(broker.internal_session().subscribe(request).await?)
+    Ok(cx.broker().internal_session().subscribe(request).await?)
 }
 
 impl SharePartition {
@@ -346,6 +365,16 @@ impl Holder {
     /// Resolves when records may have become available since this call.
     pub(super) fn changed(&self) -> OwnedNotified {
         Arc::clone(&self.partition.changed).notified_owned()
+    }
+
+    /// Applies the group's limits to the partition.
+    pub(super) fn set_limits(&self, config: &GroupConfig) {
+        self.partition.state.lock().window.limits = config.limits;
+    }
+
+    /// Whether the partition was opened with the group's isolation level.
+    pub(super) fn has_isolation_of(&self, config: &GroupConfig) -> bool {
+        self.partition.reads_uncommitted == config.reads_uncommitted
     }
 
     /// See [`Window::available_bytes`]. It fails once the partition has closed.

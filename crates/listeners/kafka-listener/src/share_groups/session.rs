@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Access, Grant, LogHandle, Outbox, Peer};
+use broker::api::{Access, Grant, LogHandle, Outbox};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -20,7 +20,7 @@ use kafka_protocol::protocol::StrBytes;
 use policies::acls::{Kind, Operation};
 use runtime::clock::since_start;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::check_id;
@@ -45,6 +45,9 @@ const MAX_LOCKS: usize = ShareSettings::LOCKS[1] as usize;
 
 /// The size at which a response takes no further entry, whatever the client allows.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// How long a request waits for the group's current configs. While the metadata store is away, the last ones apply.
+const CONFIG_PATIENCE: Duration = Duration::from_millis(100);
 
 /// The session of a connection. The requests of a connection take turns, so the lock is never contended.
 #[derive(Default)]
@@ -121,14 +124,17 @@ pub(super) fn serve_acknowledge(state: &mut ConnectionState, call: Call, body: B
         Ok(decoded) => decoded,
         Err(close) => return close,
     };
-    let (version, slot) = (call.version, Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
+    let (cx, slot) = (state.cx(&call), Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
     Reply::Later(Box::pin(async move {
         let mut slot = slot.lock().await;
+        if let Some(session) = &mut *slot {
+            session.refresh_config(&cx).await;
+        }
         let lock_ms = slot.as_ref().map_or(0, Session::lock_ms);
-        let response = acknowledge(&mut slot, &request, additions).await.unwrap_or_else(|refusal| {
+        let response = acknowledge(&cx, &mut slot, &request, additions).await.unwrap_or_else(|refusal| {
             ShareAcknowledgeResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
-        versions::encode_acknowledge(&response, lock_ms, version)
+        versions::encode_acknowledge(&response, lock_ms, cx.version)
     }))
 }
 
@@ -163,7 +169,9 @@ async fn fetch(
         slot.insert(Session::open(cx, &id).await?)
     } else {
         cx.admit(Operation::Read, Kind::Group, id.names()?.0).await?;
-        resume(slot, &id)?
+        let session = resume(slot, &id)?;
+        session.refresh_config(cx).await;
+        session
     };
     let mut receipts = Vec::new();
     for (partition, batches) in named() {
@@ -189,7 +197,8 @@ async fn fetch(
     // Locks begin to run when records are acquired, so the wait for the receipts comes first.
     for (partition, receipt) in receipts {
         let answer = answer_for(&mut answers, partition);
-        (answer.acknowledge_error_code, answer.acknowledge_error_message) = outcome(&durable(receipt).await);
+        (answer.acknowledge_error_code, answer.acknowledge_error_message) =
+            outcome(&durable(cx, partition, receipt).await);
     }
     if id.epoch == CLOSE_EPOCH {
         *slot = None;
@@ -210,6 +219,7 @@ async fn fetch(
 }
 
 async fn acknowledge(
+    cx: &Cx,
     slot: &mut Option<Session>,
     request: &ShareAcknowledgeRequest,
     additions: Additions,
@@ -236,7 +246,7 @@ async fn acknowledge(
     let mut answers = BTreeMap::new();
     for (partition, receipt) in receipts {
         let mut answer = acknowledged::PartitionData::default().with_partition_index(partition.1);
-        (answer.error_code, answer.error_message) = outcome(&durable(receipt).await);
+        (answer.error_code, answer.error_message) = outcome(&durable(cx, partition, receipt).await);
         (answer.current_leader.leader_id, answer.current_leader.leader_epoch) = (-1, -1);
         answers.insert(partition, answer);
     }
@@ -284,6 +294,14 @@ impl Session {
         })
     }
 
+    /// As in Kafka, a change of the group's configs applies to the members that are connected.
+    async fn refresh_config(&mut self, cx: &Cx) {
+        if let Ok(Ok(config)) = timeout(CONFIG_PATIENCE, GroupConfig::read(cx, &self.group)).await {
+            self.config = config;
+            self.partitions.values().flatten().for_each(|open| open.holder.set_limits(&config));
+        }
+    }
+
     fn lock_ms(&self) -> i32 {
         i32::try_from(self.config.lock_duration.as_millis()).unwrap_or(i32::MAX)
     }
@@ -318,6 +336,9 @@ impl Session {
         let allowance = Allowance { records: request.max_records.try_into().unwrap_or(0), bytes: max_bytes, mode };
         if allowance.is_used_up() {
             return found;
+        }
+        for open in self.partitions.values_mut() {
+            open.take_if(|open| !open.holder.has_isolation_of(&self.config));
         }
         for (id, open) in self.partitions.iter_mut().filter(|(_, open)| open.is_none()) {
             match Box::pin(OpenPartition::open(cx, *id, &self.group, &self.read_account)).await {
@@ -409,20 +430,19 @@ impl Session {
 
 impl OpenPartition {
     async fn open(cx: &Cx, (topic, index): PartitionId, group: &Arc<str>, account: &Outbox) -> Result<Self, Refusal> {
-        let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?.partition(index)?, &cx.client.session);
-        account.set_tenant(topic.tenant());
+        let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?, &cx.client.session);
+        let name = topic.partition(index)?;
+        account.set_tenant(name.tenant());
         let grant =
-            session.grant(Access::Consume { topic: topic.clone(), subscription: Some(group.to_string()) }).await?;
-        let log = session.open_log(&topic).await?.without_expired();
-        let peer = Peer {
-            address: format!("/{}", cx.client.address).into(),
-            client_version: None,
-            role: session.caller().role().map(Arc::from),
-        };
+            session.grant(Access::Consume { topic: name.clone(), subscription: Some(group.to_string()) }).await?;
+        let log = session.open_log(&name).await?.without_expired();
         // The session's copy may be outdated, and would change the isolation level back.
         let config = GroupConfig::read(cx, group).await?;
-        let holder = cx.shared.areas.share_groups.partitions.join(cx.broker(), &topic, group, config, peer);
-        Ok(Self { grant, holder, log, translator: cx.broker().topic_schemas().translator(&topic) })
+        let translator = cx.broker().topic_schemas().translator(&name);
+        let holder =
+            cx.shared.areas.share_groups.partitions.join(cx, (topic, index), (name, Arc::clone(group)), config);
+        holder.set_limits(&config);
+        Ok(Self { grant, holder, log, translator })
     }
 
     fn check_grant(&self) -> Result<(), Refusal> {
@@ -475,8 +495,11 @@ fn verdicts_of<'a>(
     Ok(verdicts)
 }
 
-async fn durable(receipt: Result<Receipt, Refusal>) -> Result<(), Refusal> {
-    receipt?.durable().await
+/// Waits until an acknowledgement is durable. If it has failed because its topic was deleted, the error says so.
+async fn durable(cx: &Cx, (topic, _): PartitionId, receipt: Result<Receipt, Refusal>) -> Result<(), Refusal> {
+    let Err(refusal) = async { receipt?.durable().await }.await else { return Ok(()) };
+    let lookup = Box::pin(cx.shared.topic_by_id(topic)).await;
+    Err(lookup.err().filter(|missing| missing.code == Code::UnknownTopicId).unwrap_or(refusal))
 }
 
 fn answer_for(

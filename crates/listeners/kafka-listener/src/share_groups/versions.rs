@@ -1,6 +1,7 @@
-//! Version 2 of ShareFetch and ShareAcknowledge (KIP-1206 and KIP-1222), which `kafka-protocol` does not have.
+//! The versions that `kafka-protocol` does not have. Version 1 of DescribeShareGroupOffsets only adds the lag to the
+//! response (KIP-1226).
 //!
-//! It is version 1 with a few more fields in front of the topics. They are cut out of a request before the library decodes
+//! Version 2 of ShareFetch and ShareAcknowledge (KIP-1206 and KIP-1222) is version 1 with a few more fields in front of the topics. They are cut out of a request before the library decodes
 //! it, and inserted into a response that the library has encoded.
 //!
 //! | Message | After | Version 2 has |
@@ -10,17 +11,19 @@
 //! | ShareAcknowledge request | the group, the member and one `i32` | the renewal flag |
 //! | ShareAcknowledge response | the throttle time, the error code and its message | the lock duration, an `i32` |
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::{
-    ApiKey, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
+    ApiKey, DescribeShareGroupOffsetsRequest, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest,
+    ShareFetchResponse,
 };
 use kafka_protocol::protocol::Decodable;
 
+use super::offsets::TopicOffsets;
 use super::window::AcquireMode;
-use crate::wire::Decoder;
-use crate::{Body, Call, Reply};
+use crate::wire::{Decoder, Encoder};
+use crate::{Body, Call, Refusal, Reply};
 
-/// The only version that the library has.
+/// The only version of ShareFetch and ShareAcknowledge that the library has.
 const LIBRARY_VERSION: i16 = 1;
 
 const MALFORMED: &str = "a request is malformed";
@@ -66,6 +69,51 @@ pub(super) fn encode_acknowledge(response: &ShareAcknowledgeResponse, lock_ms: i
     }
 }
 
+/// The error is the reply that closes the connection.
+pub(super) fn decode_describe(call: &Call, body: Bytes) -> Result<DescribeShareGroupOffsetsRequest, Reply> {
+    Call { key: call.key, version: 0, client_id: call.client_id.clone() }.decode(body)
+}
+
+/// Encodes the response of DescribeShareGroupOffsets.
+pub(super) fn encode_offsets(groups: &[(String, Result<Vec<TopicOffsets>, Refusal>)], version: i16) -> Bytes {
+    let end_with = |out: &mut Encoder, refusal: Option<&Refusal>| {
+        out.bytes.put_i16(refusal.map_or(0, Refusal::code));
+        match refusal {
+            Some(refusal) => out.string(&refusal.message),
+            None => out.null_string(),
+        }
+        out.no_tags();
+    };
+    let mut out = Encoder { bytes: BytesMut::new(), is_flexible: true };
+    // The throttle time.
+    out.bytes.put_i32(0);
+    out.length(groups.len());
+    for (group, topics) in groups {
+        out.string(group);
+        out.length(topics.as_ref().map_or(0, Vec::len));
+        for TopicOffsets { name, id, partitions } in topics.iter().flatten() {
+            out.string(name);
+            out.bytes.put_u128(id.as_u128());
+            out.length(partitions.len());
+            for (index, start) in partitions {
+                let known = start.as_ref().ok().copied().flatten();
+                out.bytes.put_i32(*index);
+                out.bytes.put_i64(known.map_or(-1, |start| start.offset as i64));
+                // The leader epoch is unknown.
+                out.bytes.put_i32(-1);
+                if version >= 1 {
+                    out.bytes.put_i64(known.map_or(-1, |start| start.lag as i64));
+                }
+                end_with(&mut out, start.as_ref().err());
+            }
+            out.no_tags();
+        }
+        end_with(&mut out, topics.as_ref().err());
+    }
+    out.no_tags();
+    out.bytes.freeze()
+}
+
 /// Decodes the body as each request of version 2, for the fuzz target.
 pub(crate) fn fuzz_requests(body: &Bytes) {
     let call = |key| Call { key, version: 2, client_id: "".into() };
@@ -98,13 +146,13 @@ fn decode_without<R: Decodable, const N: usize>(
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
-    use kafka_protocol::messages::GroupId;
+    use kafka_protocol::messages::{DescribeShareGroupOffsetsResponse, GroupId};
     use kafka_protocol::protocol::Encodable as _;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::text;
+    use crate::share_groups::start::Start;
+    use crate::{Code, text};
 
     // The Java client 4.3.1 has encoded these requests, and the responses below.
     const LIMITED_FETCH: &[u8] = b"\x02g\x02m\0\0\0\x07\0\0\x01\xf4\0\0\0\x01\0\0\x04\0\0\0\0\x02\0\0\0\x03\x01\0\
@@ -147,6 +195,22 @@ mod tests {
             let Reply::Now(Body::One(body)) = encode_acknowledge(&response, 9, version) else { panic!("no body") };
             assert_eq!(body, expected);
         }
+    }
+
+    #[test]
+    fn the_lag_follows_the_leader_epoch() {
+        let start = Some(Start { offset: 7, lag: 9 });
+        let topic =
+            TopicOffsets { name: "t".to_owned(), id: uuid::Uuid::from_u128(1), partitions: vec![(5, Ok(start))] };
+        let groups =
+            [("g".to_owned(), Ok(vec![topic])), ("h".to_owned(), Err(Refusal::new(Code::InvalidRequest, "no")))];
+        let old = encode_offsets(&groups, 0);
+        let decoded = DescribeShareGroupOffsetsResponse::decode(&mut old.clone(), 0).unwrap();
+        let partition = &decoded.groups[0].topics[0].partitions[0];
+        assert_eq!((partition.partition_index, partition.start_offset, partition.leader_epoch), (5, 7, -1));
+        assert_eq!((decoded.groups[1].error_code, decoded.groups[1].error_message.as_deref()), (42, Some("no")));
+        let (head, rest) = old.split_at(43);
+        assert_eq!(encode_offsets(&groups, 1), [head, &9_i64.to_be_bytes(), rest].concat());
     }
 
     proptest! {

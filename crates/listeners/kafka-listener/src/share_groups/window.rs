@@ -8,6 +8,9 @@
 //!
 //! A renewal only moves the end of a lock, and is no delivery.
 //!
+//! A record that makes its consumer fail uses up the deliveries of all records that are delivered with it. So, as in
+//! Kafka, records that have had half of their deliveries come in ever smaller parts, and alone for the last one.
+//!
 //! Invariants: a record is locked by at most one holder, is delivered at most [`Limits::deliveries`] times, and is reported
 //! as finished only through one of the two arrows above. Memory follows the number of entries and locks, not the number
 //! of records that an entry claims to have.
@@ -56,6 +59,15 @@ struct Run {
     end: u64,
     deliveries: u16,
     lock: Option<Lock>,
+    /// The records with which these were first delivered. It is `None` until the window has delivered them.
+    batch: Option<Batch>,
+}
+
+/// The records of one request that were delivered for the first time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Batch {
+    first: u64,
+    records: u64,
 }
 
 /// The claim of one share session on some records.
@@ -126,6 +138,16 @@ pub(super) struct Progress<Id> {
     pub(super) unfinished: Vec<Range<u64>>,
 }
 
+impl Limits {
+    /// Returns how many records may be delivered together with, and including, one that has had this many deliveries and
+    /// was first delivered among `batch_records`. `None` means any number.
+    fn part_size(self, deliveries: u16, batch_records: u64) -> Option<u64> {
+        let halvings = deliveries.checked_sub(self.deliveries.div_ceil(2).max(2))? + 1;
+        let halved = batch_records.checked_shr(halvings.into()).unwrap_or(0);
+        Some(if deliveries + 1 >= self.deliveries { 1 } else { halved.max(1) })
+    }
+}
+
 impl Allowance {
     pub(super) fn is_used_up(self) -> bool {
         self.records == 0 || self.bytes == 0
@@ -157,8 +179,9 @@ impl<Id: Clone> Window<Id> {
         match u16::try_from(deliveries) {
             Ok(deliveries) if deliveries < self.limits.deliveries && records > 0 => {
                 self.unfinished += records;
-                self.runs
-                    .extend(unfinished.iter().map(|run| (run.start, Run { end: run.end, deliveries, lock: None })));
+                self.runs.extend(
+                    unfinished.iter().map(|run| (run.start, Run { end: run.end, deliveries, lock: None, batch: None })),
+                );
             }
             _ => _ = self.progressed.insert(offsets.start),
         }
@@ -172,14 +195,28 @@ impl<Id: Clone> Window<Id> {
     /// Locks the oldest available records, and subtracts them from `allowance`.
     pub(super) fn acquire(&mut self, lock: Lock, allowance: &mut Allowance) -> Vec<Acquired> {
         let (mut acquired, mut from, mut entry_end) = (Vec::new(), 0, 0);
+        // The batch of the first record if that must come in a small part, and the room that is left in the part.
+        let mut part: Option<(Batch, u64)> = None;
         while self.locked < self.limits.locks
             && let Some((&start, &run)) = self.runs.range(from..).find(|(_, run)| run.lock.is_none())
         {
-            let room = match allowance.mode {
+            let mut room = match allowance.mode {
                 AcquireMode::BatchOptimized => self.limits.locks - self.locked,
                 AcquireMode::RecordLimit if allowance.records == 0 => break,
                 AcquireMode::RecordLimit => allowance.records.min(self.limits.locks - self.locked),
             };
+            let batch = run.batch.unwrap_or(Batch { first: start, records: run.end - start });
+            let size = self.limits.part_size(run.deliveries, batch.records);
+            if acquired.is_empty() {
+                part = size.map(|size| (batch, size));
+            }
+            match part {
+                Some((own, left)) if own == batch && left > 0 && (acquired.is_empty() || size != Some(1)) => {
+                    room = room.min(left);
+                }
+                None if size.is_none() => {}
+                Some(_) | None => break,
+            }
             if start >= entry_end {
                 if allowance.is_used_up() {
                     break;
@@ -189,14 +226,30 @@ impl<Id: Clone> Window<Id> {
                 allowance.bytes = allowance.bytes.saturating_sub(entry.bytes);
             }
             let (end, deliveries) = (run.end.min(start + room), run.deliveries + 1);
+            // The rest of a run that has failed elsewhere belongs to the same batch.
+            let batch = run.batch.or(part.map(|(own, _)| own));
+            self.runs.insert(start, Run { batch, ..run });
             self.split_at(end);
-            self.runs.insert(start, Run { end, deliveries, lock: Some(lock) });
+            self.runs.insert(start, Run { end, deliveries, lock: Some(lock), batch });
+            part = part.map(|(own, left)| (own, left - (end - start)));
             self.locked += end - start;
             allowance.records = allowance.records.saturating_sub(end - start);
             acquired.push(Acquired { offsets: start..end, deliveries });
             from = end;
         }
+        self.form_batch(&acquired);
         acquired
+    }
+
+    /// Makes one batch of the acquired records that have none.
+    fn form_batch(&mut self, acquired: &[Acquired]) {
+        let is_new = |one: &&Range<u64>| self.runs[&one.start].batch.is_none();
+        let new = Vec::from_iter(acquired.iter().map(|one| &one.offsets).filter(is_new));
+        let records = new.iter().map(|offsets| offsets.end - offsets.start).sum();
+        let batch = new.first().map(|offsets| Batch { first: offsets.start, records });
+        for offsets in new {
+            self.runs.entry(offsets.start).and_modify(|run| run.batch = batch);
+        }
     }
 
     /// Applies all verdicts, or none if `holder` has not locked all of the records. The ranges must not overlap.
@@ -263,9 +316,12 @@ impl<Id: Clone> Window<Id> {
         bytes
     }
 
-    /// The offset of the oldest unfinished record.
-    pub(super) fn start(&self) -> Option<u64> {
-        self.runs.keys().next().copied()
+    /// Returns the first of the unfinished records among `offsets`, and their number.
+    pub(super) fn unfinished_in(&self, offsets: Range<u64>) -> (Option<u64>, u64) {
+        let parts =
+            self.runs.range(..offsets.end).map(|(start, run)| offsets.start.max(*start)..offsets.end.min(run.end));
+        let mut parts = parts.filter(|part| !part.is_empty()).peekable();
+        (parts.peek().map(|part| part.start), parts.map(|part| part.end - part.start).sum())
     }
 
     fn entry_of(&self, offset: u64) -> (u64, &Entry<Id>) {

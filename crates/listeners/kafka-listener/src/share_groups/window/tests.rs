@@ -24,6 +24,40 @@ fn progress(window: &mut Window<u64>) -> String {
     window.take_progress().iter().map(|one| format!("{}{:?}", one.id, one.unfinished)).collect::<Vec<_>>().join(" ")
 }
 
+/// Acquires and releases records until none is left, and returns what each request has got.
+fn fail_all(window: &mut Window<u64>) -> String {
+    let fail = || Some(acquire(window, 1, PLENTY)).filter(|_| window.release_if(|_| true));
+    Vec::from_iter(std::iter::from_fn(fail)).join(" | ")
+}
+
+#[test]
+fn records_that_fail_come_in_smaller_parts_and_at_last_alone() {
+    let mut window = Window::new(LIMITS);
+    [0..1, 1..4].into_iter().for_each(|offsets| window.add(entry(offsets)));
+    let together = "0..1#1 1..4#1 | 0..1#2 1..4#2 | 0..1#3 1..4#3";
+    assert_eq!(
+        fail_all(&mut window),
+        format!("{together} | 0..1#4 1..2#4 | 0..1#5 | 1..2#5 | 2..4#4 | 2..3#5 | 3..4#5")
+    );
+
+    // The subscription has counted these deliveries.
+    window.add(Dispatched { deliveries: 3, ..entry(4..8) });
+    assert_eq!(fail_all(&mut window), "4..6#4 | 4..5#5 | 5..6#5 | 6..8#4 | 6..7#5 | 7..8#5");
+
+    window.limits.deliveries = 2;
+    window.add(entry(8..12));
+    assert_eq!(fail_all(&mut window), "8..12#1 | 8..12#2");
+}
+
+#[test]
+fn a_record_that_fails_does_not_come_with_those_of_other_batches() {
+    let mut window = Window::new(LIMITS);
+    window.add(entry(0..1));
+    window.add(Dispatched { deliveries: 3, ..entry(1..2) });
+    window.add(entry(2..3));
+    assert_eq!([1, 2, 3].map(|holder| acquire(&mut window, holder, PLENTY)), ["0..1#1", "1..2#4", "2..3#1"]);
+}
+
 #[test]
 fn released_records_come_again_until_the_delivery_limit() {
     let mut window = Window::new(LIMITS);
@@ -32,12 +66,7 @@ fn released_records_come_again_until_the_delivery_limit() {
     assert_eq!(acquire(&mut window, 2, PLENTY), "");
     window.settle(1, &[(0..5, Verdict::Finish), (5..10, Verdict::Release)]).unwrap();
     assert_eq!(progress(&mut window), "0[5..10]");
-    for delivery in 2..=5 {
-        assert_eq!(progress(&mut window), "");
-        assert_eq!(acquire(&mut window, 2, PLENTY), format!("5..10#{delivery}"));
-        window.settle(2, &[(5..10, Verdict::Release)]).unwrap();
-    }
-    assert_eq!(acquire(&mut window, 2, PLENTY), "");
+    assert_eq!(fail_all(&mut window), "5..10#2 | 5..10#3 | 5..10#4 | 5..6#5 | 6..7#5 | 7..8#5 | 8..9#5 | 9..10#5");
     assert_eq!(progress(&mut window), "0[]");
     assert!(window.entries.is_empty());
 }
@@ -126,7 +155,7 @@ fn the_limits_may_change_while_records_are_locked() {
     window.settle(1, &[(0..50, Verdict::Release)]).unwrap();
     window.limits.deliveries = 3;
     window.settle(1, &[(50..100, Verdict::Release)]).unwrap();
-    assert_eq!(acquire(&mut window, 1, PLENTY), "50..100#3 100..150#2");
+    assert_eq!(acquire(&mut window, 1, PLENTY), "50..51#3");
 }
 
 /// Plays holders that acquire, settle, stall and leave, against a model with one state for each record.
@@ -148,7 +177,7 @@ fn the_window_agrees_with_a_model_of_single_records() {
         record.is_finished = verdict == Verdict::Finish || record.deliveries == LIMITS.deliveries;
     };
     let mut at_limit = 0;
-    for seed in 0..100 {
+    for seed in 0..200 {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut window, mut model, mut reported) = (Window::new(LIMITS), Vec::<Record>::new(), BTreeSet::new());
         for now in 0..300 {
@@ -163,8 +192,11 @@ fn the_window_agrees_with_a_model_of_single_records() {
                     let mode = [AcquireMode::BatchOptimized, AcquireMode::RecordLimit][random.random_range(0..2)];
                     let available = model.iter().filter(|record| record.lock.is_none() && !record.is_finished).count();
                     let acquired = window.acquire(lock, &mut Allowance { records, mode, ..PLENTY });
-                    if mode == AcquireMode::RecordLimit {
-                        let count: u64 = acquired.iter().map(|run| run.offsets.end - run.offsets.start).sum();
+                    let count: u64 = acquired.iter().map(|run| run.offsets.end - run.offsets.start).sum();
+                    assert!(count == 1 || acquired.iter().all(|run| run.deliveries < LIMITS.deliveries), "seed {seed}");
+                    let is_halved =
+                        |record: &Record| record.lock.is_none() && !record.is_finished && record.deliveries >= 3;
+                    if mode == AcquireMode::RecordLimit && !model.iter().any(is_halved) {
                         assert_eq!(count, records.min(available as u64), "seed {seed}");
                     }
                     assert_eq!(!acquired.is_empty(), available > 0, "seed {seed}");
@@ -184,7 +216,7 @@ fn the_window_agrees_with_a_model_of_single_records() {
                     ended.for_each(|record| apply(record, Verdict::Release));
                 }
                 _ => {
-                    let start = random.random_range(window.start().unwrap_or(0)..=end);
+                    let start = random.random_range(window.unfinished_in(0..end).0.unwrap_or(0)..=end);
                     let offsets = start..start + random.random_range(1..4);
                     let renew = Verdict::Renew { until: Duration::from_secs(now + 20) };
                     let verdict =
