@@ -27,6 +27,8 @@ from long_runs import Options
 from nodes import AFTER_A_FAULT, running_nodes
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
+SHARE_GROUPS = "4.3.1"
+SERVERS = TOOLS, SHARE_GROUPS
 FAUST = "faust-streaming==0.15.3"
 QUIX = "quixstreams==3.28.1"
 SASL = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
@@ -37,10 +39,10 @@ JVM_SECONDS = 300
 
 
 def java(version: str = TOOLS) -> list[str]:
-    """Fetches the client of a version, or for `TOOLS` all of Kafka, and returns how to start Java with it."""
+    """Fetches the client of a version, or for `SERVERS` all of Kafka, and returns how to start Java with it."""
     out = languages.BUILD / f"kafka-{version}"
     if not (out / "complete").exists():
-        profile = ["-Peverything"] if version == TOOLS else []
+        profile = ["-Peverything"] if version in SERVERS else []
         languages.build(
             ["mvn", "--quiet", "--batch-mode", f"-Dout={out}", f"-Dkafka.version={version}", *profile, "package"],
             E2E / "kafka_java",
@@ -110,7 +112,17 @@ def apache_kafka_process(
     folder: pathlib.Path, jvm: list[str], more: dict[str, object], login: dict[str, str]
 ) -> Iterator[tuple[str, int]]:
     """The same with a given command for Java. Yields the process id too."""
-    protocol = login.get("security.protocol", "PLAINTEXT")
+    source, settings = format_kafka(folder, jvm, more, login.get("security.protocol", "PLAINTEXT"))
+    with running(folder / "kafka.log", *jvm, "kafka.Kafka", settings) as pid:
+        admin = confluent_kafka.admin.AdminClient(client_options(source, **login))
+        eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
+        yield source, pid
+
+
+def format_kafka(
+    folder: pathlib.Path, jvm: list[str], more: dict[str, object], protocol: str
+) -> tuple[str, pathlib.Path]:
+    """Prepares the storage of one node, and returns its address and its file of settings."""
     source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     settings = properties(
         folder / "kafka.properties",
@@ -132,11 +144,8 @@ def apache_kafka_process(
         }
         | more,
     )
-    run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
-    with running(folder / "kafka.log", *jvm, "kafka.Kafka", settings) as pid:
-        admin = confluent_kafka.admin.AdminClient(client_options(source, **login))
-        eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
-        yield source, pid
+    run(*jvm, "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
+    return source, settings
 
 
 def python_clients(server: KafkaServer, folder: pathlib.Path) -> None:
