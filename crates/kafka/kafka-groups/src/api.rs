@@ -25,7 +25,7 @@ pub struct Config {
     pub initial_rebalance_delay_ms: u64,
     pub offsets_retention_ms: u64,
     pub retention_check_interval_ms: u64,
-    /// The size limit of an atomic batch. The members of one group may take half of it.
+    /// The size limit of an atomic batch, at least 1 MiB. It also limits the members of a classic group.
     pub max_batch_bytes: usize,
     /// Whether committed offsets are answered only after a write has proved that no other broker has taken the log.
     pub confirms_reads: bool,

@@ -17,11 +17,15 @@ use crate::api::{
 };
 use crate::consumer_protocol::{PROTOCOL_TYPE, Subscription};
 use crate::format::{self, Key};
+use crate::limits::{Grower, MemberMemory};
 use crate::step::{Outcome, Step, Stop};
 
 /// An estimate of the memory of a member without its strings, and of each string or protocol that it has a list of.
 const MEMBER_BYTES: usize = 640;
 const ITEM_BYTES: usize = 64;
+
+/// What the numbers and lengths of a member take in the record.
+const STORED_MEMBER_BYTES: usize = 24;
 
 #[derive(Default)]
 pub(crate) struct ClassicGroup {
@@ -37,7 +41,9 @@ pub(crate) struct ClassicGroup {
     is_stored: bool,
     /// When the members that have not asked for their assignment in this generation are removed.
     sync_deadline: Option<u64>,
-    bytes: usize,
+    memory: MemberMemory,
+    /// An upper bound of what the members take in the record.
+    stored_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,7 +90,13 @@ impl Member {
         chosen.or(self.protocols.first()).map(|one| one.metadata.clone()).unwrap_or_default()
     }
 
-    /// An upper bound of both the member's memory and its share of the record.
+    fn stored_bytes(&self, id: &str) -> usize {
+        let strings = id.len() + self.instance_id.as_ref().map_or(0, String::len);
+        let metadata = self.protocols.iter().map(|one| one.metadata.len()).max().unwrap_or(0);
+        STORED_MEMBER_BYTES + strings + self.client.id.len() + self.client.host.len() + metadata + self.assignment.len()
+    }
+
+    /// An upper bound of the member's memory.
     fn bytes(&self, id: &str) -> usize {
         let strings = 2 * id.len() + self.instance_id.as_ref().map_or(0, String::len);
         let protocols = self.protocols.iter().map(|one| ITEM_BYTES + 2 * one.name.len() + one.metadata.len());
@@ -142,7 +154,6 @@ impl ClassicGroup {
             (false, Some(_)) => State::Stable,
             (false, None) => State::Preparing { not_before: 0, deadline: 0 },
         };
-        let (is_stored, sync_deadline, bytes) = (true, None, 0);
         Self {
             state,
             protocol_type,
@@ -151,9 +162,8 @@ impl ClassicGroup {
             leader,
             members,
             changed_ms,
-            is_stored,
-            sync_deadline,
-            bytes,
+            is_stored: true,
+            ..Self::default()
         }
     }
 
@@ -163,6 +173,7 @@ impl ClassicGroup {
             self.state = State::Preparing { not_before: 0, deadline: step.timer(self.rebalance_timeout_ms()) };
         }
         self.weigh();
+        self.memory = MemberMemory::granted(self.bytes());
     }
 
     pub(crate) fn is_unused(&self) -> bool {
@@ -170,7 +181,11 @@ impl ClassicGroup {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.memory.bytes()
+    }
+
+    pub(crate) fn memory(&self) -> MemberMemory {
+        self.memory
     }
 
     /// Returns the leader as it is stored: only while the group is stable.
@@ -243,10 +258,11 @@ impl ClassicGroup {
             is_new: old.is_none_or(|(_, old)| old.is_new),
             session: Session { waiting: Some(token), expires_at: 0, has_synced: false },
         };
-        let (old_bytes, new_bytes) = (old.map_or(0, |(old_id, old)| old.bytes(old_id)), member.bytes(&id));
-        let type_bytes = join.protocol_type.len().saturating_sub(self.protocol_type.len());
-        step.allow_rejoining(old_bytes, new_bytes);
-        step.admit_members(self.bytes, self.bytes - old_bytes + new_bytes + type_bytes)?;
+        let old_bytes = old.map_or(0, |(old_id, old)| old.bytes(old_id));
+        let old_stored_bytes = old.map_or(0, |(old_id, old)| old.stored_bytes(old_id));
+        let bytes = self.bytes() + member.bytes(&id) + join.protocol_type.len() - old_bytes - self.protocol_type.len();
+        let by = if old.is_some() { Grower::Admitted } else { Grower::Newcomer };
+        self.resize(bytes, self.stored_bytes + member.stored_bytes(&id) - old_stored_bytes, by, step)?;
 
         self.protocol_type = join.protocol_type;
         let mut old = old_id.as_ref().and_then(|old_id| self.members.remove(old_id));
@@ -271,7 +287,6 @@ impl ClassicGroup {
             None => false,
         };
         self.members.insert(id.clone(), member);
-        self.weigh();
 
         let joined = match self.state {
             State::Stable if is_replacement && is_unchanged && self.choose_protocol() == self.protocol => {
@@ -319,15 +334,13 @@ impl ClassicGroup {
             let given = |id: &String| sync.assignments.get(id).cloned().unwrap_or_default();
             let sizes = self.members.iter().map(|(id, member)| (member.assignment.len(), given(id).len()));
             let (old_bytes, new_bytes) = sizes.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-            // A rebalance needs no room, up to the size that the members have without assignments.
-            step.room_bytes = step.room_bytes.max((self.bytes - old_bytes).saturating_sub(old_bytes));
-            if let Err(error) = step.admit_members(self.bytes, self.bytes - old_bytes + new_bytes) {
+            let [bytes, stored_bytes] = [self.bytes(), self.stored_bytes].map(|size| size - old_bytes + new_bytes);
+            if let Err(error) = self.resize(bytes, stored_bytes, Grower::Admitted, step) {
                 self.prepare(false, step);
                 return Err(error.into());
             }
             self.members.iter_mut().for_each(|(id, member)| member.assignment = given(id));
             self.state = State::Stable;
-            self.weigh();
             self.store(step);
             let ids: Vec<String> = self.members.keys().cloned().collect();
             ids.iter().for_each(|id| self.answer_sync(id, step));
@@ -410,8 +423,27 @@ impl ClassicGroup {
         self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(instance_id)).map(|(id, _)| id)
     }
 
+    /// Changes the sizes of the members in memory and in the record, if that is allowed.
+    fn resize(&mut self, bytes: usize, stored_bytes: usize, by: Grower, step: &Step<'_>) -> Result<(), GroupError> {
+        let max_bytes = step.max_classic_bytes();
+        let fits = match by {
+            // Assignments repeat the subscriptions, and cooperative members report them once more. Kafka's whole record is
+            // smaller than this quarter by default. Metadata that names few topics needs less headroom.
+            Grower::Newcomer => stored_bytes <= max_bytes / 4 || bytes <= step.config.max_batch_bytes / 2,
+            Grower::Admitted => stored_bytes <= max_bytes.max(self.stored_bytes),
+        };
+        if !fits {
+            return Err(GroupError::GroupTooLarge);
+        }
+        self.memory.resize(bytes, by, step)?;
+        self.stored_bytes = stored_bytes;
+        Ok(())
+    }
+
     fn weigh(&mut self) {
-        self.bytes = self.protocol_type.len() + self.members.iter().map(|(id, one)| one.bytes(id)).sum::<usize>();
+        self.memory
+            .shrink(self.protocol_type.len() + self.members.iter().map(|(id, one)| one.bytes(id)).sum::<usize>());
+        self.stored_bytes = self.members.iter().map(|(id, one)| one.stored_bytes(id)).sum();
     }
 
     fn rebalance_timeout_ms(&self) -> u32 {

@@ -5,6 +5,9 @@
 //! then reaches the group epoch, and then gets each missing partition as soon as no other member holds it.
 //!
 //! Invariant: no partition is in `assigned` or `revoking` of two members.
+//!
+//! Each member is a record, and those of a rebalance may need several batches. If a crash leaves only the first of them,
+//! the replay finds that the targets do not match, and rebalances again.
 
 mod migration;
 
@@ -15,6 +18,7 @@ use crate::api::{
 };
 use crate::assignors::{self, Assignor};
 use crate::format::{self, Key};
+use crate::limits::{Grower, MemberMemory};
 use crate::step::{Outcome, Step};
 
 /// The epochs with which a member leaves for good, and for a restart under the same instance id.
@@ -28,10 +32,15 @@ const REGEX_REFRESH_MS: u64 = 10_000;
 /// The heartbeat interval of a member that waits for partitions.
 const WAITING_INTERVAL_MS: u32 = 250;
 
-/// Upper bounds of what a member, an item in one of its lists, and a partition take in memory and in the log.
+/// Upper bounds of what a member, an item in one of its lists, and a partition take in memory.
 const MEMBER_BYTES: usize = 1024;
 const ITEM_BYTES: usize = 128;
 const PARTITION_BYTES: usize = 96;
+
+/// The same in the log. A topic and a partition may be in all three lists of partitions.
+const STORED_MEMBER_BYTES: usize = 256;
+const STORED_TOPIC_BYTES: usize = 24 + 3 * 20;
+const STORED_PARTITION_BYTES: usize = 3 * 4;
 
 #[derive(Default)]
 pub(crate) struct ConsumerGroup {
@@ -41,9 +50,10 @@ pub(crate) struct ConsumerGroup {
     members: BTreeMap<String, Member>,
     /// The members whose records are out of date. It is empty between events.
     changed: BTreeSet<String>,
-    /// The group has just been upgraded and has no record yet, so the next member rebalances it in any case.
-    needs_rebalance: bool,
-    bytes: usize,
+    /// Set if the group has just been upgraded and has no record yet, so that the next member rebalances it in any case.
+    /// It is what the partitions that the classic members hold take in the log.
+    upgrade_bytes: Option<usize>,
+    memory: MemberMemory,
 }
 
 #[derive(Default)]
@@ -77,22 +87,41 @@ impl ConsumerMember {
         !self.protocols.is_empty()
     }
 
-    /// The size without partitions.
+    /// The memory without partitions.
     fn bytes(&self, group: &str) -> usize {
+        MEMBER_BYTES
+            + self.text_bytes(group)
+            + ITEM_BYTES * (self.names.len() + self.topics.len() + self.protocols.len())
+    }
+
+    /// The size of the record without partitions.
+    fn stored_bytes(&self, group: &str) -> usize {
+        let lengths = 2 * self.names.len() + 6 * self.protocols.len();
+        STORED_MEMBER_BYTES + self.text_bytes(group) + lengths + STORED_TOPIC_BYTES * self.topics.len()
+    }
+
+    fn text_bytes(&self, group: &str) -> usize {
         let optional = [&self.identity.instance_id, &self.rack_id, &self.regex].into_iter().flatten();
-        let strings = optional.chain([&self.client.id, &self.client.host]).map(String::len);
-        let names = self.names.iter().map(|name| ITEM_BYTES + name.len());
-        let topics = self.topics.iter().map(|topic| ITEM_BYTES + topic.name.len() + topic.full_name.len());
-        let protocols = self.protocols.iter().map(|one| ITEM_BYTES + one.name.len() + one.metadata.len());
+        let strings = optional.chain([&self.client.id, &self.client.host]).chain(&self.names).map(String::len);
+        let topics = self.topics.iter().map(|topic| topic.name.len() + topic.full_name.len());
+        let protocols = self.protocols.iter().map(|one| one.name.len() + one.metadata.len());
         let key = 3 * (group.len() + self.identity.member_id.len());
-        MEMBER_BYTES + key + strings.chain(names).chain(topics).chain(protocols).sum::<usize>()
+        key + strings.chain(topics).chain(protocols).sum::<usize>()
     }
 }
 
-/// Returns an upper bound of the size of a group with these members, once all partitions are assigned.
+fn partitions_of<'a>(members: impl Iterator<Item = &'a ConsumerMember>) -> usize {
+    assignors::partition_counts(members).into_values().map(|count| count as usize).sum()
+}
+
+/// Returns an upper bound of the memory of a group with these members, once all partitions are assigned.
 fn bytes_of<'a>(members: impl Iterator<Item = &'a ConsumerMember> + Clone, group: &str) -> usize {
-    let partitions = assignors::partition_counts(members.clone()).into_values().map(|count| count as usize);
-    members.map(|member| member.bytes(group)).chain(partitions.map(|count| count * PARTITION_BYTES)).sum()
+    partitions_of(members.clone()) * PARTITION_BYTES + members.map(|member| member.bytes(group)).sum::<usize>()
+}
+
+/// Like [`bytes_of`], for their records.
+fn stored_bytes_of<'a>(members: impl Iterator<Item = &'a ConsumerMember> + Clone, group: &str) -> usize {
+    partitions_of(members.clone()) * STORED_PARTITION_BYTES + members.map(|one| one.stored_bytes(group)).sum::<usize>()
 }
 
 impl ConsumerGroup {
@@ -109,7 +138,16 @@ impl ConsumerGroup {
             let is_revoking = !member.stored.revoking.is_empty();
             member.deadline = is_revoking.then(|| step.timer(member.stored.rebalance_timeout_ms));
         }
-        self.bytes = bytes_of(self.stored(), step.group);
+        self.memory = MemberMemory::granted(bytes_of(self.stored(), step.group));
+    }
+
+    /// Repeats a rebalance whose records were not all stored.
+    pub(crate) fn complete_rebalance(&mut self, step: &mut Step<'_>) {
+        let members = Vec::from_iter(self.stored());
+        if self.assignor().assign(&members).iter().ne(members.iter().map(|member| &member.target)) {
+            self.rebalance(step);
+            self.flush(step);
+        }
     }
 
     pub(crate) fn release_memory(&mut self) {
@@ -121,7 +159,7 @@ impl ConsumerGroup {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.memory.bytes()
     }
 
     /// Returns the topics of each member.
@@ -294,20 +332,26 @@ impl ConsumerGroup {
     fn replace(
         &mut self,
         old_id: Option<&String>,
-        new: ConsumerMember,
+        mut new: ConsumerMember,
         is_looked_up: bool,
         step: &mut Step<'_>,
     ) -> Result<(), GroupError> {
         let id = new.identity.member_id.clone();
         let old = old_id.map(|old_id| &self.members[old_id].stored);
-        let is_changed = old != Some(&new);
+        if old != Some(&new) {
+            self.memory = match (self.memory_with(old_id, &new, step), old) {
+                // The topics have grown by themselves. The member goes on with what it had, unless that is gone.
+                (Err(_), Some(old)) if old.names == new.names && old.regex == new.regex => {
+                    let is_left = |topic: &&Topic| new.topics.binary_search_by_key(&topic.id, |now| now.id).is_ok();
+                    new.topics = old.topics.iter().filter(is_left).cloned().collect();
+                    step.output.is_withholding = true;
+                    self.memory_with(old_id, &new, step)?
+                }
+                (memory, _) => memory?,
+            };
+        }
         let needs_rebalance = old.is_none_or(|old| old.topics != new.topics || old.assignor != new.assignor);
-        if is_changed {
-            let others = self.stored().filter(|other| Some(&other.identity.member_id) != old_id);
-            let bytes = bytes_of(others.chain([&new]), step.group);
-            step.allow_rejoining(old.map_or(0, |old| old.bytes(step.group)), new.bytes(step.group));
-            step.admit_members(self.bytes, bytes)?;
-            self.bytes = bytes;
+        if old != Some(&new) {
             self.changed.extend(old_id.cloned().into_iter().chain([id.clone()]));
         }
         let mut member = old_id.and_then(|old_id| self.members.remove(old_id)).unwrap_or_default();
@@ -321,10 +365,34 @@ impl ConsumerGroup {
         member.expires_at = step.timer(new.session_timeout_ms);
         member.stored = new;
         self.members.insert(id, member);
-        if std::mem::take(&mut self.needs_rebalance) || needs_rebalance {
+        if self.upgrade_bytes.take().is_some() || needs_rebalance {
             self.rebalance(step);
         }
         Ok(())
+    }
+
+    /// Returns the memory of the group with `new` in the place of `old_id`, if it may be that large.
+    fn memory_with(
+        &self,
+        old_id: Option<&String>,
+        new: &ConsumerMember,
+        step: &Step<'_>,
+    ) -> Result<MemberMemory, GroupError> {
+        let members = self.stored().filter(|other| Some(&other.identity.member_id) != old_id).chain([new]);
+        let batch = step.config.max_batch_bytes;
+        // One member may come to have all partitions. The last quarter is for those of the topics that it had before.
+        let fits = new.stored_bytes(step.group) <= batch / 2
+            && partitions_of(members.clone()) * STORED_PARTITION_BYTES <= batch / 4
+            && self
+                .upgrade_bytes
+                .is_none_or(|bytes| step.fits_batch(bytes + stored_bytes_of(members.clone(), step.group)));
+        if !fits {
+            return Err(GroupError::GroupTooLarge);
+        }
+        let mut memory = self.memory;
+        let by = if old_id.is_some() { Grower::Admitted } else { Grower::Newcomer };
+        memory.resize(bytes_of(members, step.group), by, step)?;
+        Ok(memory)
     }
 
     fn remove(&mut self, ids: Vec<String>, step: &mut Step<'_>) {
@@ -333,9 +401,9 @@ impl ConsumerGroup {
         }
         ids.iter().for_each(|id| drop(self.members.remove(id)));
         self.changed.extend(ids);
-        self.bytes = bytes_of(self.stored(), step.group);
+        self.memory.shrink(bytes_of(self.stored(), step.group));
         // The classic members that remain are about to rebalance under their own protocol.
-        if !self.can_downgrade() {
+        if !self.can_downgrade(step) {
             self.rebalance(step);
         }
         self.flush(step);
@@ -403,13 +471,15 @@ impl ConsumerGroup {
         false
     }
 
-    /// Writes the records of the members that have changed.
+    /// Writes the records of the members that have changed. Deletions come first, because a static member's successor has
+    /// the same partitions.
     fn flush(&mut self, step: &mut Step<'_>) {
-        for id in std::mem::take(&mut self.changed) {
-            match self.members.get(&id) {
-                Some(member) => step.put(&Key::Member(id), &format::encode_member(&member.stored)),
-                None => step.delete(&Key::Member(id)),
-            }
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        let (present, gone): (Vec<_>, Vec<_>) = changed.partition(|id| self.members.contains_key(id));
+        gone.into_iter().for_each(|id| step.delete(&Key::Member(id)));
+        for id in present {
+            let value = format::encode_member(&self.members[&id].stored);
+            step.put(&Key::Member(id), &value);
         }
     }
 }

@@ -59,6 +59,8 @@ pub struct Coordinator {
     active_bytes: usize,
     /// See [`Self::take_moved`].
     moved: BTreeMap<String, i64>,
+    /// See [`Self::take_withheld`].
+    has_withheld: bool,
     appended: u64,
     durable: u64,
     /// Replies with the batch that they wait for.
@@ -98,11 +100,12 @@ impl Coordinator {
             reserve_bytes: 0,
             active_bytes: 0,
             moved: BTreeMap::new(),
+            has_withheld: false,
             appended: 0,
             durable: 0,
             held: VecDeque::new(),
         };
-        let mut output = Output { records, replies: Vec::new() };
+        let mut output = Output { records, ..Output::default() };
         for (id, group) in groups {
             this.groups.insert(id.clone(), Box::new(Slot { group, ..Slot::default() }));
             this.step(now, &id, &Resolved::default(), &mut output, |group, step| {
@@ -194,6 +197,12 @@ impl Coordinator {
     /// The time is `i64::MIN` for all groups after a replay, and for those with members after each retention check.
     pub fn take_moved(&mut self) -> BTreeMap<String, i64> {
         std::mem::take(&mut self.moved)
+    }
+
+    /// Returns whether, since the last call, a member was not given new topics or partitions because of a limit. It is
+    /// not told, because an error would also end its work on the others.
+    pub fn take_withheld(&mut self) -> bool {
+        std::mem::take(&mut self.has_withheld)
     }
 
     fn on_request(&mut self, now: Now, token: u64, request: Request, output: &mut Output) -> Result<Answer, Stop> {
@@ -335,9 +344,10 @@ impl Coordinator {
 
     /// Appends the records, and sends the replies that wait for nothing more.
     ///
-    /// The records of an event are one batch unless they exceed its size. The members of a group never do. Offsets may,
-    /// and their records are ordered so that any prefix is a valid state.
+    /// The records of an event are one batch unless they exceed its size. A change of protocol never does. Offsets and
+    /// the members of a KIP-848 group may, and their records are ordered so that any prefix is a valid state.
     fn emit(&mut self, output: Output, out: &mut Vec<Effect>) {
+        self.has_withheld |= output.is_withholding;
         let mut rest = output.records.into_iter().peekable();
         while let Some(first) = rest.next() {
             let mut bytes = first.stored_bytes();

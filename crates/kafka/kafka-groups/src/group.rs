@@ -69,7 +69,10 @@ impl Group {
     pub(crate) fn start(&mut self, step: &mut Step<'_>) {
         match &mut self.members {
             Members::Classic(classic) => classic.start(step),
-            Members::Consumer(consumer) => consumer.start(step),
+            Members::Consumer(consumer) => {
+                consumer.start(step);
+                consumer.complete_rebalance(step);
+            }
         }
     }
 
@@ -259,7 +262,7 @@ impl Group {
 
     fn downgrade_if_possible(&mut self, step: &mut Step<'_>) {
         if let Members::Consumer(consumer) = &self.members
-            && consumer.can_downgrade()
+            && consumer.can_downgrade(step)
         {
             self.members = Members::Classic(consumer.downgrade(step));
         }

@@ -18,6 +18,7 @@
 //! | groups with both kinds of member | `consumer::migration` |
 //! | which member gets which partition | `assignors` |
 //! | commits, transactions and expiry | `offsets`, `group` |
+//! | how large a group may become | `limits` |
 //! | the memory of an offset | `committed` |
 //! | stored bytes, and taking over from Kafka-on-Pulsar | `format`, `replay` |
 
@@ -32,6 +33,7 @@ mod format;
 #[doc(hidden)]
 pub mod fuzz;
 mod group;
+mod limits;
 mod offsets;
 mod replay;
 mod step;

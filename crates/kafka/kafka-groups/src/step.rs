@@ -5,9 +5,6 @@ use std::collections::BTreeSet;
 use crate::api::{Answer, Config, GroupError, Now, Reply, Resolved, Topic};
 use crate::format::{Key, Record};
 
-/// The size up to which a member may grow although its tenant has no room.
-const SMALL_MEMBER_BYTES: usize = 4096;
-
 /// Why a call has no answer of its own.
 pub(crate) enum Stop {
     Refused(GroupError),
@@ -33,6 +30,8 @@ impl From<GroupError> for Stop {
 pub(crate) struct Output {
     pub(crate) records: Vec<Record>,
     pub(crate) replies: Vec<(u64, Reply)>,
+    /// See [`crate::Coordinator::take_withheld`].
+    pub(crate) is_withholding: bool,
 }
 
 pub(crate) struct Step<'a> {
@@ -82,20 +81,6 @@ impl Step<'_> {
 
     pub(crate) fn wake(&mut self, at: u64) {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
-    }
-
-    /// Checks that the group's members may grow from `before` to `after` bytes. Half a batch is the limit, because a
-    /// change of protocol deletes all members and writes them again in one batch.
-    pub(crate) fn admit_members(&self, before: usize, after: usize) -> Result<(), GroupError> {
-        let fits = after <= before || (after - before <= self.room_bytes && after <= self.config.max_batch_bytes / 2);
-        if fits { Ok(()) } else { Err(GroupError::GroupTooLarge) }
-    }
-
-    /// Lets an existing member grow without room while it is small. Its metadata changes with every rebalance.
-    pub(crate) fn allow_rejoining(&mut self, old_bytes: usize, new_bytes: usize) {
-        if old_bytes > 0 && new_bytes <= SMALL_MEMBER_BYTES {
-            self.room_bytes = self.room_bytes.max(SMALL_MEMBER_BYTES);
-        }
     }
 
     /// Returns the existing topics of a subscription, ordered by id.

@@ -9,18 +9,22 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{ConsumerGroup, bytes_of};
+use super::{ConsumerGroup, bytes_of, stored_bytes_of};
 use crate::api::{
     Answer, Assignment, ConsumerHeartbeat, ConsumerMember, GroupError, Identity, Join, Joined, Membership, SyncGroup,
     Topic,
 };
 use crate::classic::{self, ClassicGroup, shares_protocol};
 use crate::consumer_protocol::{self, NamedPartitions, PROTOCOL_TYPE, Subscription};
+use crate::limits::Grower;
 use crate::step::{Outcome, Step, Stop};
 
 const CANNOT_UPGRADE: GroupError = GroupError::GroupIdNotFound(
     "the group uses the classic protocol with members that are not consumers or have a custom assignor",
 );
+
+/// The most that a partition takes in a record, which is when it is the only one of its topic.
+const LISTED_PARTITION_BYTES: usize = 24;
 
 /// Translates partitions by topic name. Those of other topics are left out.
 fn by_id<'a>(partitions: &NamedPartitions, topics: impl Iterator<Item = &'a Topic>) -> Assignment {
@@ -83,18 +87,25 @@ impl ConsumerGroup {
         members.iter_mut().for_each(|member| member.assigned.retain(|partition| held.insert(*partition)));
         members.iter_mut().for_each(|member| member.revoking.retain(|partition| held.insert(*partition)));
         let listed = members.iter().map(|one| one.target.len() + one.revoking.len()).sum::<usize>();
-        step.admit_members(old.bytes(), bytes_of(members.iter(), step.group) + listed * super::PARTITION_BYTES)?;
+        if listed * LISTED_PARTITION_BYTES > step.config.max_batch_bytes / 4 {
+            return Err(GroupError::GroupTooLarge.into());
+        }
+        let bytes = bytes_of(members.iter(), step.group) + listed * super::PARTITION_BYTES;
+        old.memory().resize(bytes, Grower::Newcomer, step)?;
 
         let mut group = Self::restore(old.generation, step.now.unix_ms, members.into_iter());
         group.changed = group.members.keys().cloned().collect();
-        group.needs_rebalance = true;
+        group.upgrade_bytes = Some(listed * LISTED_PARTITION_BYTES);
         group.start(step);
         Ok(group)
     }
 
-    /// Returns whether only classic members are left, and they all have the same generation.
-    pub(crate) fn can_downgrade(&self) -> bool {
-        !self.is_empty() && self.stored().all(|member| member.is_classic() && member.epoch == self.epoch)
+    /// Returns whether only classic members are left, they all have the same generation, and one batch can replace their
+    /// records. A group that is too large for that keeps having its partitions assigned by the coordinator.
+    pub(crate) fn can_downgrade(&self, step: &Step<'_>) -> bool {
+        !self.is_empty()
+            && self.stored().all(|member| member.is_classic() && member.epoch == self.epoch)
+            && step.fits_batch(stored_bytes_of(self.stored(), step.group))
     }
 
     /// Replaces the group's records with that of a classic group, which rebalances at once, and returns that group.

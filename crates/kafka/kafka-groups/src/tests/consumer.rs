@@ -1,7 +1,7 @@
 use super::*;
 use crate::GroupError::*;
 
-fn heartbeat(id: &str, epoch: i32, owned: Option<&str>) -> ConsumerHeartbeat {
+pub(super) fn heartbeat(id: &str, epoch: i32, owned: Option<&str>) -> ConsumerHeartbeat {
     let is_joining = epoch == 0;
     ConsumerHeartbeat {
         member: member(id, epoch),
@@ -16,7 +16,7 @@ fn heartbeat(id: &str, epoch: i32, owned: Option<&str>) -> ConsumerHeartbeat {
 
 impl Harness {
     /// Shows the answer as `epoch:partitions`, with `-` for an unchanged assignment.
-    fn shown(&mut self, heartbeat: ConsumerHeartbeat) -> String {
+    pub(super) fn shown(&mut self, heartbeat: ConsumerHeartbeat) -> String {
         match self.call(Call::ConsumerHeartbeat(heartbeat)) {
             Ok(Answer::Reconciled { epoch, assignment: None, .. }) => format!("{epoch}:-"),
             Ok(Answer::Reconciled { epoch, assignment: Some(assignment), .. }) => {

@@ -4,6 +4,7 @@ mod assignors;
 mod classic;
 mod consumer;
 mod formats;
+mod limits;
 mod offsets;
 
 use std::collections::BTreeMap;

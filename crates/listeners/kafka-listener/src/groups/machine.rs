@@ -149,6 +149,9 @@ impl Machine {
         if self.coordinator.has_moved() {
             self.tenure.view().moved.notify_one();
         }
+        if self.coordinator.take_withheld() {
+            self.shared.areas.groups.count_refusal(self.tenure.log().tenant());
+        }
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Append { batch, records } => {
