@@ -10,7 +10,7 @@ use broker::balancing::{
 };
 
 use super::cluster_keys::Names;
-use super::table::{AtLeastOne, Parse, keys};
+use super::table::{AtLeastOne, Optional, Parse, keys};
 use super::{ConfigError, DYNAMIC_KEYS, Source, Values};
 
 /// The package of Pulsar's load managers and strategies. It may be left out.
@@ -137,7 +137,7 @@ keys! {
     "loadBalancerHistoryResourcePercentage" usage_history: Share = "0.9", "share", "Weight of earlier shedding rounds in a broker's smoothed resource usage.";
     "loadBalancerBrokerOverloadedThresholdPercentage" overloaded: f64 = "85", "%", "Resource usage at which a broker is overloaded: it gets no bundles while another can take them, and OverloadShedder relieves it.";
     "loadBalancerLoadPlacementStrategy" placement: PlacementStrategy = "LeastLongTermMessageRate", "", "How the broker for a bundle is chosen: LeastLongTermMessageRate, LeastResourceUsageWithWeight, RoundRobinBrokerSelector or AvgShedder (at random). Pulsar's full class names work too.";
-    "loadBalancerDistributeBundlesEvenlyEnabled" distributes_evenly: bool = "true", "", "Place a bundle without an owner on one of the brokers that have the fewest bundles of its namespace.";
+    "loadBalancerDistributeBundlesEvenlyEnabled" distributes_evenly: bool = "true", "", "Place a bundle without an owner on one of the brokers that have the fewest bundles of its namespace, and spread the partitions of a new topic evenly.";
     "loadBalancerBrokerMaxTopics" max_topics: u32 = "50000", "topics", "Number of open topics above which a broker gets no bundles while another can take them.";
     "loadBalancerAverageResourceUsageDifferenceThresholdPercentage" usage_difference: f64 = "10", "%", "LeastResourceUsageWithWeight prefers brokers whose resource usage is this far below the average.";
     "loadBalancerSheddingEnabled" sheds: bool = "true", "", "Let the leader move bundles away from busy brokers.";
@@ -161,14 +161,14 @@ keys! {
     "loadBalancerAvgShedderHitCountLowThreshold" small_gap_rounds: AtLeastOne = "8", "rounds", "Number of rounds in a row with a difference of loadBalancerAvgShedderLowThreshold after which AvgShedder acts.";
     "loadBalancerAvgShedderHighThreshold" large_gap: f64 = "40", "%", "Difference in resource usage between two brokers that AvgShedder tolerates for loadBalancerAvgShedderHitCountHighThreshold rounds.";
     "loadBalancerAvgShedderHitCountHighThreshold" large_gap_rounds: AtLeastOne = "2", "rounds", "Number of rounds in a row with a difference of loadBalancerAvgShedderHighThreshold after which AvgShedder acts.";
-    "loadBalancerAutoBundleSplitEnabled" splits: bool = "true", "", "Let the leader split bundles that exceed a limit or are too large to move.";
+    "loadBalancerAutoBundleSplitEnabled" splits: bool = "true", "", "Split bundles that exceed a limit or are too large to move, and those that keep the partitions of a new topic together.";
     "loadBalancerAutoUnloadSplitBundlesEnabled" unloads_parts: bool = "false", "", "Close the topics of a bundle that was split for exceeding a limit, and place its parts anew. Pulsar's default is true.";
     "defaultNamespaceBundleSplitAlgorithm" algorithm: SplitAlgorithm = "range_equally_divide", "", "Where a bundle is split unless the request names an algorithm: range_equally_divide, topic_count_equally_divide, specified_positions_divide or flow_or_qps_equally_divide.";
     "loadBalancerNamespaceBundleMaxTopics" bundle_topics: u32 = "1000", "topics", "Number of open topics above which a bundle is split.";
     "loadBalancerNamespaceBundleMaxSessions" bundle_sessions: i64 = "1000", "clients", "Number of producers and consumers above which a bundle is split. -1 or 0 means no limit.";
     "loadBalancerNamespaceBundleMaxMsgRate" bundle_rate: f64 = "30000", "msg/s", "Message rate, in and out together, above which a bundle is split.";
     "loadBalancerNamespaceBundleMaxBandwidthMbytes" bundle_mebibytes: f64 = "100", "MiB/s", "Throughput, in and out together, above which a bundle is split.";
-    "loadBalancerNamespaceMaximumBundles" max_bundles: u32 = "128", "bundles", "Number of bundles of a namespace at which the leader stops splitting them. With 0, it splits none.";
+    "loadBalancerNamespaceMaximumBundles" max_bundles: Optional = "", "bundles", "Number of bundles of a namespace at which they are no longer split automatically. If empty, it is 64 for each broker, at least 128 and at most 4096. Pulsar's default is 128.";
 }
 
 impl LoadBalancerKeys {
@@ -237,7 +237,7 @@ impl LoadBalancerKeys {
                 max_sessions: u64::try_from(self.bundle_sessions).ok().filter(|sessions| *sessions > 0),
                 max_rate: self.bundle_rate,
                 max_throughput: self.bundle_mebibytes * mebibyte,
-                max_bundles: self.max_bundles as usize,
+                max_bundles: self.max_bundles.0.map(|max| max as usize),
             },
         }
     }
@@ -256,6 +256,7 @@ mod tests {
         }
         let mut of_pulsar = LoadBalancing::default();
         of_pulsar.splitting.unloads = true;
+        of_pulsar.splitting.max_bundles = Some(128);
         assert_eq!(LoadBalancerKeys::parse(&values).unwrap().settings(), of_pulsar);
     }
 

@@ -20,7 +20,8 @@ pub trait BundleHost: Send + Sync {
     /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
     fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;
 
-    /// Like [`Self::close_bundle`], but the topics stay open, in the tenures of the `parts` that replace the bundle.
+    /// Ends a tenure without closing a topic. The bundle's topics and requests pass to the tenures of the `parts`, which
+    /// together cover it.
     fn split_bundle(&self, bundle: Bundle, tenure: u64, parts: Vec<(Bundle, u64)>);
 
     /// Closes those topics of `bundle` that another broker has opened or deleted since this one opened them.

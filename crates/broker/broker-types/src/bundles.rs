@@ -11,7 +11,7 @@ use policies::BundlesData;
 use crate::error::{BrokerError, BrokerErrorKind};
 
 /// The most bundles of a namespace. Their boundaries are part of its policies, which every change reads and writes.
-const MAX_BUNDLES: usize = 4096;
+pub(crate) const MAX_BUNDLES: usize = 4096;
 
 /// Why a list of boundaries does not describe the bundles of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

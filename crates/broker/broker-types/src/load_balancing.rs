@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use crate::bundles::MAX_BUNDLES;
+
 /// How a broker is chosen for a bundle that has no owner (`loadBalancerLoadPlacementStrategy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementStrategy {
@@ -170,8 +172,15 @@ pub struct BundleSplitting {
     pub max_rate: f64,
     /// `loadBalancerNamespaceBundleMaxBandwidthMbytes`, in bytes per second.
     pub max_throughput: f64,
-    /// `loadBalancerNamespaceMaximumBundles`
-    pub max_bundles: usize,
+    /// `loadBalancerNamespaceMaximumBundles`; see [`Self::max_bundles_on`].
+    pub max_bundles: Option<usize>,
+}
+
+impl BundleSplitting {
+    /// Returns the number of bundles at which those of a namespace are no longer split, in a cluster of this size.
+    pub fn max_bundles_on(&self, brokers: usize) -> usize {
+        self.max_bundles.unwrap_or((64 * brokers).clamp(128, MAX_BUNDLES))
+    }
 }
 
 impl Default for LoadBalancing {
@@ -226,7 +235,7 @@ impl Default for LoadBalancing {
                 max_sessions: Some(1000),
                 max_rate: 30_000.0,
                 max_throughput: 100.0 * mebibyte,
-                max_bundles: 128,
+                max_bundles: None,
             },
         }
     }

@@ -6,6 +6,7 @@
 mod evacuation;
 mod handover;
 mod splitting;
+mod spreading;
 
 use std::sync::Arc;
 
@@ -29,6 +30,10 @@ pub use self::splitting::SplitPoint;
 
 /// Unloads bundles, hands them over to other brokers, and splits them.
 pub struct BundleMoves {
+    /// Held during a split, so that a failed one releases no part of another.
+    splitting: tokio::sync::Mutex<()>,
+    /// See [`Self::spread_partitions`].
+    spreading: tokio::sync::Mutex<()>,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
     tenancy: Arc<Tenancy>,
@@ -51,6 +56,8 @@ impl BundleMoves {
         owners: &Arc<Owners>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            splitting: tokio::sync::Mutex::default(),
+            spreading: tokio::sync::Mutex::default(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
             tenancy: resources.tenancy.clone(),

@@ -70,18 +70,12 @@ impl BundleOwners<'_> {
     /// # Errors
     /// The namespace does not exist, or the metadata store cannot be read.
     pub async fn owner_of(&mut self, topic: &TopicName) -> Result<Option<String>, BrokerError> {
-        let (ownership, namespace) = (&self.owners.ownership, self.owners.catalog.namespace_of(topic).await?);
+        let namespace = self.owners.catalog.namespace_of(topic).await?;
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
         if let Some(owner) = self.known.get(&bundle) {
             return Ok(owner.clone());
         }
-        let owner = if ownership.local_ownership(&bundle)?.is_some() {
-            Some(self.owners.config.broker_id.clone())
-        } else {
-            // A broker's id is the host and port of its admin REST API.
-            let id = |url: &str| url.split_once("://").map_or(url, |(_, id)| id).to_owned();
-            ownership.last_known_other_owner(&bundle).await?.map(|other| id(other.name()))
-        };
+        let owner = self.owners.id_of_owner(&bundle).await?;
         self.known.insert(bundle, owner.clone());
         Ok(owner)
     }
@@ -216,6 +210,16 @@ impl Owners {
         BundleOwners { owners: self, known: HashMap::default() }
     }
 
+    /// Returns the id of the broker that owns the bundle, as far as this one knows.
+    pub(crate) async fn id_of_owner(&self, bundle: &Bundle) -> Result<Option<String>, BrokerError> {
+        if self.ownership.local_ownership(bundle)?.is_some() {
+            return Ok(Some(self.config.broker_id.clone()));
+        }
+        // A broker's id is the host and port of its admin REST API.
+        let id = |url: &str| url.split_once("://").map_or(url, |(_, id)| id).to_owned();
+        Ok(self.ownership.last_known_other_owner(bundle).await?.map(|other| id(other.name())))
+    }
+
     /// Returns for each of these topics of one namespace the index of the first one in its bundle. One lookup serves those
     /// with the same index.
     pub async fn first_in_bundle(&self, topics: &[TopicName]) -> Result<Vec<usize>, BrokerError> {
@@ -266,7 +270,14 @@ impl Owners {
             if namespace.policies.deleted && !self.catalog.is_stored_or_open(topic).await? {
                 return Err(broker_types::topic_not_found(topic));
             }
-            let owner = ownership.owner(&bundle).await?;
+            let owner = match ownership.owner(&bundle).await {
+                Err(error) if !error.is_stopping() => {
+                    Box::pin(self.hold(&bundle, error, retries)).await?;
+                    retries += 1;
+                    continue;
+                }
+                owner => owner?,
+            };
             // A split that this broker learns of after this check is handled by `give_up_split_bundles`.
             if !self.catalog.namespace_of(topic).await?.bundles.is_split(&bundle) {
                 return Ok((namespace, owner));
@@ -275,7 +286,7 @@ impl Owners {
         }
     }
 
-    /// Waits before another attempt if the bundle has been given an owner since `error`, and otherwise returns it.
+    /// Waits before another attempt if the bundle has been given an owner or been split since `error`, and otherwise returns it.
     async fn hold(&self, bundle: &Bundle, error: BrokerError, retries: usize) -> Result<(), BrokerError> {
         let Some(delay_ms) = RETRY_DELAYS_MS.get(retries).filter(|_| error.kind == BrokerErrorKind::ServiceNotReady)
         else {
@@ -284,6 +295,7 @@ impl Owners {
         let is_answerable = async {
             matches!(self.tenancy.address_of_owner(bundle).await, Ok(Some(_)))
                 || matches!(self.ownership.next_owner(bundle).await, Ok(Some(_)))
+                || self.tenancy.has_been_split(bundle).await
         };
         // A store that has just failed to answer is not given the full time again.
         if !timeout(Duration::from_secs(1), is_answerable).await.unwrap_or(false) {

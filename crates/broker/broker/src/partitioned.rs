@@ -16,11 +16,14 @@ use crate::finding::{Found, Partitioned};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
-/// The number of partitions that are created or deleted at a time.
+/// The number of partitions that are created at a time.
 const CONCURRENT_WRITES: usize = 64;
 
+/// The number of partitions that are deleted at a time. Each step of a deletion waits for a sync, which they share.
+const CONCURRENT_DELETIONS: usize = 256;
+
 /// Of a topic with more partitions, only the first is opened when it is created. Opening one takes several writes.
-const MAX_OPENED_PARTITIONS: u32 = 200;
+const MAX_OPENED_PARTITIONS: usize = 200;
 
 impl Broker {
     /// Fails with `InvalidArgument` unless a topic may be given this number of partitions.
@@ -66,10 +69,13 @@ impl Broker {
         }
         self.check_topic_name_unused(topic).await?;
         self.inner().catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
+        let spreading = self.inner().bundle_moves.spread_partitions(topic, 0..metadata.partitions).await;
         if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
-        self.create_partitions(topic, metadata.partitions).await
+        let partitions = self.store_partitions(topic, metadata.partitions).await?;
+        drop(spreading);
+        self.open_partitions(topic, &partitions).await
     }
 
     /// Returns the number of partitions of a new partitioned topic whose creator names none, and whether the topic may
@@ -83,15 +89,17 @@ impl Broker {
     /// Creates the partitions that the metadata lists but that do not exist. Fails with `TopicNotFound`.
     pub async fn create_missed_partitions(&self, topic: &TopicName) -> Result<(), BrokerError> {
         match self.partitioned_metadata(topic).await? {
-            Some(metadata) => self.create_partitions(topic, metadata.partitions).await,
+            Some(metadata) => {
+                self.open_partitions(topic, &self.store_partitions(topic, metadata.partitions).await?).await
+            }
             None => Err(topic_not_found(topic)),
         }
     }
 
-    async fn create_partitions(&self, topic: &TopicName, count: u32) -> Result<(), BrokerError> {
-        let opened = if count > MAX_OPENED_PARTITIONS { 1 } else { count as usize };
-        for partition in self.store_partitions(topic, count).await?.into_iter().take(opened) {
-            match self.ask_topic(&partition, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await {
+    async fn open_partitions(&self, topic: &TopicName, partitions: &[TopicName]) -> Result<(), BrokerError> {
+        let opened = if partitions.len() > MAX_OPENED_PARTITIONS { 1 } else { partitions.len() };
+        for partition in &partitions[..opened] {
+            match self.ask_topic(partition, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await {
                 // Another broker owns the partition or is about to, and opens it for its first client.
                 Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => {}
                 // A scalable topic of this name was created a little later, and gives way.
@@ -167,6 +175,7 @@ impl Broker {
             }
         }
         self.inner().catalog.check_limit_of_tenant(topic, partitions).await?;
+        let spreading = self.inner().bundle_moves.spread_partitions(topic, current..partitions).await;
         let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(partitions);
         if tenancy.change_partitioned(topic, grow).await?.is_none() {
             return Err(topic_not_found(topic));
@@ -174,7 +183,9 @@ impl Broker {
         if !topic.is_persistent() {
             return Ok(());
         }
-        self.create_partitions(topic, partitions).await?;
+        let stored = self.store_partitions(topic, partitions).await?;
+        drop(spreading);
+        self.open_partitions(topic, &stored).await?;
         let first = self.topic_stats(&topic.partition(0)).await?;
         for (name, stats) in first.subscriptions.into_iter().filter(|(_, stats)| stats.is_durable) {
             // The subscription must not miss messages that were published before it is created.
@@ -216,13 +227,13 @@ impl Broker {
             }
         };
         if !force {
-            for some in partitions.chunks(CONCURRENT_WRITES) {
+            for some in partitions.chunks(CONCURRENT_DELETIONS) {
                 try_join_all(Vec::from_iter(some.iter().map(|partition| self.check_unused(partition)))).await?;
             }
         }
         // From here on, partitions are no longer created on demand from the metadata.
         tenancy.change_partitioned_in(guard, topic, |metadata| metadata.deleted = true).await?;
-        for some in partitions.chunks(CONCURRENT_WRITES) {
+        for some in partitions.chunks(CONCURRENT_DELETIONS) {
             // No deletion may be under way when the topic is given back.
             let deletions = Vec::from_iter(some.iter().map(|partition| self.delete_partition(found, partition, force)));
             let mut errors = join_all(deletions).await.into_iter().filter_map(Result::err);

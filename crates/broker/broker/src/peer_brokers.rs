@@ -123,6 +123,17 @@ pub trait PeerBrokers: Send + Sync {
     ) -> Result<(), BrokerError> {
         Err(unsupported(url))
     }
+
+    /// Asks the owner of a bundle to split it at these hashes, and to keep the parts.
+    async fn split_bundle_at(
+        &self,
+        url: &str,
+        _namespace: &NamespaceName,
+        _range: &str,
+        _cuts: &[u32],
+    ) -> Result<(), BrokerError> {
+        Err(unsupported(url))
+    }
 }
 
 /// What the leader says about a bundle that had no owner.

@@ -792,6 +792,7 @@ impl Broker {
                 self.check_partitions(partitions)?;
                 self.inner.catalog.check_topic_limit_for(topic, &namespace, partitions).await?;
                 let metadata = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
+                let _spreading = self.inner.bundle_moves.spread_partitions(topic, 0..partitions).await;
                 if self.inner.tenancy.create_partitioned(topic, &metadata).await? {
                     return Ok(partitions);
                 }

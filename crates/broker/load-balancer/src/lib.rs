@@ -11,7 +11,7 @@
 //!
 //! - A decision counts as load of its destination at once, without waiting for the next report.
 //! - A bundle that was moved stays for the grace period, or for a sixth of it if no other move relieves its broker.
-//! - A move by traffic leaves both brokers below the traffic that its source had, so steady load cannot oscillate.
+//! - A move by traffic narrows the gap between its two brokers by more than it costs, so steady load cannot oscillate.
 //! - A wrong decision costs balance, never data: the ownership nodes alone say who serves a bundle.
 //!
 //! | To change | start in |
@@ -19,6 +19,7 @@
 //! | the format of a load report, or when it is written | `report` |
 //! | how reports and decisions combine into one picture | `balancer` |
 //! | which broker gets a bundle without an owner | `placement` |
+//! | which brokers get the partitions of a new topic | `spreading` |
 //! | Pulsar's shedding strategies | `round::strategies` |
 //! | shedding by traffic | `round::traffic` |
 //! | when and where a bundle is split | `round::splits`, `boundaries` |
@@ -31,6 +32,7 @@ pub mod fuzz;
 mod placement;
 mod report;
 mod round;
+mod spreading;
 #[cfg(test)]
 mod tests;
 
@@ -39,6 +41,7 @@ pub use self::boundaries::boundaries_by_traffic;
 pub use self::decision::{Action, Decision, NamespaceRules, Plan, Reason, Rules};
 pub use self::placement::{Placement, PlacementRequest};
 pub use self::report::{BundleStats, LoadReport, MODULAR_LOAD_MANAGER, ResourceUsage};
+pub use self::spreading::{Division, Part, SpreadRequest, ZonedBroker, spread};
 
 /// Returns the namespace of a bundle that is named `tenant/namespace/0xlow_0xhigh`.
 pub fn namespace_of(bundle: &str) -> &str {

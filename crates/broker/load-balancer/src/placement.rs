@@ -61,6 +61,14 @@ impl Balancer {
         Some(Placement { broker: broker.to_string(), reason: Some(reason) })
     }
 
+    /// Returns those of the `allowed` brokers that should get bundles now, the least loaded first.
+    pub fn least_loaded(&mut self, allowed: &[&str], config: &LoadBalancing, now: Now) -> Vec<String> {
+        self.reconcile(now);
+        let mut candidates = candidates(&self.brokers, allowed, config, now);
+        candidates.sort_by(|one, other| one.1.totals.placement_rate.total_cmp(&other.1.totals.placement_rate));
+        candidates.into_iter().map(|(id, _)| id.to_string()).collect()
+    }
+
     /// Applies the filters and the strategy. Brokers with the lowest number in `counts` are preferred.
     pub(crate) fn choose(
         &mut self,
@@ -69,11 +77,7 @@ impl Balancer {
         config: &LoadBalancing,
         now: Now,
     ) -> Option<(Arc<str>, Reason)> {
-        let mut candidates: Vec<Candidate<'_>> =
-            request.allowed.iter().filter_map(|id| self.brokers.get_key_value(*id)).collect();
-        prefer(&mut candidates, |(_, broker)| broker.is_available(now));
-        prefer(&mut candidates, |(_, broker)| broker.report.usage(&config.weights) <= config.overloaded_usage);
-        prefer(&mut candidates, |(_, broker)| broker.totals.topics <= config.placement.max_topics);
+        let mut candidates = candidates(&self.brokers, request.allowed, config, now);
         let count = |(id, _): &Candidate<'_>| counts.get(*id).copied().unwrap_or(0);
         let fewest = candidates.iter().map(count).min()?;
         candidates.retain(|candidate| count(candidate) == fewest);
@@ -123,6 +127,19 @@ impl Balancer {
         }
         counts
     }
+}
+
+fn candidates<'a>(
+    brokers: &'a BTreeMap<Arc<str>, BrokerState>,
+    allowed: &[&str],
+    config: &LoadBalancing,
+    now: Now,
+) -> Vec<Candidate<'a>> {
+    let mut candidates: Vec<Candidate<'_>> = allowed.iter().filter_map(|id| brokers.get_key_value(*id)).collect();
+    prefer(&mut candidates, |(_, broker)| broker.is_available(now));
+    prefer(&mut candidates, |(_, broker)| broker.report.usage(&config.weights) <= config.overloaded_usage);
+    prefer(&mut candidates, |(_, broker)| broker.totals.topics <= config.placement.max_topics);
+    candidates
 }
 
 /// Keeps the candidates that are `good`, unless that would leave none.

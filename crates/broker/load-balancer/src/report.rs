@@ -169,6 +169,12 @@ impl LoadReport {
         self.broker_version_string.as_ref().is_some_and(|version| version.starts_with("hulse"))
     }
 
+    /// Returns whether the broker closes no topic when it splits a bundle, which holds from Hulse 0.8.0 on.
+    pub(crate) fn splits_in_place(&self) -> bool {
+        let version = self.broker_version_string.as_deref().and_then(|version| version.strip_prefix("hulse "));
+        version.is_some_and(|version| version.split('.').map_while(|part| part.parse::<u32>().ok()).ge([0, 8]))
+    }
+
     /// Returns the weighted usage of the most used resource, as a fraction.
     pub fn usage(&self, weights: &ResourceWeights) -> f64 {
         let weighted = [

@@ -19,6 +19,9 @@ use crate::report::BundleStats;
 /// Unless a limit is configured, a round moves at most this many bundles for each broker of the cluster.
 const MOVES_PER_BROKER: usize = 5;
 
+/// The cost of moving an average bundle, as a share of its traffic; see [`Broker::is_worth_moving`].
+const MOVE_COST: f64 = 0.5;
+
 /// The state of a round. Brokers are addressed by their index in `brokers`.
 struct Round<'a> {
     balancer: &'a mut Balancer,
@@ -45,10 +48,16 @@ struct Broker<'a> {
     bundles: Vec<Bundle<'a>>,
     /// The sum of the traffic of `bundles`.
     traffic: f64,
+    /// The sum of the topics of `bundles`.
+    topics: f64,
+    /// The traffic of each [`Bundle::namespace`].
+    namespaces: BTreeMap<usize, f64>,
 }
 
 struct Bundle<'a> {
     name: String,
+    /// A number that stands for its namespace in this round.
+    namespace: usize,
     rules: Option<&'a NamespaceRules>,
     stats: BundleStats,
     short_term: Average,
@@ -90,21 +99,28 @@ impl<'a> Round<'a> {
                     && state.totals.topics <= config.placement.max_topics,
                 bundles: Vec::new(),
                 traffic: 0.0,
+                topics: 0.0,
+                namespaces: BTreeMap::new(),
             });
         }
+        // The bundles of a namespace follow each other.
+        let mut namespace = ("", 0);
         for (name, state) in &balancer.bundles {
+            if namespace_of(name) != namespace.0 {
+                namespace = (namespace_of(name), namespace.1 + 1);
+            }
             let (Some(owner), Some(stats)) = (&state.owner, state.stats) else { continue };
             let Ok(index) = brokers.binary_search_by(|broker| broker.id.cmp(owner)) else { continue };
             let is_settled = state.booked_at.is_none();
-            brokers[index].traffic += stats.traffic();
-            brokers[index].bundles.push(Bundle {
+            brokers[index].add(Bundle {
                 name: name.clone(),
-                rules: rules.get(namespace_of(name)),
+                namespace: namespace.1,
+                rules: rules.get(namespace.0),
                 stats,
                 short_term: state.short_term.or(&stats),
                 is_movable: is_settled
                     && now >= state.movable_at
-                    && !config.shedding.excluded_namespaces.iter().any(|one| one == namespace_of(name)),
+                    && !config.shedding.excluded_namespaces.iter().any(|one| one == namespace.0),
                 grace: state.grace_until.saturating_sub(now),
                 is_splittable: is_settled && stats.topics >= 2,
                 is_being_split: now < state.splittable_at,
@@ -131,6 +147,7 @@ impl<'a> Round<'a> {
         } else {
             self.split_oversized();
             self.shed(confirmation);
+            self.split_coarse();
         }
         self.plan
     }
@@ -181,7 +198,7 @@ impl<'a> Round<'a> {
 
     /// Decides to move the bundle at `index` of broker `from`. The bundles after it move up by one.
     fn move_bundle(&mut self, (from, index): (usize, usize), to: usize, reason: Reason) {
-        let mut bundle = self.brokers[from].bundles.remove(index);
+        let mut bundle = self.brokers[from].remove(index);
         (bundle.is_movable, bundle.is_splittable) = (false, false);
         self.moves_left -= 1;
         if let Some(group) = bundle.rules.and_then(|rules| rules.group.as_deref()) {
@@ -195,9 +212,43 @@ impl<'a> Round<'a> {
             action: Action::Move { to: self.brokers[to].id.to_string() },
             reason,
         });
-        self.brokers[from].traffic -= bundle.stats.traffic();
-        self.brokers[to].traffic += bundle.stats.traffic();
-        self.brokers[to].bundles.push(bundle);
+        self.brokers[to].add(bundle);
+    }
+}
+
+impl<'a> Broker<'a> {
+    fn add(&mut self, bundle: Bundle<'a>) {
+        self.count(&bundle, 1.0);
+        self.bundles.push(bundle);
+    }
+
+    fn remove(&mut self, index: usize) -> Bundle<'a> {
+        let bundle = self.bundles.remove(index);
+        self.count(&bundle, -1.0);
+        bundle
+    }
+
+    fn count(&mut self, bundle: &Bundle<'_>, sign: f64) {
+        let traffic = sign * bundle.stats.traffic();
+        self.traffic += traffic;
+        self.topics += sign * bundle.stats.topics as f64;
+        *self.namespaces.entry(bundle.namespace).or_default() += traffic;
+    }
+
+    /// Returns this broker's traffic in the namespace of the bundle.
+    fn traffic_like(&self, bundle: &Bundle<'_>) -> f64 {
+        self.namespaces.get(&bundle.namespace).copied().unwrap_or(0.0)
+    }
+
+    /// Returns whether a move of its bundle gains more than it costs, if the destination has `gap` less traffic.
+    ///
+    /// The gain is the amount by which the gap narrows. One half of the cost is for the traffic that pauses. The other is
+    /// for the topics that are closed and opened, each at this broker's average traffic, and at least an average bundle's.
+    fn is_worth_moving(&self, bundle: &Bundle<'_>, gap: f64) -> bool {
+        let traffic = bundle.stats.traffic();
+        let share_of_topics = (bundle.stats.topics as f64 / self.topics.max(1.0)).max(1.0 / self.bundles.len() as f64);
+        let gain = 2.0 * traffic.min(gap - traffic);
+        gain > MOVE_COST * traffic.midpoint(share_of_topics * self.traffic)
     }
 }
 

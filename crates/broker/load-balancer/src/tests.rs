@@ -257,6 +257,92 @@ fn traffic_is_evened_out_in_the_second_round() {
 }
 
 #[test]
+fn a_move_must_gain_more_than_it_costs() {
+    for (brokers, expected) in [
+        ("a: x 900/s, y 100/s; b: z 600/s", "move y to b"),
+        // The same traffic is not worth closing most of the broker's topics.
+        ("a: x 900/s, y 100/s on 900 topics; b: z 600/s", "nothing"),
+        // ThresholdShedder takes the largest bundle first, which here would only swap the roles of the brokers.
+        ("a: 80% CPU, x 20000/s, y 8000/s; b: 20% CPU, z 7000/s", "move y to b"),
+    ] {
+        let plan = cluster(brokers).preview(&Rules::new(), &LoadBalancing::default(), MINUTE);
+        assert_eq!(outline(&plan), expected, "{brokers}");
+    }
+}
+
+#[test]
+fn only_a_round_that_moves_a_bundle_treats_the_borderline_brokers() {
+    let borderline = "c: p 900/s, q 100/s, r 100/s; d: s 900/s";
+    for (others, expected) in [
+        ("a: x 1000/s; b: z 1000/s", "nothing"),
+        ("a: x 1250/s; b: z 950/s", "nothing"),
+        ("a: x 1000/s, y 300/s; b: z 700/s", "move y to b, move q to d"),
+    ] {
+        let plan =
+            cluster(&format!("{others}; {borderline}")).preview(&Rules::new(), &LoadBalancing::default(), MINUTE);
+        assert_eq!(outline(&plan), expected, "{others}");
+    }
+}
+
+#[test]
+fn a_round_that_moves_a_bundle_also_mixes_the_namespaces() {
+    let all = |name: &str| (0..10).map(|index| format!("{name}{index} 100/s")).collect::<Vec<_>>().join(", ");
+    let moves = |more: &str, is_even| {
+        let mut config = LoadBalancing::default();
+        config.placement.distributes_evenly = is_even;
+        let balancer = cluster(&format!("a: {}; b: {}; {more}", all("x"), all("y")));
+        let plan = outline(&balancer.preview(&Rules::new(), &config, MINUTE));
+        ["move x", "move y"].map(|words| plan.matches(words).count())
+    };
+    let uneven = "c: p 1000/s, q 200/s; d: r 800/s";
+    assert!(moves(uneven, true).iter().all(|moves| (1..=5).contains(moves)), "{:?}", moves(uneven, true));
+    assert_eq!(moves(uneven, false), [0, 0]);
+    assert_eq!(moves("c: p 1000/s; d: r 1000/s", true), [0, 0]);
+}
+
+/// Returns two brokers of this version with these loads.
+fn twins(version: &str, loads: [&str; 2]) -> Balancer {
+    let mut balancer = Balancer::default();
+    for (id, load) in ["a", "b"].into_iter().zip(loads) {
+        let broker_version_string = Some(version.to_owned());
+        balancer.set_report(id, Arc::new(LoadReport { broker_version_string, ..LoadReport::clone(&report(load)) }));
+    }
+    balancer
+}
+
+#[test]
+fn a_bundle_with_much_of_a_brokers_traffic_is_split_where_that_closes_nothing() {
+    let busy = ["x 4000/s on 8 topics, y 300/s on 8 topics", "z 4300/s"];
+    for (version, loads, samples, expected) in [
+        ("hulse 0.8.0", busy, 10, "split x"),
+        ("hulse 0.8.0", busy, 3, "nothing"),
+        ("hulse 0.8.0", ["x 400/s on 8 topics", "z 400/s"], 10, "nothing"),
+        ("hulse 0.7.0", busy, 10, "nothing"),
+        ("4.0.1", busy, 10, "nothing"),
+    ] {
+        let mut balancer = twins(version, loads);
+        (0..samples).for_each(|_| balancer.sample(Duration::ZERO));
+        assert_eq!(round(&mut balancer, &LoadBalancing::default(), 1), expected, "{version} {loads:?} {samples}");
+    }
+}
+
+#[test]
+fn new_partitions_are_spread_unless_a_key_or_an_older_broker_forbids_it() {
+    let check = |version, change: fn(&mut LoadBalancing), expected| {
+        let mut config = LoadBalancing::default();
+        change(&mut config);
+        assert_eq!(twins(version, ["idle"; 2]).cuts_left(16, &config), expected);
+    };
+    check("hulse 0.10.1", |_| {}, 80);
+    check("hulse 0.7.0", |_| {}, 0);
+    check("hulse 1.0.0", |config| config.splitting.max_bundles = Some(24), 2);
+    check("hulse 1.0.0", |config| config.splitting.max_bundles = Some(4000), 400);
+    check("hulse 1.0.0", |config| config.splitting.is_enabled = false, 0);
+    check("hulse 1.0.0", |config| config.placement.distributes_evenly = false, 0);
+    check("hulse 1.0.0", |config| config.placement.strategy = PlacementStrategy::RoundRobin, 0);
+}
+
+#[test]
 fn late_and_low_reports_after_a_move_cause_no_further_move() {
     let (config, mut balancer) = (LoadBalancing::default(), cluster("a: x 400/s, y 200/s, z 200/s; b: idle"));
     assert_eq!([0, 1].map(|minute| round(&mut balancer, &config, minute)), ["nothing", "move x to b"]);
@@ -335,7 +421,7 @@ fn moves_follow_the_rules_of_their_namespaces() {
     );
     check(
         "a: x 900/s on 8 topics; b: idle; c: idle",
-        &[("x", NamespaceRules { bundles: 128, ..NamespaceRules::default() })],
+        &[("x", NamespaceRules { bundles: 192, ..NamespaceRules::default() })],
         "nothing",
     );
 }

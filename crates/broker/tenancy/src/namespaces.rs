@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, Bundles, Namespace, SharedLimits};
 use futures_util::future::BoxFuture;
 use metadata::{Event, Expected, Guard, MetadataStore, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
@@ -186,6 +186,15 @@ impl Tenancy {
                 written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
             }
         }
+    }
+
+    /// Returns whether the store shows that the bundle has been split. From then on, [`Self::namespace`] shows that too.
+    pub async fn has_been_split(&self, bundle: &Bundle) -> bool {
+        let is_split = crate::ownership::is_split(&*self.store, bundle).await.unwrap_or(false);
+        if is_split && let Ok(name) = NamespaceName::parse(bundle.namespace()) {
+            self.invalidate_namespace(&name);
+        }
+        is_split
     }
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.

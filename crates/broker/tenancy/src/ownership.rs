@@ -139,6 +139,12 @@ pub(crate) enum Event<W, D> {
         bundle: Bundle,
         done: D,
     },
+    /// Like `Unload`, for a part of a split that has failed. Its topics stay open if this broker owns the `whole`.
+    Abandon {
+        part: Bundle,
+        whole: Bundle,
+        done: D,
+    },
     /// A request waits for the end of the bundle's unload, if one is in progress.
     AwaitUnload {
         bundle: Bundle,
@@ -230,6 +236,10 @@ impl<W, D> Ownership<W, D> {
             Event::Split { bundle, done } => {
                 let parts = self.owned_parts(&bundle).unwrap_or_default();
                 self.unload(bundle, parts, done, out);
+            }
+            Event::Abandon { part, whole, done } => {
+                let successor = self.tenure_of(&whole).map(|tenure| (whole, tenure));
+                self.unload(part, Vec::from_iter(successor), done, out);
             }
             Event::AwaitUnload { bundle, done } => match self.bundles.get_mut(&bundle) {
                 Some(State::Unloading { done: others, .. }) => others.push(done),
@@ -390,6 +400,14 @@ impl OwnershipDriver {
         }
         let (done, released) = oneshot::channel();
         self.feed(Event::Split { bundle: bundle.clone(), done });
+        // A dropped sender means that the broker is stopping.
+        let _ = released.await;
+    }
+
+    /// Releases a part of a split that has failed. If this broker owns the `whole`, no topic is closed.
+    pub async fn abandon_part(self: &Arc<Self>, part: &Bundle, whole: &Bundle) {
+        let (done, released) = oneshot::channel();
+        self.feed(Event::Abandon { part: part.clone(), whole: whole.clone(), done });
         // A dropped sender means that the broker is stopping.
         let _ = released.await;
     }
@@ -696,7 +714,7 @@ impl OwnershipDriver {
         }
         let generation = self.store.session().current().generation;
         let node_owner = self.take_node(bundle).await?;
-        if matches!(node_owner, NodeOwner::Us) && self.is_split(bundle).await? {
+        if matches!(node_owner, NodeOwner::Us) && is_split(&*self.store, bundle).await? {
             // If the deletion fails, the node belongs to a bundle that is no longer requested, and disappears with the
             // session.
             let _ = self.store.delete(&bundle.owner_path(), Expected::Any).await;
@@ -709,13 +727,6 @@ impl OwnershipDriver {
             self.node_generations.lock().insert(bundle.clone(), generation);
         }
         Ok(node_owner)
-    }
-
-    async fn is_split(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
-        let path = local_policies_path(bundle.namespace());
-        let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
-        let stored = node.and_then(|node| serde_json::from_slice::<LocalPolicies>(&node.value).ok()?.bundles);
-        Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.is_split(bundle))))
     }
 
     /// Creates the ownership node, or returns the broker that already holds it.
@@ -757,6 +768,14 @@ fn parse_owner(bundle: &Bundle, value: &[u8]) -> Result<Arc<NamespaceEphemeralDa
         let message = format!("cannot parse owner of bundle `{bundle}`: {error}");
         BrokerError::new(BrokerErrorKind::Metadata, message)
     })
+}
+
+/// Returns whether the stored boundaries of its namespace divide the bundle.
+pub(crate) async fn is_split(store: &dyn MetadataStore, bundle: &Bundle) -> Result<bool, BrokerError> {
+    let path = local_policies_path(bundle.namespace());
+    let node = store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
+    let stored = node.and_then(|node| serde_json::from_slice::<LocalPolicies>(&node.value).ok()?.bundles);
+    Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.is_split(bundle))))
 }
 
 #[cfg(test)]
@@ -888,6 +907,22 @@ mod tests {
             }
             ownership.on_event(Event::Split { bundle: whole.clone(), done: () }, &mut out);
             assert!(matches!(out.last(), Some(Effect::Release { parts, .. }) if *parts == expected), "{acquired:?}");
+        }
+    }
+
+    #[test]
+    fn the_part_of_a_failed_split_leaves_its_topics_to_the_whole_if_that_is_owned() {
+        let [whole, part] = [1, 2].map(|count| Bundles::even(count).of("t/n", 0));
+        for (acquired, expected) in [(vec![&whole, &part], vec![(whole.clone(), 1)]), (vec![&part], Vec::new())] {
+            let (mut ownership, mut out) = (Ownership::<(), ()>::new(), Vec::new());
+            for bundle in acquired.into_iter().cloned() {
+                ownership.on_event(Event::OwnerRequested { bundle: bundle.clone(), waiter: () }, &mut out);
+                ownership.on_event(Event::Acquired { bundle, term: 0, result: Ok(NodeOwner::Us) }, &mut out);
+            }
+            ownership.on_event(Event::Abandon { part: part.clone(), whole: whole.clone(), done: () }, &mut out);
+            assert!(
+                matches!(out.last(), Some(Effect::Release { bundle, parts, .. }) if *bundle == part && *parts == expected)
+            );
         }
     }
 

@@ -11,6 +11,7 @@ mod commands;
 mod evicting;
 mod load_queue;
 mod opening;
+mod releases;
 mod rounds;
 mod runtime;
 mod sessions;
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use ::runtime::TaskKind;
 use bookkeeper_proto::{AddDone, AddSink, LedgerId};
-use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 use managed_ledger::{
     Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, Revision, StoreSettings,
@@ -220,9 +221,7 @@ struct Shard<G> {
     session_left_ms: u64,
     /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
-    /// Released bundles, each with the last [`OwnershipGrant::tenure`] (period of ownership) that has ended, and the
-    /// monotonic time of that in milliseconds.
-    unloaded: FxHashMap<Bundle, (u64, u64)>,
+    released: releases::Releases,
     /// The last [`Command::OldestTransactions`], kept for topics that are opened later.
     oldest_transactions: Option<Arc<[TxnId]>>,
     service: ServiceState,
@@ -267,7 +266,7 @@ impl<G: ShardRuntime> Shard<G> {
             shard_count,
             session_left_ms,
             term: 0,
-            unloaded: FxHashMap::default(),
+            released: releases::Releases::default(),
             oldest_transactions: None,
             service: ServiceState::Running,
         }

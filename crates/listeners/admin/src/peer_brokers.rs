@@ -124,6 +124,18 @@ impl PeerBrokers for HttpPeerBrokers {
         let path = format!("{}/namespaces/{namespace}/{range}/split?{query}", root(namespace));
         self.call(url, Method::PUT, &path, Value::Null).await.map(drop)
     }
+
+    async fn split_bundle_at(
+        &self,
+        url: &str,
+        namespace: &NamespaceName,
+        range: &str,
+        cuts: &[u32],
+    ) -> Result<(), BrokerError> {
+        let algorithm = SplitAlgorithm::SpecifiedPositions.name();
+        let path = format!("{}/namespaces/{namespace}/{range}/split?splitAlgorithmName={algorithm}", root(namespace));
+        self.call(url, Method::PUT, &path, cuts.into()).await.map(drop)
+    }
 }
 
 fn lookup_path(topic: &TopicName) -> String {

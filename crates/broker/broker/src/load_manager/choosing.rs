@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use broker_types::{BrokerError, Bundle};
+use broker_types::{BrokerError, Bundle, Namespace};
 use leader_election::Role;
-use load_balancer::{NamespaceRules, PlacementRequest, Rules, namespace_of};
+use load_balancer::{NamespaceRules, PlacementRequest, Rules, ZonedBroker, namespace_of};
 use policies::LeaderBroker;
 use pulsar_proto::{NamespaceName, TopicName};
 use tokio::time::timeout;
@@ -86,6 +86,30 @@ impl LoadManager {
         Ok(placement.map(|placement| placement.broker))
     }
 
+    /// Returns the brokers for new partitions of a namespace, the least loaded first, and the number of bundles that may be
+    /// added for them. `None` means that the partitions are not spread. A broker's zone is the rack of its host's bookie.
+    pub(crate) async fn brokers_for_partitions(
+        &self,
+        name: &NamespaceName,
+        namespace: &Namespace,
+    ) -> Result<Option<(Vec<ZonedBroker>, usize)>, BrokerError> {
+        let (view, settings) = (self.read_reports().await?, self.settings.current());
+        let (brokers, config) = (view.addresses(), &settings.load_balancing);
+        let max_cuts = view.balancer.lock().cuts_left(namespace.bundles.all(name.as_str()).count(), config);
+        // Each split would wait for a broker that does not answer.
+        if max_cuts == 0 || brokers.values().any(|address| self.peers.liveness.is_silent(&address.url)) {
+            return Ok(None);
+        }
+        let (isolation, group) = (self.placement.isolation().await?, namespace.local.anti_affinity_group());
+        let allowed = self.placement.best_brokers(name, group.as_deref(), &isolation, &brokers, &[]).await?;
+        let ids = view.balancer.lock().least_loaded(&allowed, config, view.now());
+        let with_zone = |id: String| {
+            let host = id.rsplit_once(':').map_or(id.as_str(), |(host, _)| host);
+            ZonedBroker { zone: self.storage.ledgers.bookies().rack_of(host), id }
+        };
+        Ok((ids.len() >= 2).then(|| (ids.into_iter().map(with_zone).collect(), max_cuts)))
+    }
+
     /// Returns the id of the leader, unless there is none or it is this broker.
     pub(super) fn other_leader(&self) -> Option<String> {
         let Role::Follower(value) = self.role() else { return None };
@@ -160,10 +184,7 @@ impl LoadManager {
                     NamespaceRules { brokers: allowed, group, bundles: namespace.bundles.all(&text).count() }
                 }
                 // A namespace that is gone or cannot be read is left alone, and does not hold up the others.
-                Ok(_) | Err(_) => {
-                    let bundles = self.settings.current().load_balancing.splitting.max_bundles;
-                    NamespaceRules { brokers: Some(BTreeSet::new()), group: None, bundles }
-                }
+                Ok(_) | Err(_) => NamespaceRules { brokers: Some(BTreeSet::new()), group: None, bundles: usize::MAX },
             };
             rules.insert(text, found);
         }

@@ -207,8 +207,11 @@ impl BundleMoves {
         while matches!(self.ownership.local_ownership(bundle), Ok(Some(_)))
             && let Ok(Some(to)) = self.owners.next_successor(bundle, &mut offered).await
         {
-            if let Err(error) = self.hand_over(bundle, &to).await {
-                tracing::info!(%bundle, to = to.url, %error, "cannot hand the bundle over");
+            match self.hand_over(bundle, &to).await {
+                Ok(_) => {}
+                // No name leads to the bundle, so it has no client to send anywhere.
+                Err(error) if error.kind == BrokerErrorKind::InvalidArgument => self.ownership.unload(bundle).await,
+                Err(error) => tracing::info!(%bundle, to = to.url, %error, "cannot hand the bundle over"),
             }
         }
     }

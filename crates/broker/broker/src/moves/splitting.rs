@@ -3,6 +3,7 @@
 //!
 //! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
 //! Storing the new boundaries commits the split. The parent bundle is released afterwards, and its topics stay open.
+//! They also stay open if the split fails.
 
 use std::sync::Arc;
 
@@ -63,22 +64,41 @@ impl BundleMoves {
         let (moves, namespace, (reply, done)) = (self.clone(), namespace.clone(), oneshot::channel());
         // This runs in its own task, because the caller may be cancelled half-way.
         self.shards.spawn(TaskKind::Critical("bundle split"), move || async move {
-            let ownership = &moves.ownership;
-            // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
-            let was_ours = matches!(ownership.local_ownership(&bundle), Ok(Some(_)));
-            let split = moves.commit_split(&namespace, &bundle, &parts).await;
-            match split {
-                Ok(()) => ownership.release_split(&bundle).await,
-                Err(_) => ownership.unload(&bundle).await,
-            }
-            if unload || !was_ours || split.is_err() {
-                for part in &parts {
-                    ownership.unload(part).await;
-                }
-            }
-            let _ = reply.send(split);
+            let _ = reply.send(moves.split_into(&namespace, &bundle, &parts, unload).await);
         });
         done.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+
+    /// Must not be cancelled while the broker keeps running.
+    async fn split_into(
+        &self,
+        namespace: &NamespaceName,
+        bundle: &Bundle,
+        parts: &[Bundle],
+        unload: bool,
+    ) -> Result<(), BrokerError> {
+        let _turn = self.splitting.lock().await;
+        let ownership = &self.ownership;
+        let is_ours = |bundle: &Bundle| matches!(ownership.local_ownership(bundle), Ok(Some(_)));
+        // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
+        let was_ours = is_ours(bundle);
+        // A split that has just been made in the same way has the same parts.
+        let new_parts = Vec::from_iter(parts.iter().filter(|part| !is_ours(part)));
+        let result = self.commit_split(namespace, bundle, parts).await;
+        let is_split = result.is_ok() || self.tenancy.has_been_split(bundle).await;
+        if is_split {
+            ownership.release_split(bundle).await;
+        } else if !was_ours {
+            ownership.unload(bundle).await;
+        }
+        for part in new_parts {
+            if !is_split {
+                ownership.abandon_part(part, bundle).await;
+            } else if unload || !was_ours {
+                ownership.unload(part).await;
+            }
+        }
+        result
     }
 
     async fn commit_split(
@@ -111,9 +131,12 @@ impl BundleMoves {
         self.tenancy.update_local_policies(namespace, &split).await?;
         tracing::info!(%bundle, parts = parts.len(), "bundle split");
         // Pulsar's tools and brokers read this copy of the boundaries.
-        let now = self.catalog.existing_namespace(namespace).await?.bundles.data();
+        let now = self.catalog.existing_namespace(namespace).await?.bundles.clone();
         let copy = |policies: &mut Policies| {
-            policies.bundles = Some(now.clone());
+            // Another broker may have copied a later split already.
+            let copied = policies.bundles.as_ref().and_then(|data| Bundles::parse(data).ok());
+            let copied = Vec::from_iter(copied.iter().flat_map(|bundles| bundles.all(namespace.as_str())));
+            policies.bundles = Some(now.clone().with_split(&copied).data());
             Ok(())
         };
         self.tenancy.update_namespace(namespace, copy).await

@@ -13,8 +13,12 @@ use crate::namespace_of;
 /// How long a bundle is left alone after the decision to split it. If it still exists then, the split has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(180);
 
-/// Every split rewrites the policies of its namespace, so a round has only so many.
+/// Every split rewrites the policies of its namespace, so a round has only so many, or one for each broker.
 const MAX_SPLITS_PER_ROUND: usize = 10;
+
+/// A bundle should have at most this share of the average broker's traffic. A larger one can take its broker out of the
+/// tolerated range by its own daily cycle, wherever it is.
+const MAX_SHARE_OF_BROKER: f64 = 0.1;
 
 impl Round<'_> {
     /// Splits the bundles that exceed a limit of topics, clients or traffic.
@@ -30,13 +34,43 @@ impl Round<'_> {
         }
     }
 
+    /// Splits the bundles that have too much of a broker's traffic, on brokers where that closes no topic.
+    pub(super) fn split_coarse(&mut self) {
+        let shedding = &self.config.shedding;
+        let average = self.brokers.iter().map(|broker| broker.traffic).sum::<f64>() / self.brokers.len() as f64;
+        let limit = MAX_SHARE_OF_BROKER * average;
+        if !shedding.is_enabled || shedding.traffic_threshold.is_none() || limit < shedding.min_traffic {
+            return;
+        }
+        for broker in 0..self.brokers.len() {
+            if !self.state(broker).report.splits_in_place() {
+                continue;
+            }
+            for index in 0..self.brokers[broker].bundles.len() {
+                let bundle = &self.brokers[broker].bundles[index];
+                let traffic = bundle.stats.traffic();
+                let is_coarse = traffic > limit && traffic - bundle.stats.busiest_topic_traffic > limit / 2.0;
+                // A burst is no reason to split.
+                let lasts = bundle.short_term.samples >= SHORT_TERM_SAMPLES
+                    && bundle.short_term.rate > 0.8 * bundle.stats.rate();
+                if is_coarse && lasts && bundle.is_movable && self.may_split(bundle) {
+                    let text = format!("it has a traffic of {traffic:.0} msg/s, and the average broker {average:.0}");
+                    let action = Action::Split { algorithm: SplitAlgorithm::TopicCountEqually, unload: false };
+                    self.split((broker, index), action, Reason { label: "share_of_traffic", text });
+                }
+            }
+        }
+    }
+
     pub(super) fn may_split(&self, bundle: &Bundle<'_>) -> bool {
         let added = self.added_bundles.get(namespace_of(&bundle.name)).copied().unwrap_or(0);
+        let brokers = self.brokers.len();
         self.config.splitting.is_enabled
             && bundle.is_splittable
             && !bundle.is_being_split
-            && self.added_bundles.values().sum::<usize>() < MAX_SPLITS_PER_ROUND
-            && bundle.rules.map_or(0, |rules| rules.bundles) + added < self.config.splitting.max_bundles
+            && self.added_bundles.values().sum::<usize>() < MAX_SPLITS_PER_ROUND.max(brokers)
+            && bundle.rules.map_or(0, |rules| rules.bundles).saturating_add(added)
+                < self.config.splitting.max_bundles_on(brokers)
     }
 
     pub(super) fn split(&mut self, (broker, index): (usize, usize), action: Action, reason: Reason) {

@@ -148,12 +148,21 @@ impl Round<'_> {
     /// Moves bundles until their throughput reaches `amount`, but never a broker's last one. Without a `target`, the
     /// placement strategy chooses among the brokers that are used less than the source.
     fn shed_at_least(&mut self, source: usize, mut amount: f64, target: Option<usize>, reason: &Reason) {
+        let config = &self.config.shedding;
+        // What an operator has chosen in place of the defaults acts as in Pulsar.
+        let needs_gain =
+            config.strategy == SheddingStrategy::Threshold && config.traffic_threshold.is_some() && target.is_none();
         self.sort_largest_first(source, Measure::Throughput);
         let mut index = 0;
         while amount > 0.0 && self.brokers[source].bundles.len() > index.max(1) {
             let bundle = &self.brokers[source].bundles[index];
             let size = Measure::Throughput.of_bundle(bundle);
-            let is_less_used = |to: usize| self.brokers[to].usage < self.brokers[source].usage;
+            let from = &self.brokers[source];
+            let usage_of_traffic = from.usage / from.traffic.max(1.0);
+            let is_less_used = |to: usize| match from.usage - self.brokers[to].usage {
+                gap if needs_gain => gap > 0.0 && from.is_worth_moving(bundle, gap / usage_of_traffic),
+                gap => gap > 0.0,
+            };
             let is_candidate = |to: &usize| {
                 size > 0.0 && target.is_none_or(|only| only == *to) && is_less_used(*to) && self.may_move(bundle, *to)
             };
@@ -164,6 +173,11 @@ impl Round<'_> {
             let chosen = self.balancer.choose(request, &BTreeMap::new(), self.config, self.now);
             match chosen.and_then(|(id, _)| self.brokers.iter().position(|broker| broker.id == id)) {
                 Some(to) => {
+                    if needs_gain {
+                        let usage = usage_of_traffic * bundle.stats.traffic();
+                        self.brokers[source].usage -= usage;
+                        self.brokers[to].usage += usage;
+                    }
                     self.move_bundle((source, index), to, reason.clone());
                     amount -= size;
                 }

@@ -3,6 +3,9 @@
 //!
 //! A broker is treated when its traffic is outside the tolerated range around the average in two rounds in a row. It is
 //! then brought to within a third of that range, so that noise does not take it out again at once.
+//!
+//! A round that moves a bundle also prevents the next ones. It treats all other brokers too, and it mixes the namespaces:
+//! the bundles of one rise and fall together, so a broker that has too much of one would soon leave the range again.
 
 use std::time::Duration;
 
@@ -12,12 +15,15 @@ use super::{Bundle, Round};
 use crate::balancer::Side;
 use crate::decision::{Action, Reason};
 
-/// A bundle moves only if its traffic is at most this share of the difference between the two brokers. A larger one
-/// would do little more than swap their roles.
+/// A bundle with more traffic than this share of the difference between two brokers would do little more than swap their
+/// roles.
 const MAX_SHARE_OF_GAP: f64 = 0.8;
 
-/// A bundle moves only if its traffic is at least this share of that of its broker's average bundle.
-const MIN_SHARE_OF_AVERAGE_BUNDLE: f64 = 0.25;
+/// How much a gap between two brokers in the traffic of one namespace counts, compared with one in all their traffic.
+const MIX_WEIGHT: f64 = 2.0;
+
+/// A bundle moves for the mix alone if the gap that remains is still this many times the tolerance.
+const MIN_MIX_GAP: f64 = 1.3;
 
 /// Below this usage a broker has resources to spare, however little the others use.
 const LOW_USAGE: f64 = 0.5;
@@ -84,6 +90,7 @@ impl Round<'_> {
         if above.is_empty() && below.is_empty() && unconfirmed.is_empty() {
             self.remark(format!("the traffic of every broker is within {:.0} % of the average", 100.0 * threshold));
         }
+        let moves_left = self.moves_left;
         for &source in &above {
             while self.relieve(source, &targets) {}
             // A broker that was filled a while ago may have only bundles in their grace period, whose load has grown.
@@ -95,6 +102,10 @@ impl Round<'_> {
         }
         for &destination in below.iter().rev() {
             while self.fill(destination, &targets) {}
+        }
+        if self.moves_left < moves_left {
+            self.mix_namespaces(&targets);
+            self.treat_borderline(&targets);
         }
         for (broker, target) in targets.into_iter().enumerate() {
             let side = target.side(self.brokers[broker].traffic);
@@ -110,6 +121,61 @@ impl Round<'_> {
                 (true, _) => "no move that is allowed now would help",
             };
             self.remark(format!("{}: {why}", self.describe(broker, target)));
+        }
+    }
+
+    /// Moves the bundles of which a broker has much more of the namespace than another, as long as both stay in the range.
+    fn mix_namespaces(&mut self, targets: &[Target]) {
+        for (source, target) in targets.iter().enumerate() {
+            for index in (0..self.brokers[source].bundles.len()).rev() {
+                // The last moves of the round are for evening out what this leaves.
+                if self.moves_left > self.brokers.len()
+                    && let Some(to) = self.better_mixed(source, index, targets)
+                {
+                    let from = &self.brokers[source];
+                    let share = 100.0 * from.traffic_like(&from.bundles[index]) / target.average;
+                    let text = format!("{} has {share:.0} % of the average traffic in this one namespace", from.id);
+                    self.move_bundle((source, index), to, Reason { label: "namespace_concentrated", text });
+                }
+            }
+        }
+    }
+
+    /// Returns the broker on which a bundle would do most for the mix of namespaces, if that is worth a move.
+    fn better_mixed(&self, source: usize, index: usize, targets: &[Target]) -> Option<usize> {
+        let (from, target) = (&self.brokers[source], targets[source]);
+        let bundle = &from.bundles[index];
+        let traffic = bundle.stats.traffic();
+        if !self.config.placement.distributes_evenly
+            || from.traffic < self.config.shedding.min_traffic
+            || from.traffic_like(bundle) - traffic < target.aim()
+            || target.side(from.traffic - traffic) == Side::Below
+        {
+            return None;
+        }
+        let has_room = |to: &usize| {
+            targets[*to].side(self.brokers[*to].traffic + traffic) != Side::Above && self.may_move(bundle, *to)
+        };
+        let with_gap = |to: usize| (to, from.traffic - self.brokers[to].traffic + self.mix_gap(source, bundle, to));
+        let others = (0..self.brokers.len()).filter(|to| *to != source).filter(has_room);
+        let (to, gap) = others.map(with_gap).max_by(|one, other| one.1.total_cmp(&other.1))?;
+        (gap - traffic > MIN_MIX_GAP * target.tolerance && from.is_worth_moving(bundle, gap)).then_some(to)
+    }
+
+    /// Returns by how much the traffic of its namespace adds to the gap that the move of a bundle would narrow.
+    fn mix_gap(&self, source: usize, bundle: &Bundle<'_>, to: usize) -> f64 {
+        let gap = self.brokers[source].traffic_like(bundle) - self.brokers[to].traffic_like(bundle);
+        if self.config.placement.distributes_evenly { MIX_WEIGHT * (gap - bundle.stats.traffic()) } else { 0.0 }
+    }
+
+    /// Treats the brokers that are in the range, but not near the average.
+    fn treat_borderline(&mut self, targets: &[Target]) {
+        for broker in self.ranked(|broker| -broker.traffic) {
+            if self.brokers[broker].traffic > targets[broker].average {
+                while self.relieve(broker, targets) {}
+            } else {
+                while self.fill(broker, targets) {}
+            }
         }
     }
 
@@ -169,7 +235,8 @@ impl Round<'_> {
         true
     }
 
-    /// Returns the index of the bundle whose move brings both brokers closest to the average, if any move helps.
+    /// Returns the index of the bundle whose move brings both brokers closest to the average and mixes the namespaces best,
+    /// if any move helps.
     fn best_bundle(&self, source: usize, to: usize, target: Target) -> Option<usize> {
         let from = &self.brokers[source];
         let gap = from.traffic - self.brokers[to].traffic;
@@ -178,9 +245,11 @@ impl Round<'_> {
         }
         let room = (from.traffic - target.average).min(target.average - self.brokers[to].traffic);
         let ideal = if room > 0.0 { (gap / 2.0).min(room + target.aim()) } else { gap / 2.0 };
-        let sizes = MIN_SHARE_OF_AVERAGE_BUNDLE * from.traffic / from.bundles.len() as f64..=MAX_SHARE_OF_GAP * gap;
-        let helps = |bundle: &Bundle<'_>| sizes.contains(&bundle.stats.traffic()) && self.may_move(bundle, to);
-        let distance = |bundle: &Bundle<'_>| (bundle.stats.traffic() - ideal).abs();
+        let helps = |bundle: &Bundle<'_>| from.is_worth_moving(bundle, gap) && self.may_move(bundle, to);
+        let distance = |bundle: &Bundle<'_>| {
+            let traffic = bundle.stats.traffic();
+            (traffic - ideal).powi(2) - traffic * self.mix_gap(source, bundle, to)
+        };
         let candidates = from.bundles.iter().enumerate().filter(|(_, bundle)| helps(bundle));
         candidates.min_by(|one, other| distance(one.1).total_cmp(&distance(other.1))).map(|(index, _)| index)
     }

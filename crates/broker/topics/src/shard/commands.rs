@@ -13,10 +13,6 @@ use crate::moves::{MoveEnd, MovingTopics};
 use crate::stats::ShardInspector;
 use crate::topic::Topic;
 
-/// How long a released bundle is remembered, so that those of deleted namespaces do not add up. Grants are used within
-/// seconds. One that came later still would only fence the next owner, which then opens the topic again.
-const UNLOADED_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
-
 impl<G: ShardRuntime> Shard<G> {
     pub(super) fn command(&mut self, command: Command, now: Now) {
         match command {
@@ -112,7 +108,7 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
             Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
-            Command::SplitBundle { bundle, tenure, parts } => self.split_bundle(bundle, tenure, &parts, now),
+            Command::SplitBundle { bundle, tenure, parts } => self.split_bundle(bundle, tenure, parts, now),
             Command::CheckBundle(bundle) => self.check_bundle(&bundle),
             Command::NewTerm { term } => {
                 self.term = self.term.max(term);
@@ -179,7 +175,7 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
         }
-        self.revoke_grants(bundle, tenure, now);
+        self.released.record(bundle, tenure, Vec::new(), now.monotonic_ms);
         for key in keys {
             let (closed, is_closed) = oneshot::channel();
             self.with_topic(key, now, |topic, ctx| topic.close(closed, ctx));
@@ -195,19 +191,13 @@ impl<G: ShardRuntime> Shard<G> {
         });
     }
 
-    fn split_bundle(&mut self, bundle: Bundle, tenure: u64, parts: &[(Bundle, u64)], now: Now) {
+    fn split_bundle(&mut self, bundle: Bundle, tenure: u64, parts: Vec<(Bundle, u64)>, now: Now) {
         for topic in self.topics.values_mut() {
             if let Some((_, tenure)) = parts.iter().find(|(part, _)| part.covers(&topic.name)) {
                 topic.tenure = *tenure;
             }
         }
-        // Unloading a part would not revoke these.
-        self.revoke_grants(bundle, tenure, now);
-    }
-
-    fn revoke_grants(&mut self, bundle: Bundle, tenure: u64, now: Now) {
-        self.unloaded.retain(|_, (_, at_ms)| now.monotonic_ms < *at_ms + UNLOADED_KEPT_MS);
-        self.unloaded.insert(bundle, (tenure, now.monotonic_ms));
+        self.released.record(bundle, tenure, parts, now.monotonic_ms);
     }
 
     pub(super) fn close_all(&mut self, now: Now, which: impl Fn(&Topic) -> bool) {

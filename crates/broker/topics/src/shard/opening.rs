@@ -148,7 +148,8 @@ impl<G: ShardRuntime> Shard<G> {
             next_key: &mut self.next_key,
             traces: &mut self.traces,
         };
-        let topic = Topic::new(key, name.clone(), grant, policies.clone(), log, &mut ctx);
+        let mut topic = Topic::new(key, name.clone(), grant, policies.clone(), log, &mut ctx);
+        topic.tenure = self.released.tenure_now(name, &grant.namespace.bundles, grant.tenure).unwrap_or(grant.tenure);
         self.topics.insert(key, Box::new(topic));
         self.names.insert(name.clone(), TopicSlot::Open(key));
         let group = grant.policies.group();
@@ -255,11 +256,7 @@ impl<G: ShardRuntime> Shard<G> {
 
     /// Whether the grant has been invalidated by a new term or by unloading its bundle.
     fn is_revoked(&self, name: &TopicName, grant: &OwnershipGrant) -> bool {
-        let is_unloaded = || {
-            let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
-            self.unloaded.get(&bundle).is_some_and(|(tenure, _)| grant.tenure <= *tenure)
-        };
-        grant.term < self.term || !self.unloaded.is_empty() && is_unloaded()
+        grant.term < self.term || self.released.tenure_now(name, &grant.namespace.bundles, grant.tenure).is_none()
     }
 }
 
