@@ -156,6 +156,7 @@ const BENCHMARKS: Kinds = Kinds { placeholder: "CASE", has_default: true, rows: 
     ("waiting", Script("waiting"), "Measure ten million delayed and a million unacknowledged messages"),
     ("cliffs", Script("cliffs"), "Check that costs grow no faster than producers, backlogs and acknowledgement holes"),
     ("metadata-calls", Script("metadata_calls"), "Count the calls to etcd of requests that change nothing, on three secured nodes with 5 000 partitions"),
+    ("large-installation", Script("large_installation"), "Measure new topics on 12 nodes, splits of 50 000 partitions, large Kafka groups, deletion and scrapes"),
     ("tracing-cost", Script("tracing_cost"), "Measure the CPU that tracing adds, at its default and at one entry in 16"),
     ("console", Script("console_run"), "Check the web console in Chromium with 100 000 topics, in a cluster, and left open for an hour"),
     ("search", Script("search_run"), "Find one message among a million, and measure publishes to another topic meanwhile"),

@@ -1,10 +1,53 @@
 """Requests about groups and quotas written by hand."""
 
+import dataclasses
 import struct
 
 from kafka_records_wire import Wire, one_topic, string
 
-OFFSET_COMMIT, ALTER_CLIENT_QUOTAS = 8, 49
+OFFSET_COMMIT, JOIN_GROUP, SYNC_GROUP, ALTER_CLIENT_QUOTAS = 8, 11, 14, 49
+
+
+@dataclasses.dataclass
+class Joined:
+    error: int
+    generation: int
+    member_id: str
+    # Only the leader learns the ids of the members.
+    members: list[str]
+
+
+def sized(data: bytes) -> bytes:
+    return struct.pack(">i", len(data)) + data
+
+
+def send_join(wire: Wire, group: str, subscription: bytes) -> None:
+    """Joins as a new consumer, in a version that needs no member id."""
+    member = struct.pack(">ii", 300_000, 300_000) + string("") + string("consumer")
+    wire.send(JOIN_GROUP, 1, string(group) + member + struct.pack(">i", 1) + string("range") + sized(subscription))
+
+
+def joined(wire: Wire) -> Joined:
+    answer = wire.answer()
+    error, generation = answer.take("hi")
+    _protocol, _leader, member_id = (answer.bytes(*answer.take("h")).decode() for _ in range(3))
+    members = []
+    for _ in range(*answer.take("i")):
+        members.append(answer.bytes(*answer.take("h")).decode())
+        answer.bytes(*answer.take("i"))
+    return Joined(error, generation, member_id, members)
+
+
+def send_sync(wire: Wire, group: str, member: Joined, assignments: dict[str, bytes]) -> None:
+    given = struct.pack(">i", len(assignments)) + b"".join(string(to) + sized(it) for to, it in assignments.items())
+    wire.send(SYNC_GROUP, 0, string(group) + struct.pack(">i", member.generation) + string(member.member_id) + given)
+
+
+def synced(wire: Wire) -> tuple[int, bytes]:
+    """Returns the error code and the assignment."""
+    answer = wire.answer()
+    error, size = answer.take("hi")
+    return error, answer.bytes(size)
 
 
 def commit_from_outside(wire: Wire, group: str, topic: str, offsets: list[int], metadata: str = "") -> int:

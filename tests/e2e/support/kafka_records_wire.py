@@ -79,8 +79,8 @@ class Fetched:
 class Wire:
     """One connection. Requests are sent with `send_…`, and their answers are read in order."""
 
-    def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=60)
+    def __init__(self, port: int, host: str = "127.0.0.1") -> None:
+        self.socket = socket.create_connection((host, port), timeout=60)
         self.input = self.socket.makefile("rb")
         self.sent = self.throttle_ms = 0
         self.awaited: list[int] = []
