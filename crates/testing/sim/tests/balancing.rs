@@ -1,6 +1,8 @@
 //! Runs simulated clusters under the load balancer.
 
-use sim::balancing::{InjectedBug, Plan, play};
+use std::time::Duration;
+
+use sim::balancing::{InjectedBug, Plan, play, week};
 
 fn small(seed: u64, bug: Option<InjectedBug>) -> Plan {
     Plan { seed, brokers: 10, bundles: 600, bug }
@@ -37,4 +39,18 @@ fn injected_bugs_are_found() {
         let found = (0..8).find_map(|seed| play(small(seed, Some(bug))).err());
         println!("{}", found.unwrap_or_else(|| panic!("no history detects {bug:?}")));
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_hundred_brokers_stay_balanced_for_a_week_with_few_rounds_of_moves() {
+    let [small, large] = [10, 100].map(|brokers| {
+        let summary = week::play(week::Plan { seed: 0, brokers, days: 7, calm_step: Duration::from_secs(600) });
+        println!("{brokers} brokers: {summary}");
+        assert!(summary.deviation <= 0.2 && summary.rounds.iter().all(|rounds| (1..=10).contains(rounds)));
+        summary
+    });
+    assert!(large.partitions >= 200_000);
+    // The two clusters have other namespaces, which makes them differ by chance.
+    assert!(large.reported_bundles <= 1.2 * small.reported_bundles && large.acquisitions <= 1.2 * small.acquisitions);
 }

@@ -3,9 +3,12 @@
 //! Clients enter through one broker, and the load is skewed. In the first part of a history, namespaces heat up and cool
 //! down, reports are lost, brokers are cut off from the metadata store or from the leader, and the leader changes. In
 //! the second part everything is healed and the load is steady, apart from noise. `checks` has the invariants.
+//!
+//! [`week`] plays a longer history, in which the load follows a daily cycle and brokers come and go.
 
 mod checks;
 mod history;
+pub mod week;
 mod workload;
 
 pub use self::checks::Summary;
