@@ -21,7 +21,9 @@ TOPICS = "/admin/v2/persistent/public/moving"
 
 def test_operations_on_partitions_complete_while_their_bundle_moves(start_cluster):
     running = start_cluster()
-    brokers = [running.broker(metadataStoreSessionTimeoutMillis=600_000) for _ in range(2)]
+    # The partitions are to stay in one bundle.
+    settings = {"metadataStoreSessionTimeoutMillis": 600_000, "loadBalancerAutoBundleSplitEnabled": "false"}
+    brokers = [running.broker(**settings) for _ in range(2)]
     assert brokers[0].call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
     brokers[0].get("/lookup/v2/topic/persistent/public/moving/t?authoritative=true")
     is_done = threading.Event()
