@@ -60,6 +60,7 @@ impl HttpApi {
             secret_file: &keys.console_open_id_auth_file,
             scopes: &keys.console_open_id_scopes,
         };
+        let amqp_tenant = deployment.runtime.iter().find(|(key, _)| *key == "amqpTenant");
         let console = web_console::Settings {
             token_issuing: TokenIssuing::new(
                 keys.console_jwt_max_seconds,
@@ -73,6 +74,8 @@ impl HttpApi {
             are_payloads_hidden: keys.console_hide_payloads,
             masked_fields: keys.console_masked_fields.clone(),
             protocols: Vec::new(),
+            users: authentication.as_ref().and_then(|one| one.authenticator.user_store().cloned()),
+            amqp_tenant: amqp_tenant.map(|(_, tenant)| tenant.clone()).unwrap_or_default(),
         };
         Ok(Self { authentication, console, audit_trail })
     }
@@ -103,6 +106,9 @@ impl HttpApi {
             console.show_own_bookie(bookie, samples.clone());
         }
         let authenticator = services.authentication.map(|one| &one.authenticator);
+        if let Some(authenticator) = authenticator {
+            network::keep_password_uses(services.network, authenticator.clone());
+        }
         let settings = Settings {
             authentication: self.authentication,
             users: Some(authentication::UserStore::of(authenticator, &services.storage.metadata)),

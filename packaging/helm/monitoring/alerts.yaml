@@ -742,6 +742,16 @@ groups:
           description: 'Their input waits. A subscription keeps its backlog, and a source''s database may keep its log. Run `hulse admin functions start`, `sources start` or `sinks start`, or delete it if nobody needs it.'
           runbook_url: docs/operating/runbooks.md#hulsefunctionstopped
 
+      - alert: HulseFunctionUserDeleted
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseFunctionUserDeleted"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: 'The {{ $labels.kind }} {{ $labels.fqfn }} has stopped, because its user has been deleted.'
+          description: 'Its input waits. A subscription keeps its backlog, and a source''s database may keep its log. Check what it does with `hulse admin functions get`, `sources get` or `sinks get`. Then delete it, or run `update --update-auth-data` as the role that is to take it over.'
+          runbook_url: docs/operating/runbooks.md#hulsefunctionuserdeleted
+
       - alert: HulseFunctionErrors
         expr: >-
           sum by (cluster, fqfn)

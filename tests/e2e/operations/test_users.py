@@ -263,8 +263,10 @@ def test_a_tenants_administrator_gets_no_rights_through_a_user(tmp_path):
         set_by_kafka(reference, OWNER, "public-own", "pencil")
         assert [user["name"] for user in owner.get(f"{USERS}?tenant=public")] == ["public-own"]
 
-        reference.request("POST", "/admin/v2/namespaces/public/default/permissions/bank-joe", ["consume"])
-        assert banker.call("POST", f"{USERS}/bank-joe/passwords")[0] == 401
+        # The user is the tenant's to manage, unless the operator gives its role a meaning.
+        reference.admin("brokers", "update-dynamic-config", "--config", "readOnlyRoles", "--value", "bank-us-admin")
+        until(lambda: acting(server, f"Bearer {token('bank-us-admin')}").call("GET", "/admin/v2/tenants")[0] == 200)
+        assert banker.call("POST", f"{USERS}/bank-us-admin/passwords")[0] == 401
         reference.admin("tenants", "delete", "bank")
         assert not admits(server, teller) and admits(server, basic("public-own", "pencil"))
 

@@ -218,8 +218,6 @@ def test_a_new_user_cannot_redirect_the_role_of_another_tenant(guarded):
     must(server, "users create red-ann --namespace red/n", "red-boss")
     assert may_send(server, token(["red-ann", "staff"]))
     assert stored(server, "public/default/t") == 1
-    grant(server, "* -t t")
-    assert "only a superuser" in run(server, "users create red-bob --namespace red/n", "red-boss")[2]
 
 
 def test_rights_outlive_their_topics_and_hold_in_every_protocol(guarded, closing):

@@ -355,15 +355,10 @@ def test_scram_users_are_roles(guarded):
 
 
 def test_a_scram_user_is_no_list_of_roles(guarded):
-    server, name, errors = guarded(), "hulse-internal:roles-1:admin", []
-    admin, info = server.admin(**plain("admin")), ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
-    result(admin.alter_user_scram_credentials([UserScramCredentialUpsertion(name, info, b"pencil")]))
-    login = plain("") | {"sasl_mechanism": "SCRAM-SHA-256", "sasl_username": name, "sasl_password": "pencil"}
-    stranger = server.producer(**login, error_cb=errors.append)
-    until(
-        lambda: stranger.poll(0.05) >= 0 and any("invalid credentials" in error.str() for error in errors),
-        what="the refusal",
-    )
+    admin, info = guarded().admin(**plain("admin")), ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
+    user = UserScramCredentialUpsertion("hulse-internal:roles-1:admin", info, b"pencil")
+    with pytest.raises(KafkaException, match="no `:`"):
+        result(admin.alter_user_scram_credentials([user]))
 
 
 def test_a_client_certificate_is_a_role(guarded, tmp_path):

@@ -43,7 +43,8 @@ def released(kafka, tmp_path):
 
 
 def test_a_user_has_its_tenant_its_home_and_the_two_passwords_that_are_left(secured):
-    passwords = [{"id": number, "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]} for number in (2, 3)]
+    both = ["SCRAM-SHA-256", "SCRAM-SHA-512"]
+    passwords = [{"id": number, "mechanisms": both, "lastUsed": None} for number in (2, 3)]
     assert secured.get("/admin/v2/users") == [{"name": "acme-joe", "tenant": "acme", "passwords": passwords}]
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         amqp.connect(secured, "first password", "acme-joe")

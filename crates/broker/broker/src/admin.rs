@@ -118,6 +118,9 @@ impl Broker {
     /// Fails with `AlreadyExists`, with `TooManyRequests` beyond `maxTenants`, or with `InvalidArgument` for an invalid
     /// name or a list of clusters that is empty or names an unknown one.
     pub async fn create_tenant(&self, tenant: &str, info: TenantInfo) -> Result<(), BrokerError> {
+        if self.is_authorization_enabled() && self.cluster_version().allows(cluster_version::Feature::TenantAudit) {
+            self.inner().tenancy.start_audit(tenant).await?;
+        }
         self.inner().tenancy.create_tenant(tenant, &info).await
     }
 
@@ -250,6 +253,11 @@ impl Broker {
             self.check_topic_name_unused(topic).await?;
         }
         created
+    }
+
+    /// Like [`Self::create_topic`], but asks the topic's owner if that is another broker.
+    pub async fn create_topic_at_owner(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        self.at_owner(topic, || self.create_topic(topic), || ForwardedRequest::Create).await
     }
 
     /// Creates a persistent topic together with its `properties`, in one write. It fails like [`Self::create_topic`].

@@ -10,7 +10,8 @@
 //! - Retention and the translation of schemas read stored Kafka records.
 //! - The broker stores Kafka's topic ids, configs and ACLs. It carries the offsets of groups between clusters without
 //!   interpreting them.
-//! - A session can count the ACLs of an AMQP exchange for the queues that it produces to.
+//! - A session can count the ACLs of an AMQP exchange for the queues that it produces to. The permissions of RabbitMQ's
+//!   management API are stored with the ACLs.
 //! - The topic of AMQP's delayed messages has its own rule for who may publish, and is not replicated.
 //! - `topics::formats` recognises the subscriptions of MQTT sessions that an older release has created, because they
 //!   have no flag.
@@ -18,9 +19,12 @@
 pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
+pub use crate::catalog::TOO_MANY_TOPICS;
 pub use crate::closed_topics::ClosedTopics;
 pub use crate::delayed_messages::DelayedPage;
-pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep};
+pub use crate::deletion::{
+    DeleteNodes, Deleted, DeletedUser, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep,
+};
 pub use crate::fetching::{read_chunks, search_from};
 pub use crate::finding::{Finder, Found, FoundSubscription, Partitioned, Scalable, Tenant};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
@@ -36,7 +40,7 @@ pub use crate::permission_checks::{AuthorizationError, Resource};
 pub use crate::placement::{Isolation, Placement};
 pub use crate::publishing::{Producer, PublishHeader, PublishRefusal, ValidPublish, shared_producer};
 pub use crate::replication::{Replication, SendOffsetsError, parse_shadow_source};
-pub use crate::roles::{APPLICATION_OPERATIONS, Roles};
+pub use crate::roles::{APPLICATION_OPERATIONS, CallerRights, Roles};
 pub use crate::schema_checks::TopicSchemas;
 pub use crate::serving::{Broker, Lookup};
 pub use crate::session::{Access, Consumer, Grant, InternalSession, Session};

@@ -25,6 +25,9 @@ use crate::usage::TopicLimits;
 /// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
 
+/// Pulsar's message for a namespace that is at its limit of topics.
+pub const TOO_MANY_TOPICS: &str = "Exceed maximum number of topics in namespace.";
+
 /// Whether a request may create its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Creation {
@@ -400,8 +403,7 @@ impl Catalog {
             }
         });
         if !self.topic_counts.admit(&*self.storage.metadata, &name, more.into(), max, count).await? {
-            let message = "Exceed maximum number of topics in namespace.";
-            return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message));
+            return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, TOO_MANY_TOPICS));
         }
         Ok(())
     }

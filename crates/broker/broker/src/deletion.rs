@@ -36,7 +36,8 @@ use crate::serving::Broker;
 
 pub use self::disposable::DisposableSweep;
 pub(crate) use self::ledgers::{delete_leftover_ledgers, finish_recorded_deletions};
-pub use self::notices::{Deletion, Deletions, DeletionsOf};
+pub(crate) use self::notices::post_deleted_user;
+pub use self::notices::{DeletedUser, Deletion, Deletions, DeletionsOf};
 
 /// The number of inactive topics that are deleted at once.
 const CONCURRENT_DELETIONS: usize = 256;

@@ -195,6 +195,11 @@ impl Finder {
         self.within.clone().while_absent(policies_path(namespace))
     }
 
+    /// Is to a tenant what [`Self::without_namespace`] is to a namespace.
+    pub fn without_tenant(&self, tenant: &str) -> Guard {
+        self.within.clone().while_absent(tenant_path(tenant))
+    }
+
     /// Fails with `NotFound`.
     pub async fn tenant(&self, tenant: &str) -> Result<Found<Tenant>, BrokerError> {
         let found = self.object(Tenant(tenant.to_owned()), tenant_path(tenant)).await?;

@@ -99,7 +99,7 @@ impl Broker {
         &self.inner().log_rules
     }
 
-    /// Returns the homes of roles.
+    /// Returns the homes and the rights of roles.
     pub fn roles(&self) -> &Roles {
         &self.inner().roles
     }

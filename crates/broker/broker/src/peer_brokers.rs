@@ -26,6 +26,7 @@ use crate::serving::{Broker, Lookup};
 pub enum ForwardedRequest {
     Stats(StatsDetail),
     InternalStats,
+    Create,
     Delete { incarnation: Incarnation, subscription: Option<(String, Incarnation)>, force: bool, reason: ReasonKind },
     Unload,
     Terminate { incarnation: Incarnation },

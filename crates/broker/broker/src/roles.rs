@@ -1,4 +1,4 @@
-//! The home namespaces of roles, and changes of their rights.
+//! The home namespaces of roles, and their rights across all tenants.
 //!
 //! A home decides only what a short name means, and gives no permission. A listener asks for it once, after the login. All
 //! homes are in memory, so a login does not read the metadata store, and works while that is away.
@@ -7,33 +7,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use authorization::amqp_permissions::{self, Permissions};
 use authorization::stored_acls::{self, Change, ChangeError, MAX_NAME_BYTES};
-use authorization::{Authorization, Caller, first_role};
+use authorization::{Authorization, Caller, Rights, first_role};
 use broker_types::{BrokerError, BrokerErrorKind};
 use cluster_version::Feature;
 use futures_util::future::try_join_all;
 use ledger::Ledgers;
-use metadata::{Event, Watch};
-use parking_lot::RwLock;
+use metadata::{Guard, MetadataError, Mirror, Update};
 use policies::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
-use policies::{Grants, Policies};
+use policies::{Grants, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
-use runtime::{BackgroundJob, HashMap, TaskKind};
-use tenancy::{HOMES, Home, HomeGiver, Tenancy, role_of_home};
+use runtime::{BackgroundJob, TaskKind};
+use tenancy::{HOMES, Home, HomeGiver, Tenancy, metadata_error};
 
+use crate::deletion::post_deleted_user;
 use crate::dynamic_settings::Settings;
-use crate::finding::{Found, Tenant};
+use crate::finding::{Found, Tenant, confirm};
 use crate::parts::Resources;
 
 /// What an application needs on its topics in any protocol.
 pub const APPLICATION_OPERATIONS: [Operation; 3] = [Operation::Read, Operation::Write, Operation::Create];
 
-const CONCURRENT_READS: usize = 64;
-
 /// The pause of a login between two looks at homes that may be outdated.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Every broker keeps all homes in memory, and a home outlives its user. So only a superuser may give a tenant more.
+/// Every broker keeps all homes in memory, so only a superuser may give a tenant more.
 const MAX_HOMES_IN_TENANT: usize = 20_000;
 
 /// Knows the home of each role.
@@ -41,9 +40,15 @@ pub struct Roles {
     tenancy: Arc<Tenancy>,
     settings: Arc<Settings>,
     ledgers: Arc<Ledgers>,
-    homes: RwLock<HashMap<String, Home>>,
-    /// Held from a read of the store until its result is in `homes`, so that an older result cannot replace a newer one.
-    read_order: tokio::sync::Mutex<()>,
+    homes: Mirror<Home>,
+}
+
+/// What tenants have given a client. The roles of the servers' configuration have more.
+#[derive(Default)]
+pub struct CallerRights {
+    /// The tenants that it administers.
+    pub tenants: Vec<String>,
+    pub namespaces: BTreeMap<String, Rights>,
 }
 
 impl Roles {
@@ -53,14 +58,15 @@ impl Roles {
             tenancy: resources.tenancy.clone(),
             settings: resources.settings.clone(),
             ledgers: resources.storage.ledgers.clone(),
-            homes: RwLock::default(),
-            read_order: tokio::sync::Mutex::default(),
+            homes: Mirror::new(resources.storage.metadata.clone(), Arc::default()),
         });
         if resources.config.authorization.is_some() {
-            let watch = roles.tenancy.watch_below(HOMES).with_announcements();
-            roles.read_all().await?;
+            let watch = roles.homes.watch();
+            roles.homes.load().await.map_err(homes_failed)?;
             let follower = roles.clone();
-            resources.shards.spawn(TaskKind::Critical("homes of roles"), move || follower.follow(watch));
+            resources.shards.spawn(TaskKind::Critical("homes of roles"), move || async move {
+                follower.homes.follow(watch, BackgroundJob::new("read the homes of roles").urgent()).await;
+            });
         }
         Ok(roles)
     }
@@ -70,7 +76,7 @@ impl Roles {
     pub async fn until_home_is_known(&self, roles: Option<&str>) {
         let may_have_home =
             |roles| self.settings.current().authorization.is_some() && !self.is_reserved(first_role(roles));
-        while roles.is_some_and(may_have_home) && !self.tenancy.are_homes_current().await {
+        while roles.is_some_and(may_have_home) && !self.homes.catch_up().await {
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }
@@ -79,31 +85,30 @@ impl Roles {
     pub fn home_of(&self, caller: &Caller) -> Option<NamespaceName> {
         let roles = caller.original_roles().or(caller.roles())?;
         let name = first_role(roles);
-        let home = self.homes.read().get(name).cloned()?;
+        let home = self.homes.get(name)?;
         // The further roles of a token may belong to another tenant, which nobody could check when the home was given.
         let is_trusted = home.giver == HomeGiver::Superuser || name == roles;
-        (is_trusted && !self.is_reserved(name)).then_some(home.namespace)
+        (is_trusted && !self.is_reserved(name)).then(|| home.namespace.clone())
     }
 
     /// Returns the homes in a tenant by their roles, as this broker knows them.
     pub fn homes_in(&self, tenant: &str) -> BTreeMap<String, NamespaceName> {
-        let homes = self.homes.read();
+        let homes = self.homes.records();
         let in_tenant = homes.iter().filter(|(_, home)| home.namespace.tenant() == tenant);
         in_tenant.map(|(role, home)| (role.clone(), home.namespace.clone())).collect()
     }
 
     /// Reads the home of a role from the store.
     pub async fn home(&self, role: &str) -> Result<Option<NamespaceName>, BrokerError> {
-        Ok(self.tenancy.home(role).await?.0.map(|home| home.namespace))
+        Ok(self.homes.read(role).await.map_err(homes_failed)?.0.map(|home| home.namespace))
     }
 
-    /// Gives a role a home, for its later connections. A tenant's admin can move a home within the tenant, or give one to a
-    /// role that is [confined](Self::check_confined_to) to it.
+    /// Gives a role a home, for its later connections. The caller has checked that the role is the giver's to manage.
     pub async fn set_home(&self, role: &str, namespace: &NamespaceName, giver: HomeGiver) -> Result<(), BrokerError> {
         let invalid = |why: String| Err(BrokerError::new(BrokerErrorKind::InvalidArgument, why));
-        let Some(authorization) = self.settings.current().authorization.clone() else {
+        if self.settings.current().authorization.is_none() {
             return invalid("a home needs authorization: set authorizationEnabled=true".to_owned());
-        };
+        }
         self.require(Feature::Homes, "home namespaces")?;
         if !(1..=MAX_NAME_BYTES).contains(&role.len()) || role == WILDCARD || self.is_reserved(role) {
             return invalid(format!("a home is for one role of 1 to {MAX_NAME_BYTES} bytes that is not a superuser"));
@@ -115,57 +120,125 @@ impl Roles {
             ));
         }
         self.tenancy.check_not_deleted(namespace).await?;
-        let (present, expected) = self.tenancy.home(role).await?;
-        let giver = match (giver, present.filter(|home| home.namespace.tenant() == tenant)) {
-            (HomeGiver::Superuser, _) => giver,
-            (HomeGiver::TenantAdmin, Some(present)) => present.giver,
-            (HomeGiver::TenantAdmin, None) => {
-                self.check_room_in(tenant)?;
-                self.check_confined_to(role, tenant).await?;
-                // An application of this name may then be using its short names there, without a grant of its own.
-                if tenant != "public" && self.has_rights_in(&authorization, WILDCARD, "public").await? {
-                    let why = "all roles have rights in the tenant `public`, so only a superuser may give one a home";
-                    return Err(BrokerError::new(BrokerErrorKind::Unauthorized, why));
-                }
-                giver
-            }
+        if giver == HomeGiver::TenantAdmin && self.homes.get(role).is_none_or(|home| home.namespace.tenant() != tenant)
+        {
+            self.check_room_in(tenant)?;
+        }
+        let update = |present: Option<Home>| {
+            // A move within the tenant keeps what a superuser has decided.
+            let moved = present.filter(|home| giver == HomeGiver::TenantAdmin && home.namespace.tenant() == tenant);
+            let giver = moved.map_or(giver, |home| home.giver);
+            Ok(Update::Write(Home { namespace: namespace.clone(), giver }.encode()))
         };
-        self.tenancy.write_home(role, &Home { namespace: namespace.clone(), giver }, expected).await?;
-        self.read_one(role).await
+        self.homes.update(role, update).await.map_err(homes_failed)
     }
 
     /// Idempotent.
     pub async fn remove_home(&self, role: &str) -> Result<(), BrokerError> {
-        self.tenancy.remove_home(role).await?;
-        self.read_one(role).await
+        self.homes.update(role, |_| Ok(Update::Delete)).await.map_err(homes_failed)
     }
 
     /// Removes the homes in a tenant that is being deleted, because a later one of that name may belong to another team.
     pub(crate) async fn remove_homes_in(&self, tenant: &Found<Tenant>) -> Result<(), BrokerError> {
         let Tenant(name) = tenant.name();
+        let update = |home: Option<Home>| {
+            Ok(if home.is_some_and(|home| home.namespace.tenant() == name) { Update::Delete } else { Update::Keep })
+        };
         for role in self.homes_in(name).into_keys() {
-            self.tenancy.remove_home_in(tenant.guard(), name, &role).await?;
-            self.read_one(&role).await?;
+            self.homes.update_in(tenant.guard(), &role, update).await.map_err(homes_failed)?;
         }
         Ok(())
     }
 
-    /// Fails with `Unauthorized` if a role has rights of its own or a home outside a tenant. The error does not say where.
-    pub async fn check_confined_to(&self, role: &str, tenant: &str) -> Result<(), BrokerError> {
-        let authorization = self.settings.current().authorization.clone().unwrap_or_default();
-        let mut is_outside = self.is_reserved(role)
-            || authorization.read_only.contains(role)
-            || self.home(role).await?.is_some_and(|home| home.tenant() != tenant);
-        for other in self.tenancy.tenants().await? {
-            is_outside = is_outside || other != tenant && self.has_rights_in(&authorization, role, &other).await?;
+    /// Returns whether the settings of authorization give a role its rights.
+    pub fn is_configured(&self, role: &str) -> bool {
+        self.is_reserved(role) || self.authorization().read_only.contains(role)
+    }
+
+    /// Returns whether a role has rights of its own or a home outside a tenant.
+    pub async fn is_in_use_outside(&self, role: &str, tenant: &str) -> Result<bool, BrokerError> {
+        if self.home(role).await?.is_some_and(|home| home.tenant() != tenant) {
+            return Ok(true);
         }
-        if is_outside {
-            let why = format!(
-                "the role `{role:.200}` is in use outside the tenant {tenant}: choose another name, or ask a superuser"
-            );
-            return Err(BrokerError::new(BrokerErrorKind::Unauthorized, why));
+        let authorization = self.authorization();
+        for (other, info) in self.current_tenants().await? {
+            if other == tenant {
+                continue;
+            }
+            let namespaces = self.tenancy.known_namespaces(&other).await?;
+            // Grants that cannot be read give nothing. A tenant can store such, and must not block the others with them.
+            let mut grants = namespaces.iter().filter_map(|(_, namespace)| namespace.grants());
+            if admins(&info).any(|admin| admin == role) || grants.any(|one| authorization.has_grants(one, role)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns what all tenants have given a client, from this broker's copy of them.
+    pub async fn rights_of(&self, caller: &Caller) -> Result<CallerRights, BrokerError> {
+        let roles = Vec::from_iter(caller.principals().last().into_iter().flatten().map(|principal| principal.role));
+        let mut all = CallerRights::default();
+        let Some(authorization) = self.settings.current().authorization.clone() else { return Ok(all) };
+        for (tenant, info) in self.tenancy.known_tenants().await? {
+            for (name, namespace) in self.tenancy.known_namespaces(&tenant).await? {
+                let rights = namespace.grants().map(|grants| authorization.rights_in(grants, &roles));
+                all.namespaces
+                    .extend(rights.filter(|one| *one != Rights::default()).map(|one| (name.to_string(), one)));
+            }
+            if admins(&info).any(|admin| roles.contains(&admin.as_str())) {
+                all.tenants.push(tenant);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Removes what the roles of users that are being deleted have been given in any tenant, and tells the readers of such
+    /// deletions. Each role comes with the guard of its user. Fails with `NotFound` if one of those has ended.
+    pub async fn remove_users(&self, users: &BTreeMap<String, Guard>) -> Result<(), BrokerError> {
+        try_join_all(Vec::from_iter(users.iter().map(|(role, guard)| self.end_role(role, guard)))).await?;
+        let guard_of = |roles: &BTreeSet<String>| roles.iter().fold(self.guard(), |all, role| all.and(&users[role]));
+        for (tenant, info) in self.current_tenants().await? {
+            let roles = BTreeSet::from_iter(admins(&info).filter(|role| users.contains_key(*role)).cloned());
+            if !roles.is_empty() {
+                let guard = guard_of(&roles);
+                let remove = |admins: &mut Vec<String>| admins.retain(|role| !roles.contains(role));
+                unless_gone(self.tenancy.change_admin_roles(&guard, &tenant, remove).await, &guard).await?;
+            }
+            for (name, namespace) in self.tenancy.known_namespaces(&tenant).await? {
+                let Some(grants) = namespace.grants() else { continue };
+                let mut roles = stored_acls::named_roles(&namespace.policies, grants);
+                roles.retain(|role| users.contains_key(role));
+                if !roles.is_empty() {
+                    let guard = guard_of(&roles);
+                    let remove = |policies: &mut Policies| stored_acls::remove_roles(policies, &roles).map_err(refused);
+                    unless_gone(self.tenancy.update_namespace_in(&guard, &name, remove).await, &guard).await?;
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Returns a guard without conditions.
+    pub fn guard(&self) -> Guard {
+        self.tenancy.guard()
+    }
+
+    /// Changes the admin roles of a tenant.
+    pub async fn change_admins(&self, tenant: &str, change: impl Fn(&mut Vec<String>)) -> Result<(), BrokerError> {
+        self.tenancy.change_admin_roles(&self.guard(), tenant, change).await
+    }
+
+    /// Returns the time in Unix milliseconds before which the audit records of a tenant are those of an earlier one.
+    pub async fn audit_start_ms(&self, tenant: &str) -> Result<u64, BrokerError> {
+        self.require(Feature::TenantAudit, "the audit records of a tenant")?;
+        self.tenancy.audit_start_ms(tenant).await
+    }
+
+    /// Returns what RabbitMQ's management API has set for a role, from the cache that authorization uses.
+    pub async fn amqp_permissions(&self, role: &str, name: &NamespaceName) -> Result<Option<Permissions>, BrokerError> {
+        let Some(namespace) = self.tenancy.namespace(name).await? else { return Ok(None) };
+        amqp_permissions::of_role(&namespace.policies, role).map_err(|error| refused(error.into()))
     }
 
     /// Allows a role the [`APPLICATION_OPERATIONS`] on all topics of a namespace.
@@ -190,13 +263,7 @@ impl Roles {
         let apply = |policies: &mut Policies| {
             let present = Grants::of(policies).map(|grants| stored_acls::list(&grants));
             was_there |= present.is_ok_and(|present| acls.iter().any(|acl| present.contains(acl)));
-            stored_acls::apply(policies, namespace, acls.iter().map(|acl| (acl, change))).map_err(|error| {
-                let kind = match error {
-                    ChangeError::Malformed(_) => BrokerErrorKind::Metadata,
-                    ChangeError::TooLarge(_) => BrokerErrorKind::PreconditionFailed,
-                };
-                BrokerError::new(kind, error.to_string())
-            })
+            stored_acls::apply(policies, namespace, acls.iter().map(|acl| (acl, change))).map_err(refused)
         };
         self.tenancy.update_namespace(namespace, apply).await?;
         Ok(was_there)
@@ -214,11 +281,11 @@ impl Roles {
     }
 
     fn check_room_in(&self, tenant: &str) -> Result<(), BrokerError> {
-        if self.homes.read().values().filter(|home| home.namespace.tenant() == tenant).count() < MAX_HOMES_IN_TENANT {
+        if self.homes.records().values().filter(|home| home.namespace.tenant() == tenant).count() < MAX_HOMES_IN_TENANT
+        {
             return Ok(());
         }
-        let why =
-            format!("the tenant has {MAX_HOMES_IN_TENANT} homes: remove those of deleted users, or ask a superuser");
+        let why = format!("the tenant has {MAX_HOMES_IN_TENANT} homes: remove some, or ask a superuser");
         Err(BrokerError::new(BrokerErrorKind::Unauthorized, why))
     }
 
@@ -227,68 +294,44 @@ impl Roles {
         required.map_err(|error| BrokerError::new(BrokerErrorKind::PreconditionFailed, error.to_string()))
     }
 
-    async fn has_rights_in(
-        &self,
-        authorization: &Authorization,
-        role: &str,
-        tenant: &str,
-    ) -> Result<bool, BrokerError> {
-        let Some(info) = self.tenancy.tenant(tenant).await? else { return Ok(false) };
-        if info.admin_roles.iter().flatten().any(|admin| admin == role) {
-            return Ok(true);
-        }
-        for name in self.tenancy.namespaces(tenant).await? {
-            let Ok(name) = NamespaceName::parse(&name) else { continue };
-            let Some(namespace) = self.tenancy.namespace(&name).await? else { continue };
-            // Grants that cannot be read give nothing. A tenant can store such, and must not block the others with them.
-            if namespace.grants().is_some_and(|grants| authorization.has_grants(grants, role)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    fn authorization(&self) -> Authorization {
+        self.settings.current().authorization.clone().unwrap_or_default()
     }
 
-    /// Returns when the metadata store is closed.
-    async fn follow(self: Arc<Self>, mut watch: Watch) {
-        let mut job = BackgroundJob::new("read the homes of roles").urgent();
-        while let Some(first) = watch.next().await {
-            let events = Vec::from_iter(std::iter::once(first).chain(std::iter::from_fn(|| watch.try_next())));
-            let roles =
-                Vec::from_iter(BTreeSet::from_iter(events.iter().filter_map(|event| role_of_home(event.path()?))));
-            loop {
-                let result =
-                    if events.contains(&Event::Resync) { self.read_all().await } else { self.read(&roles).await };
-                job.record(result.as_ref());
-                if result.is_ok() {
-                    break;
-                }
-                job.back_off().await;
-            }
+    /// Returns the tenants once this broker has every grant that was confirmed before the call.
+    async fn current_tenants(&self) -> Result<Vec<(String, Arc<TenantInfo>)>, BrokerError> {
+        if !self.tenancy.are_policies_current().await {
+            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "this broker may have missed a grant"));
         }
+        self.tenancy.known_tenants().await
     }
 
-    async fn read_one(&self, role: &str) -> Result<(), BrokerError> {
-        self.read(&[role.to_owned()]).await
+    async fn end_role(&self, role: &str, guard: &Guard) -> Result<(), BrokerError> {
+        post_deleted_user(guard, role).await?;
+        self.homes.update_in(guard, role, |_| Ok(Update::Delete)).await.map_err(homes_failed)
     }
+}
 
-    async fn read(&self, roles: &[String]) -> Result<(), BrokerError> {
-        for roles in roles.chunks(CONCURRENT_READS) {
-            let _order = self.read_order.lock().await;
-            let found = try_join_all(Vec::from_iter(roles.iter().map(|role| self.tenancy.home(role)))).await?;
-            let mut homes = self.homes.write();
-            for (role, (home, _)) in roles.iter().zip(found) {
-                match home {
-                    Some(home) => homes.insert(role.clone(), home),
-                    None => homes.remove(role),
-                };
-            }
-        }
-        Ok(())
-    }
+fn admins(tenant: &TenantInfo) -> impl Iterator<Item = &String> {
+    tenant.admin_roles.iter().flatten()
+}
 
-    async fn read_all(&self) -> Result<(), BrokerError> {
-        let mut roles = BTreeSet::from_iter(self.tenancy.roles_with_homes().await?);
-        roles.extend(self.homes.read().keys().cloned());
-        self.read(&Vec::from_iter(roles)).await
+/// A tenant or a namespace that has just been deleted grants nothing. The end of the guard has the same kind of error.
+async fn unless_gone(changed: Result<(), BrokerError>, guard: &Guard) -> Result<(), BrokerError> {
+    match changed {
+        Err(error) if error.kind == BrokerErrorKind::NotFound => confirm(guard).await,
+        changed => changed,
     }
+}
+
+fn refused(error: ChangeError) -> BrokerError {
+    let kind = match error {
+        ChangeError::Malformed(_) => BrokerErrorKind::Metadata,
+        ChangeError::TooLarge(_) | ChangeError::TooManyPermissions => BrokerErrorKind::PreconditionFailed,
+    };
+    BrokerError::new(kind, error.to_string())
+}
+
+fn homes_failed(error: MetadataError) -> BrokerError {
+    metadata_error(HOMES, error)
 }

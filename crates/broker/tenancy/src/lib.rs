@@ -16,6 +16,7 @@
 //! - To change resource groups, start in `resource_groups`, and for the stored limits of tenants in `tenant_limits`.
 
 mod acl_pages;
+mod audit_starts;
 mod failover;
 mod homes;
 mod init;
@@ -49,7 +50,7 @@ use self::resource_groups::GroupLimits;
 
 pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
 pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober, UNRESPONSIVE_GRACE};
-pub use self::homes::{HOMES, Home, HomeGiver, role_of_home};
+pub use self::homes::{HOMES, Home, HomeGiver};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::{ChangedNamespaces, policies_path, tenant_path};
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};

@@ -222,11 +222,6 @@ impl Tenancy {
     }
 
     /// See [`metadata::MetadataStore::are_copies_current`].
-    pub async fn are_homes_current(&self) -> bool {
-        self.store.are_copies_current(crate::HOMES).await
-    }
-
-    /// Is to tenants and namespaces what [`Self::are_homes_current`] is to homes.
     pub async fn are_policies_current(&self) -> bool {
         self.store.are_copies_current("/admin/policies").await
     }
@@ -269,6 +264,37 @@ impl Tenancy {
         let mut all = Vec::new();
         for tenant in self.tenants().await? {
             all.extend(self.namespaces(&tenant).await?.iter().filter_map(|name| NamespaceName::parse(name).ok()));
+        }
+        Ok(all)
+    }
+
+    /// Returns all tenants from the view and the cache.
+    pub async fn known_tenants(&self) -> Result<Vec<(String, Arc<TenantInfo>)>, BrokerError> {
+        let mut all = Vec::new();
+        for name in self.children_from_view("/admin/policies").await? {
+            all.extend(self.cached_tenant(&name).await?.map(|info| (name, info)));
+        }
+        Ok(all)
+    }
+
+    /// Returns the namespaces of a tenant from the view and the cache.
+    pub async fn known_namespaces(&self, tenant: &str) -> Result<Vec<(NamespaceName, Arc<Namespace>)>, BrokerError> {
+        let mut all = Vec::new();
+        let mut names = Vec::new();
+        names.extend(
+            self.children_from_view(&tenant_path(tenant)).await?.iter().map(|child| format!("{tenant}/{child}")),
+        );
+        while let Some(name) = names.pop() {
+            let Ok(name) = NamespaceName::parse(&name) else { continue };
+            match self.namespace(&name).await? {
+                Some(namespace) => all.push((name, namespace)),
+                // It is the cluster part of legacy names (`tenant/cluster/namespace`).
+                None if name.cluster().is_none() => {
+                    let children = self.children_from_view(&policies_path(&name)).await?;
+                    names.extend(children.iter().map(|child| format!("{name}/{child}")));
+                }
+                None => {}
+            }
         }
         Ok(all)
     }
@@ -412,6 +438,32 @@ impl Tenancy {
         Ok(())
     }
 
+    /// Changes the admin roles of a tenant by read-modify-write, retrying on a conflict. Fails with `NotFound`.
+    pub async fn change_admin_roles(
+        &self,
+        guard: &Guard,
+        tenant: &str,
+        change: impl Fn(&mut Vec<String>),
+    ) -> Result<(), BrokerError> {
+        let path = tenant_path(tenant);
+        loop {
+            let (mut info, revision) =
+                self.read::<TenantInfo>(&path).await?.ok_or_else(|| not_found("tenant", tenant))?;
+            let roles = info.admin_roles.get_or_insert_default();
+            let before = roles.clone();
+            change(roles);
+            if *roles == before {
+                return Ok(());
+            }
+            let written = guard.put(&path, super::encode(&info), Expected::Revision(revision)).await;
+            self.invalidate_tenant(tenant);
+            match written {
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
+            }
+        }
+    }
+
     /// Fails with `NotFound`, or with `PreconditionFailed` while the tenant has namespaces.
     pub async fn delete_tenant(&self, guard: &Guard, tenant: &str) -> Result<(), BrokerError> {
         let path = tenant_path(tenant);
@@ -423,7 +475,8 @@ impl Tenancy {
             Ok(()) => {
                 self.invalidate_tenant(tenant);
                 // The limits go last, because otherwise a tenant could remove them with a deletion that fails.
-                self.remove_limits_of_deleted(tenant).await
+                self.remove_limits_of_deleted(tenant).await?;
+                self.remove_audit_start(tenant).await
             }
             Err(metadata::MetadataError::NotEmpty { .. }) => {
                 let message = format!("tenant `{tenant}` still has namespaces");

@@ -17,6 +17,10 @@ impl Worker {
         let slots = BTreeMap::clone(&member.slots.lock());
         let is_leader = member.leader.borrow().as_ref().is_some_and(|it| it.worker_id == member.own().worker_id);
         for function in functions {
+            if function.deleted_creator().is_some() {
+                judge(found, &list::FUNCTION_USER_DELETED, &function, is_leader.into());
+                continue;
+            }
             let (mut stopped, mut failing) = (0u32, 0u32);
             let mut errors_per_second = 0.0;
             for instance in function.instances() {

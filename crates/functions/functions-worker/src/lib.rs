@@ -16,6 +16,7 @@
 //! | where a pattern starts on a new topic | `patterns` |
 //! | where code may come from | `packages` |
 //! | what callers and instances may do | `rights`, `credentials`, `creator` |
+//! | what the deletion of a namespace or a user does | `member::deleting`, `member::deleted_users` |
 //! | how a source or sink is checked, and which runtime it gets | `api::connectors` |
 //!
 //! # Invariants

@@ -107,6 +107,7 @@ impl Function {
     pub(crate) fn has_same_code(&self, other: &Function) -> bool {
         (&self.details, self.package(), self.stored.create_time)
             == (&other.details, other.package(), other.stored.create_time)
+            && self.stored.function_auth_spec == other.stored.function_auth_spec
     }
 }
 

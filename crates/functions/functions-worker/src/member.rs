@@ -1,11 +1,12 @@
 //! A worker that has joined the others: its connections, what it knows, and the tasks that keep that current.
 
+mod deleted_users;
 mod deleting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broker::api::{Deletions, DeletionsOf};
+use broker::api::{DeletedUser, Deletions, DeletionsOf};
 use client::{Client, ClientOptions, Consumer, ConsumerOptions, SubscriptionType};
 use function_model::{InstanceName, WorkerInfo};
 use parking_lot::Mutex;
@@ -41,6 +42,8 @@ pub(crate) struct Member {
     pub(crate) slots: Mutex<BTreeMap<InstanceName, Arc<Slot>>>,
     /// The deleted namespaces whose functions the leader has not removed yet.
     deletions: tokio::sync::Mutex<Deletions>,
+    /// The deleted users whose functions the leader has not stopped yet.
+    deleted_users: tokio::sync::Mutex<Deletions<DeletedUser>>,
     _participant: Consumer,
     tasks: Mutex<JoinSet<()>>,
     leases: Mutex<Option<JoinHandle<()>>>,
@@ -72,6 +75,8 @@ impl Member {
         let deletions =
             Deletions::follow(settings.store.clone(), settings.metadata_topic.as_str(), DeletionsOf::Namespaces);
         let deletions = deletions.await.map_err(Refusal::failed)?.into();
+        let deleted_users = Deletions::follow_users(settings.store.clone(), settings.metadata_topic.as_str());
+        let deleted_users = deleted_users.await.map_err(Refusal::failed)?.into();
         let client = worker.new_client().await?;
         let (logs, participant) = match connect(&client, settings).await {
             Ok(connected) => connected,
@@ -93,6 +98,7 @@ impl Member {
             wish: watch::Sender::new(Wish::Work),
             slots: Mutex::default(),
             deletions,
+            deleted_users,
             _participant: participant,
             tasks: Mutex::default(),
             leases: Mutex::default(),
@@ -119,6 +125,11 @@ impl Member {
             &mut tasks,
             TaskKind::Critical("functions of deleted namespaces"),
             member.clone().follow_deletions(),
+        );
+        runtime::spawn_in(
+            &mut tasks,
+            TaskKind::Critical("functions of deleted users"),
+            member.clone().follow_deleted_users(),
         );
         *member.tasks.lock() = tasks;
         *member.leases.lock() =

@@ -23,7 +23,7 @@ pub(crate) struct Unaudited;
 
 /// A response extension with which a handler says what it has changed. It replaces the body in the record.
 #[derive(Clone)]
-pub(crate) struct Changed(pub(crate) String);
+pub struct Changed(pub String);
 
 /// Middleware that writes an audit line for every request that modifies something, including refused and, above all,
 /// unauthorized ones.

@@ -122,6 +122,7 @@ pub use subjects::SchemaRegistryApi;
 pub use telemetry::Sample;
 
 // What an extension writes its routes with, beside `reply`.
+pub use audit::Changed;
 pub use authentication::{METHOD as AUTHENTICATION_METHOD, bearer_token, name_and_password, unauthorized};
 pub use cross_site::has_own_origin;
 pub use message_traces::{LIMITS as NODE_LIMITS, in_time};

@@ -5,7 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use broker::api::{
-    ClientOptions, ForwardedRequest, LeaderAnswer, MigratingTopic, NamespaceName, PeerBrokers, TopicName,
+    ClientOptions, ForwardedRequest, LeaderAnswer, MigratingTopic, NamespaceName, PeerBrokers, TOO_MANY_TOPICS,
+    TopicName,
 };
 use broker::balancing::SplitAlgorithm;
 use broker::stats::StatsDetail;
@@ -174,6 +175,7 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
         ForwardedRequest::ControllerStatus => (Method::GET, "/stats?controllerOnly=true".to_owned()),
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
+        ForwardedRequest::Create => (Method::PUT, String::new()),
         ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
         ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),
         ForwardedRequest::Terminate { incarnation } => {
@@ -315,7 +317,7 @@ pub(crate) fn parse(url: &str, HttpResponse { status, body, .. }: HttpResponse) 
         _ => "another broker refused the request without giving a reason",
     });
     let limit = BrokerError::new(Kind::TooManyRequests, reason);
-    let is_limit = status == StatusCode::TOO_MANY_REQUESTS && limit.is_tenant_limit();
+    let is_limit = status == StatusCode::TOO_MANY_REQUESTS && (limit.is_tenant_limit() || reason == TOO_MANY_TOPICS);
     Err(if is_limit { limit } else { BrokerError::new(kind(status), reason) })
 }
 

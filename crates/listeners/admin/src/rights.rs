@@ -12,7 +12,7 @@ use broker::api::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
 use broker::api::{APPLICATION_OPERATIONS, Domain, Grants, NamespaceName, TopicName};
 use pulsar_proto::topic_name::encode_form;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
@@ -44,19 +44,20 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn list(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
-    let row = |Acl { pattern, role, host, operation, allows }: Acl| {
-        json!({
-            "resource": pattern.kind,
-            "name": pattern.name,
-            "isPrefix": pattern.is_prefix,
-            "role": role,
-            "host": host.map_or(WILDCARD.to_owned(), |host| host.to_string()),
-            "operation": operation,
-            "allows": allows,
-        })
-    };
     let acls = stored(&admin, &path::namespace(&tenant, &namespace)?).await?;
-    reply::json(Vec::from_iter(acls.into_iter().map(row)))
+    reply::json(Vec::from_iter(acls.iter().map(describe)))
+}
+
+pub(crate) fn describe(Acl { pattern, role, host, operation, allows }: &Acl) -> Value {
+    json!({
+        "resource": pattern.kind,
+        "name": pattern.name,
+        "isPrefix": pattern.is_prefix,
+        "role": role,
+        "host": host.map_or(WILDCARD.to_owned(), |host| host.to_string()),
+        "operation": operation,
+        "allows": allows,
+    })
 }
 
 async fn grant(State(admin): State<Admin>, Path((tenant, namespace)): Names, Query(right): Query<Right>) -> Answer {

@@ -1,13 +1,14 @@
-//! `/admin/v2/roles` and `/admin/v2/whoami`: the home namespaces of roles. Pulsar does not have these endpoints.
+//! `/admin/v2/roles` and `/admin/v2/whoami`: the home namespaces of roles, and who the caller is. Pulsar does not have
+//! these endpoints.
 //!
-//! A role belongs to the tenant of its home, or to that of its stored user. Nothing tells whose any other role is, so a
-//! superuser gives it its first home.
+//! A role belongs to the tenant of its stored user, or else to that of its home. Nothing tells whose any other role is, so
+//! a superuser gives it its first home.
 
 use std::collections::BTreeMap;
 
 use authorization::{Caller, Denied, Permission, TenantOperation};
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{AuthorizationError, HomeGiver, NamespaceName, Resource};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,12 @@ struct Home {
     namespace: String,
 }
 
+#[derive(Deserialize)]
+struct Detail {
+    /// With `false`, the answer has only the role and the home, which need no look at all namespaces.
+    rights: Option<bool>,
+}
+
 pub(crate) fn routes() -> Routes {
     use Permission::Open;
     Routes::new()
@@ -32,10 +39,39 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// The home is the one that the listeners apply to the caller's connections.
-async fn describe_caller(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
-    admin.broker.roles().until_home_is_known(caller.original_roles().or(caller.roles())).await;
-    let home = admin.broker.roles().home_of(&caller).map(|home| home.to_string());
-    reply::json(json!({ "role": caller.original_principal().or(caller.role()), "home": home }))
+async fn describe_caller(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Query(detail): Query<Detail>,
+) -> Answer {
+    let roles = admin.broker.roles();
+    roles.until_home_is_known(caller.original_roles().or(caller.roles())).await;
+    let role = caller.original_principal().or(caller.role());
+    let mut answer = json!({ "role": role, "home": roles.home_of(&caller).map(|home| home.to_string()) });
+    if detail.rights == Some(false) {
+        return reply::json(answer);
+    }
+    let user = admin.settings().users.as_ref().zip(role).and_then(|(users, role)| users.known(role));
+    answer["user"] = json!(user.map(|user| json!({ "tenant": user.tenant })));
+    answer["roles"] = caller.principals().last().into_iter().flatten().map(|principal| principal.role).collect();
+    for (field, permission) in [("superuser", Permission::SuperUser), ("monitor", Permission::Monitor)] {
+        answer[field] = match admin.broker.authorize(&caller, permission, Resource::Cluster).await {
+            Err(AuthorizationError::Undecided(error)) => return Err(error.into()),
+            decided => decided.is_ok().into(),
+        };
+    }
+    let given = roles.rights_of(&caller).await?;
+    answer["tenants"] = given.tenants.into();
+    answer["rights"] = json!({});
+    for (namespace, rights) in given.namespaces {
+        answer["rights"][namespace] = json!({
+            "actions": rights.actions,
+            "topics": rights.topics,
+            "subscriptions": rights.subscriptions,
+            "acls": Vec::from_iter(rights.acls.iter().map(crate::rights::describe)),
+        });
+    }
+    reply::json(answer)
 }
 
 async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
@@ -77,11 +113,12 @@ async fn remove(State(admin): State<Admin>, Extension(caller): Extension<Caller>
 }
 
 async fn tenant_of(admin: &Admin, role: &str) -> Result<Option<String>, Refusal> {
-    if let Some(home) = admin.broker.roles().home(role).await? {
-        return Ok(Some(home.tenant().to_owned()));
+    if let Some(users) = &admin.settings().users
+        && let Some(tenant) = users.user(role).await?.and_then(|user| user.tenant)
+    {
+        return Ok(Some(tenant));
     }
-    let Some(users) = &admin.settings().users else { return Ok(None) };
-    Ok(users.user(role).await?.and_then(|user| user.tenant))
+    Ok(admin.broker.roles().home(role).await?.map(|home| home.tenant().to_owned()))
 }
 
 /// Checks a permission on the tenant of a home, or on all tenants if there is none. The refusal does not reveal which.

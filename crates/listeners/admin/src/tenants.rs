@@ -62,7 +62,7 @@ async fn check(admin: &Admin, body: Body) -> Result<TenantInfo, Refusal> {
 
 async fn create(State(admin): State<Admin>, Path(tenant): Path<String>, body: Body) -> Answer {
     let info = check(&admin, body).await?;
-    crate::users::check_names_are_free(&admin, &tenant).await?;
+    crate::users::prepare_tenant(&admin, &tenant).await?;
     admin
         .broker
         .create_tenant(&tenant, info)

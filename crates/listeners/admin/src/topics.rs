@@ -130,12 +130,21 @@ async fn list_partitioned(
     reply::json(admin.broker.partitioned_topics(domain, &path::namespace(&tenant, &namespace)?).await?)
 }
 
-async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) -> Answer {
+async fn create(
+    State(admin): State<Admin>,
+    Topic(topic): Topic,
+    QueryParams(query): QueryParams<CreateQuery>,
+    body: Bytes,
+) -> Answer {
     let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
     check_new_properties(&admin, &topic, &properties)?;
     check_lone_partition(&admin, &topic).await?;
     // Pulsar responds with 409 when there are too many topics.
     let refusal = |error| Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT);
+    if query.forward == Some(true) && properties.is_empty() {
+        Box::pin(admin.broker.create_topic_at_owner(&topic)).await.map_err(refusal)?;
+        return reply::no_content();
+    }
     let has_properties = topic.is_persistent() && !properties.is_empty();
     // A partition may already have an empty node.
     if properties.contains_key(SHADOW_SOURCE) || has_properties && !topic.is_partition() {
@@ -147,6 +156,13 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
         admin.broker.change_topic_properties(&topic, set(properties)).await?;
     }
     reply::no_content()
+}
+
+#[derive(Deserialize)]
+struct CreateQuery {
+    /// Asks the owner in place of a redirect, which the console cannot follow. Pulsar does not have it.
+    #[serde(default, deserialize_with = "flag")]
+    forward: Option<bool>,
 }
 
 /// Refuses a topic whose name looks like a partition, unless its partitioned topic has that partition.

@@ -2,33 +2,22 @@
 //!
 //! Passwords and tokens are only in bodies, and all else is in the address, which the audit trail records.
 
-use std::sync::Arc;
-
-use authentication::{Authenticator, Revocations, User, UserError, UserStore, new_password};
+use authentication::{Authenticator, FoundUser, Revocations, User, UserError, UserStore, Uses, new_password};
 use authorization::{Caller, Permission};
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{Found, HomeGiver, NamespaceName, Tenant};
-use network::{UserAdmin, is_named_after};
+use network::{UserAdmin, Users, is_named_after};
 use runtime::clock::unix_ms;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
 
 use crate::Admin;
+use crate::audit::Changed;
 use crate::permission_checks::{Routes, delete, get, post};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
-
-const MAX_NAME_BYTES: usize = 256;
-
-const NO_USER: UserError = UserError::NotFound("there is no such user");
-const EXISTS: UserError = UserError::Conflict("a user of this name exists already");
-const CHANGED: UserError = UserError::Conflict("the user was changed at the same time: repeat the request");
-
-/// New passwords are hashed one at a time.
-static HASHING: Semaphore = Semaphore::const_new(1);
 
 /// The permission for a user depends on its tenant, so the handlers check it.
 pub(crate) fn routes() -> Routes {
@@ -42,27 +31,24 @@ pub(crate) fn routes() -> Routes {
         .route("/admin/v2/revocations/{role}", post(SuperUser, revoke_before).delete(SuperUser, forget_revocations))
 }
 
-/// Deletes the users of a tenant that is being deleted, so that a later tenant of that name does not inherit them.
+/// Deletes the users of a tenant that is being deleted.
 pub(crate) async fn delete_of_tenant(admin: &Admin, tenant: &Found<Tenant>) -> Result<(), Refusal> {
-    let Some(users) = &admin.settings().users else { return Ok(()) };
-    loop {
-        let listed = users.list(Some(&tenant.name().0)).await?;
-        if listed.is_empty() {
-            return Ok(());
-        }
-        tenant.confirm().await?;
-        for (name, listed) in listed {
-            // The random salts of its passwords tell a user from a later one of its name.
-            let unless_changed = |user: Option<User>| Ok(user.filter(|user| *user != *listed));
-            users.change_user(&name, admin.broker.cluster_version(), unless_changed).await?;
-        }
-    }
+    let Ok(users) = users(admin) else { return Ok(()) };
+    Ok(Box::pin(users.delete_of_tenant(&tenant.name().0, tenant.guard())).await?)
 }
 
-/// Refuses the new tenant `shop-eu` while `shop` has a user `shop-eu-admin`, who would get the rights meant for its own.
-pub(crate) async fn check_names_are_free(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
-    let Some(users) = admin.settings().users.as_ref().filter(|_| authenticator(admin).is_some()) else { return Ok(()) };
-    for (name, user) in users.list(None).await? {
+/// Makes sure that no present user gets what is meant for a new tenant.
+///
+/// `shop-eu` is refused while `shop` has a user `shop-eu-admin`. An earlier tenant of the name has left its users if it was
+/// deleted in another cluster, or by Pulsar.
+pub(crate) async fn prepare_tenant(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
+    let Some(users) = users(admin).ok().filter(|users| users.authenticator.is_some()) else { return Ok(()) };
+    match Box::pin(users.delete_of_tenant(tenant, &admin.broker.find().without_tenant(tenant))).await {
+        // The tenant exists, which its creation reports.
+        Ok(()) | Err(UserError::NotFound(_)) => {}
+        Err(error) => return Err(error.into()),
+    }
+    for (name, user) in users.store.list(None).await? {
         if let Some(owner) = user.tenant.as_deref()
             && is_named_after(tenant, owner)
             && is_named_after(&name, tenant)
@@ -92,9 +78,10 @@ impl From<UserError> for Refusal {
             UserError::Invalid(_) => StatusCode::BAD_REQUEST,
             UserError::NotFound(_) => StatusCode::NOT_FOUND,
             UserError::Conflict(_) => StatusCode::CONFLICT,
+            UserError::Denied(_) => StatusCode::UNAUTHORIZED,
             UserError::NotInForce(_) => StatusCode::PRECONDITION_FAILED,
             UserError::Store(error) if error.is_invalid_path() => StatusCode::BAD_REQUEST,
-            UserError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            UserError::Store(_) | UserError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.to_string())
     }
@@ -102,12 +89,15 @@ impl From<UserError> for Refusal {
 
 async fn list(State(admin): State<Admin>, Extension(caller): Extension<Caller>, Query(owner): Query<Owner>) -> Answer {
     UserAdmin::authorize(&admin.broker, &caller, owner.tenant.as_deref()).await?;
-    let users = store(&admin)?.list(owner.tenant.as_deref()).await?;
-    reply::json(Vec::from_iter(users.iter().map(|(name, user)| describe(name, user))))
+    let listed = store(&admin)?.list(owner.tenant.as_deref()).await?;
+    let names = Vec::from_iter(listed.iter().map(|(name, _)| name.as_str()));
+    let uses = users(&admin)?.uses(&names, owner.tenant.as_deref()).await?;
+    reply::json(Vec::from_iter(listed.iter().map(|(name, user)| describe(name, user, &uses))))
 }
 
 async fn read(State(admin): State<Admin>, Extension(caller): Extension<Caller>, Path(name): Path<String>) -> Answer {
-    reply::json(describe(&name, &managed(&admin, &caller, &name).await?))
+    let found = managed(&admin, &caller, &name).await?;
+    reply::json(describe(&name, &found.user, &users(&admin)?.uses(&[name.as_str()], None).await?))
 }
 
 async fn create(
@@ -121,17 +111,11 @@ async fn create(
     let home = home.map_err(|_| invalid("expected the namespace as `tenant/namespace`"))?;
     let tenant = home.as_ref().map(NamespaceName::tenant).or(owner.tenant.as_deref());
     let right = UserAdmin::authorize(&admin.broker, &caller, tenant).await?;
-    check_name(&name)?;
     if owner.tenant.is_some() && owner.tenant.as_deref() != tenant {
         return Err(invalid("the namespace is not in the tenant: give only one of them"));
     }
-    if let Some(tenant) = tenant {
-        admin.broker.tenant(tenant).await?.ok_or_else(|| Refusal::not_found("Tenant does not exist"))?;
-    }
-    right.authorize_password(&admin.broker, authenticator(&admin), &name).await?;
-    right.authorize_new(&admin.broker, store(&admin)?, &name).await?;
     let (user, answer) = with_password(User::new(tenant.map(str::to_owned)), body).await?;
-    replace(&admin, &name, None, Some(&user)).await?;
+    users(&admin)?.create(right, &name, &user).await?;
     if let Some(home) = &home
         && let Err(refusal) = give_home(&admin, right, &name, home).await
     {
@@ -149,9 +133,11 @@ async fn give_home(admin: &Admin, right: UserAdmin<'_>, name: &str, home: &Names
 }
 
 async fn remove(State(admin): State<Admin>, Extension(caller): Extension<Caller>, Path(name): Path<String>) -> Answer {
-    let user = managed(&admin, &caller, &name).await?;
-    replace(&admin, &name, Some(&user), None).await?;
-    reply::no_content()
+    let found = managed(&admin, &caller, &name).await?;
+    Box::pin(users(&admin)?.delete(&found)).await?;
+    let mut answer = reply::no_content()?;
+    answer.extensions_mut().insert(Changed(json!({ "tenant": found.user.tenant }).to_string()));
+    Ok(answer)
 }
 
 async fn add_password(
@@ -160,9 +146,9 @@ async fn add_password(
     Path(name): Path<String>,
     body: Body,
 ) -> Answer {
-    let before = managed(&admin, &caller, &name).await?;
+    let before = managed(&admin, &caller, &name).await?.user;
     let right = UserAdmin::authorize(&admin.broker, &caller, before.tenant.as_deref()).await?;
-    right.authorize_password(&admin.broker, authenticator(&admin), &name).await?;
+    users(&admin)?.authorize_password(right, &name)?;
     let (after, answer) = with_password(before.clone(), body).await?;
     replace(&admin, &name, Some(&before), Some(&after)).await?;
     answer
@@ -173,7 +159,7 @@ async fn remove_password(
     Extension(caller): Extension<Caller>,
     Path((name, id)): Path<(String, u32)>,
 ) -> Answer {
-    let before = managed(&admin, &caller, &name).await?;
+    let before = managed(&admin, &caller, &name).await?.user;
     let mut after = before.clone();
     after.remove_credential(id)?;
     replace(&admin, &name, Some(&before), Some(&after)).await?;
@@ -222,32 +208,22 @@ async fn change_revocations(
 }
 
 /// Returns a user that the caller manages. Only a superuser learns that there is none.
-async fn managed(admin: &Admin, caller: &Caller, name: &str) -> Result<User, Refusal> {
-    let user = store(admin)?.user(name).await?;
-    UserAdmin::authorize(&admin.broker, caller, user.as_ref().and_then(|user| user.tenant.as_deref())).await?;
-    Ok(user.ok_or(NO_USER)?)
+async fn managed(admin: &Admin, caller: &Caller, name: &str) -> Result<FoundUser, Refusal> {
+    let found = store(admin)?.find(name).await?;
+    UserAdmin::authorize(&admin.broker, caller, found.as_ref().and_then(|found| found.user.tenant.as_deref())).await?;
+    Ok(found.ok_or(UserError::NO_USER)?)
 }
 
-/// Stores `after` if the user is still the one for which the caller was authorized.
 async fn replace(admin: &Admin, name: &str, before: Option<&User>, after: Option<&User>) -> Result<(), Refusal> {
-    let change = |found: Option<User>| match before {
-        // A write whose answer was lost is found as a conflict with itself.
-        _ if found.as_ref() == before || found.as_ref() == after => Ok(after.cloned()),
-        Some(_) => Err(CHANGED),
-        None => Err(EXISTS),
-    };
-    Ok(store(admin)?.change_user(name, admin.broker.cluster_version(), change).await?)
+    Ok(store(admin)?.replace(name, admin.broker.cluster_version(), before, after).await?)
 }
 
 /// Adds the password in the body, or else a new one, which the answer then has.
-async fn with_password(mut user: User, body: Body) -> Result<(User, Answer), Refusal> {
+async fn with_password(user: User, body: Body) -> Result<(User, Answer), Refusal> {
     let given = secret_in(body, "password")?;
     let password = given.clone().unwrap_or_else(new_password);
     let answer = if given.is_some() { reply::no_content() } else { reply::confidential_json(&password) };
-    let _turn = HASHING.acquire().await;
-    let added = runtime::blocking("password hash", move || user.add_password(&password).map(|()| user)).await;
-    let added = added.map_err(|_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "cannot hash the password"))?;
-    Ok((added?, answer))
+    Ok((user.hashing(move |user| user.add_password(&password)).await?, answer))
 }
 
 /// Reads the only field of a body. The errors of a parser could quote it.
@@ -257,27 +233,19 @@ fn secret_in(body: Body, field: &str) -> Result<Option<String>, Refusal> {
     Ok(Some(secret?.to_owned()))
 }
 
-/// Basic authentication ends a name at its first colon, and grants take `*` for a wildcard.
-fn check_name(name: &str) -> Result<(), Refusal> {
-    if name.len() > MAX_NAME_BYTES
-        || name.trim() != name
-        || name.contains([':', '*'])
-        || name.contains(char::is_control)
-    {
-        return Err(invalid(&format!(
-            "a user's name has at most {MAX_NAME_BYTES} bytes, no `:`, `*` or control character, and no spaces around it"
-        )));
-    }
-    Ok(())
-}
-
-fn describe(name: &str, user: &User) -> Value {
-    let passwords = user.credentials().iter().map(|one| json!({ "id": one.id, "mechanisms": one.mechanisms() }));
+fn describe(name: &str, user: &User, uses: &Uses) -> Value {
+    let passwords = user.credentials().iter();
+    let passwords =
+        passwords.map(|one| json!({ "id": one.id, "mechanisms": one.mechanisms(), "lastUsed": uses.of(one) }));
     json!({ "name": name, "tenant": user.tenant, "passwords": Vec::from_iter(passwords) })
 }
 
-fn store(admin: &Admin) -> Result<&Arc<UserStore>, Refusal> {
-    admin.settings().users.as_ref().ok_or_else(|| Refusal::precondition("this server has no store of users"))
+fn users(admin: &Admin) -> Result<Users<'_>, Refusal> {
+    Ok(Users { network: &admin.network, store: store(admin)?, authenticator: authenticator(admin) })
+}
+
+fn store(admin: &Admin) -> Result<&UserStore, Refusal> {
+    admin.settings().users.as_deref().ok_or_else(|| Refusal::precondition("this server has no store of users"))
 }
 
 fn authenticator(admin: &Admin) -> Option<&Authenticator> {

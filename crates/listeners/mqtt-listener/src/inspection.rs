@@ -10,10 +10,10 @@ use std::time::Duration;
 use authorization::Permission;
 use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, NamespaceName, Resource, TopicName};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use gateway::{Message, Property, now_ms};
 use mqtt_proto::topic;
-use network::{Inspector, Question, json_answer};
+use network::{DeletedUsers, Inspector, Question, json_answer};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -39,6 +39,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// How often an order looks whether it has been carried out. The caller limits the time.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The time in which the connections of a revoked password are closed.
+const REVOCATION_TIME: Duration = Duration::from_secs(5);
+
 /// The tenants that an operator administers.
 enum Reach {
     All,
@@ -51,6 +54,7 @@ impl Inspector for Shared {
             match question.verb.as_str() {
                 "sessions" => json_answer(&with_backlogs(&self, list_sessions(&self, &question).await?)),
                 "disconnect" | "delete-session" => json_answer(&end_sessions(&self, &question).await?),
+                DeletedUsers::VERB => json_answer(&end_sessions_of_users(&self, &question).await.map(|()| true)?),
                 "retained" => json_answer(&list_retained(&self, &question).await?),
                 "retained-message" | "delete-retained" => json_answer(&one_retained(&self, &question).await?),
                 "rules" | "set-rule" | "remove-rule" => json_answer(&Box::pin(rules(&self, &question)).await?),
@@ -154,15 +158,48 @@ async fn end_sessions(shared: &Shared, question: &Question) -> Result<Option<Vie
     let found = reach.candidates(shared).into_iter().find(|(key, _)| *key == wanted);
     let Some(session) = found else { return Ok(None) };
     let Some(view) = describe(&session, None).await.ok().filter(|view| reach.covers(view)) else { return Ok(None) };
+    end_session(&session, &view, keeps_session).await;
+    Ok(Some(view))
+}
+
+/// Spares the session if its client has connected again since `view` was taken.
+async fn end_session(session: &(SessionKey, Address), view: &View, keeps_session: bool) {
     let order = if keeps_session { Order::Disconnect(view.connection) } else { Order::Delete(view.connection) };
-    session.1.send(&wanted, Notice::Order(order));
-    while describe(&session, None)
+    session.1.send(&session.0, Notice::Order(order));
+    while describe(session, None)
         .await
         .is_ok_and(|now| now.connection == view.connection && (now.connected || !keeps_session))
     {
         sleep(POLL_INTERVAL).await;
     }
-    Ok(Some(view))
+}
+
+/// Ends the sessions on this broker that would outlive the connections of users whose passwords have been revoked.
+async fn end_sessions_of_users(shared: &Shared, question: &Question) -> Result<(), BrokerError> {
+    let users = DeletedUsers::of(question)?;
+    let mut sessions = Reach::All.candidates(shared);
+    sessions.retain(|(key, _)| key.role.as_deref().is_some_and(|role| users.contains(role)));
+    let deadline = Instant::now() + REVOCATION_TIME;
+    for some in sessions.chunks(CONCURRENT_SESSIONS) {
+        let views = join_all(Vec::from_iter(some.iter().map(|session| once_disconnected(session, deadline)))).await;
+        let found = Vec::from_iter(some.iter().zip(views).filter_map(|(session, view)| Some((session, view?))));
+        if !found.is_empty() {
+            users.confirm(&shared.broker).await?;
+            join_all(Vec::from_iter(found.iter().map(|(session, view)| end_session(session, view, false)))).await;
+        }
+    }
+    Ok(())
+}
+
+/// Describes a persistent session. The revocation should close its connection first, because that publishes no will.
+async fn once_disconnected(session: &(SessionKey, Address), deadline: Instant) -> Option<View> {
+    loop {
+        let view = describe(session, None).await.ok().filter(|view| view.persistent)?;
+        if !view.connected || Instant::now() >= deadline {
+            return Some(view);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the mapping rules, after the change that the question asks for.

@@ -1,9 +1,20 @@
-//! Decides who may manage which user. The REST API and Kafka's requests both ask here.
+//! Decides who may manage which user, and creates and deletes users. The REST API, Kafka's requests and RabbitMQ's
+//! management API all ask here.
+//!
+//! A user belongs to its tenant for life. Its name is checked once, when it is created: a tenant gets no name that has
+//! been given anything elsewhere. What others grant the user later, they grant to that tenant's user, and it ends with it.
 
-use authentication::{Authenticator, UserStore};
+mod deleting;
+mod uses;
+
+use authentication::{Authenticator, User, UserError, UserStore, check_user_name};
 use authorization::{Caller, Permission};
 use broker::api::{AuthorizationError, BrokerError, Resource};
 use broker::{Broker, BrokerErrorKind};
+
+pub use self::deleting::DeletedUsers;
+pub use self::uses::keep_password_uses;
+use crate::Network;
 
 /// Every server keeps all users in memory, so only a superuser may give a tenant more.
 const MAX_USERS_OF_TENANT: usize = 20_000;
@@ -13,6 +24,15 @@ const MAX_USERS_OF_TENANT: usize = 20_000;
 pub enum UserAdmin<'a> {
     Superuser,
     OfTenant(&'a str),
+}
+
+/// The users of a cluster, with what their management needs.
+#[derive(Clone, Copy)]
+pub struct Users<'a> {
+    pub network: &'a Network,
+    pub store: &'a UserStore,
+    /// `None` if authentication is disabled.
+    pub authenticator: Option<&'a Authenticator>,
 }
 
 impl<'a> UserAdmin<'a> {
@@ -31,43 +51,83 @@ impl<'a> UserAdmin<'a> {
             }
         }
         broker.log_denial(caller, Permission::SuperUser, Resource::Cluster, &denied);
-        Err(unauthorized("only superusers and the administrators of a user's tenant may manage it".to_owned()))
+        let why = "only superusers and the administrators of a user's tenant may manage it";
+        Err(BrokerError::new(BrokerErrorKind::Unauthorized, why))
     }
+}
 
-    /// Requires that the caller may also give a password to `name`, with which it gets all rights of that role.
-    pub async fn authorize_password(
-        self,
-        broker: &Broker,
-        authenticator: Option<&Authenticator>,
-        name: &str,
-    ) -> Result<(), BrokerError> {
-        let Self::OfTenant(tenant) = self else { return Ok(()) };
-        if authenticator.is_some_and(|authenticator| authenticator.is_configured_role(name)) {
-            return Err(unauthorized(format!(
-                "the servers' configuration uses the role `{name}`: choose another name"
+impl Users<'_> {
+    /// Requires that the caller may give a password to a user that it manages.
+    pub fn authorize_password(self, right: UserAdmin<'_>, name: &str) -> Result<(), UserError> {
+        if right != UserAdmin::Superuser && self.is_configured(name) {
+            return Err(UserError::Denied(format!(
+                "the servers' configuration uses the role `{name}`: ask a superuser"
             )));
         }
-        broker.roles().check_confined_to(name, tenant).await
+        Ok(())
     }
 
-    /// Requires that the caller may also create a user of this name.
-    ///
-    /// A name that has no rights today may get some later, from somebody who means a token or a user of their own. A
-    /// tenant therefore gets only the names that show whose they are.
-    pub async fn authorize_new(self, broker: &Broker, users: &UserStore, name: &str) -> Result<(), BrokerError> {
-        let Self::OfTenant(tenant) = self else { return Ok(()) };
-        if users.count(tenant) >= MAX_USERS_OF_TENANT {
-            let why = format!("the tenant has {MAX_USERS_OF_TENANT} users: only a superuser may add more");
-            return Err(unauthorized(why));
+    /// Stores a new user, whose tenant `right` covers.
+    pub async fn create(self, right: UserAdmin<'_>, name: &str, user: &User) -> Result<(), UserError> {
+        check_user_name(name)?;
+        let broker = self.network.broker();
+        let in_force = broker.cluster_version();
+        let Some(tenant) = &user.tenant else { return self.store.replace(name, in_force, None, Some(user)).await };
+        let found = broker.find().tenant(tenant).await.map_err(|error| failed(error, "Tenant does not exist"))?;
+        if self.store.user(name).await?.is_some_and(|present| present.tenant == user.tenant) {
+            return Err(UserError::EXISTS);
         }
-        if !is_named_after(name, tenant) {
-            return Err(unauthorized(format!("begin the user's name with `{tenant}-`, or ask a superuser")));
+        self.check_unused(right, name, tenant).await?;
+        if right != UserAdmin::Superuser {
+            self.check_own_name(name, tenant).await?;
         }
-        let tenants = broker.tenants().await?;
-        if tenants.iter().any(|other| other.len() > tenant.len() && is_named_after(name, other)) {
-            return Err(unauthorized("the name begins like those of another tenant: ask a superuser".to_owned()));
+        self.store.replace(name, in_force, None, Some(user)).await?;
+        if let Err(error) = found.confirm().await {
+            // The deletion of the tenant may have missed the user.
+            self.store.replace(name, in_force, Some(user), None).await?;
+            return Err(failed(error, "the tenant has been deleted"));
         }
         Ok(())
+    }
+
+    /// The administrators of a user's tenant can get its rights. Those that the name has now were meant for somebody else.
+    async fn check_unused(self, right: UserAdmin<'_>, name: &str, tenant: &str) -> Result<(), UserError> {
+        let roles = self.network.broker().roles();
+        if !self.is_configured(name) && !roles.is_in_use_outside(name, tenant).await.map_err(unavailable)? {
+            return Ok(());
+        }
+        Err(match right {
+            UserAdmin::Superuser => UserError::Conflict(
+                "the role is in use outside the tenant, whose administrators would get its rights: choose another name, \
+                 revoke those rights first, or create the user without a tenant and a namespace",
+            ),
+            UserAdmin::OfTenant(_) => UserError::Denied(format!(
+                "the role `{name}` is in use outside the tenant {tenant}: choose another name, or ask a superuser"
+            )),
+        })
+    }
+
+    /// A name that has no rights today may get some later, from somebody who means a token or a user of their own. A
+    /// tenant therefore gets only the names that show whose they are.
+    async fn check_own_name(self, name: &str, tenant: &str) -> Result<(), UserError> {
+        let denied = |why: String| Err(UserError::Denied(why));
+        if self.store.count(tenant) >= MAX_USERS_OF_TENANT {
+            return denied(format!("the tenant has {MAX_USERS_OF_TENANT} users: only a superuser may add more"));
+        }
+        if !is_named_after(name, tenant) {
+            return denied(format!("begin the user's name with `{tenant}-`, or ask a superuser"));
+        }
+        let tenants = self.network.broker().tenants().await.map_err(unavailable)?;
+        if tenants.iter().any(|other| other.len() > tenant.len() && is_named_after(name, other)) {
+            return denied("the name begins like those of another tenant: ask a superuser".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Such a role has its meaning from the operator, with or without a user.
+    fn is_configured(self, role: &str) -> bool {
+        self.network.broker().roles().is_configured(role)
+            || self.authenticator.is_some_and(|authenticator| authenticator.is_configured_role(role))
     }
 }
 
@@ -76,6 +136,10 @@ pub fn is_named_after(name: &str, tenant: &str) -> bool {
     name.strip_prefix(tenant).is_some_and(|rest| rest.starts_with('-'))
 }
 
-fn unauthorized(message: String) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Unauthorized, message)
+fn failed(error: BrokerError, when_not_found: &'static str) -> UserError {
+    if error.kind == BrokerErrorKind::NotFound { UserError::NotFound(when_not_found) } else { unavailable(error) }
+}
+
+fn unavailable(error: BrokerError) -> UserError {
+    UserError::Unavailable(error.message)
 }

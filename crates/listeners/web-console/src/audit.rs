@@ -1,4 +1,8 @@
 //! Reads the audit trail of all brokers. Pulsar does not have these endpoints.
+//!
+//! Superusers read all records. The administrators of a tenant read those that concern it.
+
+pub(crate) mod tenants;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +15,7 @@ use axum::Extension;
 use axum::extract::{self, State};
 use axum::http::StatusCode;
 use broker::BrokerError;
+use broker::api::Resource;
 use network::{Answers, Question};
 use serde_json::json;
 use telemetry::AuditKind;
@@ -36,10 +41,11 @@ struct List {
     target: &'static str,
 }
 
+/// The permission depends on the parameter `tenant`, so the handler checks it.
 pub(crate) fn routes() -> Routes {
     LISTS.into_iter().fold(Routes::new(), |routes, list| {
         let handler = move |State(admin), Extension(caller), extract::Query(query)| read(admin, caller, list, query);
-        routes.route(list.path, get(Permission::SuperUser, handler))
+        routes.route(list.path, get(Permission::Open, handler))
     })
 }
 
@@ -51,14 +57,27 @@ pub(crate) fn in_memory(console: &Console, question: &Question) -> Result<Found,
 }
 
 /// Answers with what can be read, and names what cannot.
-async fn read(admin: Admin, caller: Caller, list: List, query: Query) -> Answer {
+async fn read(admin: Admin, caller: Caller, list: List, mut query: Query) -> Answer {
+    query.tenant.take_if(|tenant| tenant.is_empty());
+    let session = admin.broker.session(caller.clone());
+    match &query.tenant {
+        Some(tenant) => {
+            session.check(Permission::TenantAdmin, Resource::Tenant(tenant), "read its audit trail").await?
+        }
+        None => session.check(Permission::SuperUser, Resource::Cluster, "read the audit trail of all tenants").await?,
+    }
+    if let Some(tenant) = &query.tenant {
+        query.since = query.since.max(admin.broker.roles().audit_start_ms(tenant).await?);
+    }
+    let is_superuser = session.is_superuser().await;
     if !(1..=Query::MAX_LIMIT).contains(&query.limit()) {
         return Err(Refusal::new(
             StatusCode::BAD_REQUEST,
             format!("`limit` must be between 1 and {}", Query::MAX_LIMIT),
         ));
     }
-    let Console { network, audit_trail, .. } = Console::of(&admin);
+    let Console { network, audit_trail, audit_turn, .. } = Console::of(&admin);
+    let _turn = if is_superuser { None } else { Some(audit_turn.lock().await) };
     let question = Question::new(INSPECTOR, VERB, &caller).with("list", list.target).with("query", json!(query));
     let Answers { given, failed } = network.inspect_all::<Found>(&question, PATIENCE).await;
     let mut unanswered = BTreeMap::from_iter(failed.into_iter().map(|(broker, error)| (broker, error.message)));
@@ -69,11 +88,15 @@ async fn read(admin: Admin, caller: Caller, list: List, query: Query) -> Answer 
     if let Err(error) = audit_trail.find_stored(list.kind, &query, &mut found).await {
         unanswered.insert("The metadata store".to_owned(), error.to_string());
     }
+    // The names and errors of the brokers, and the numbers of all records, are not for tenants.
+    if !is_superuser && !unanswered.is_empty() {
+        unanswered = [("The cluster".to_owned(), "some of its records cannot be read now".to_owned())].into();
+    }
     let line = |(broker, record): &(String, Record)| {
         json!({
             "number": record.number,
             "time": record.time_ms(),
-            "broker": broker,
+            "broker": is_superuser.then_some(broker),
             "level": "INFO",
             "target": list.target,
             "message": record.message,
@@ -84,8 +107,8 @@ async fn read(admin: Admin, caller: Caller, list: List, query: Query) -> Answer 
     reply::confidential_json(json!({
         "lines": Vec::from_iter(found.records.iter().map(line)),
         "next": found.next,
-        "kept": found.kept(),
-        "displaced": found.displaced,
+        "kept": is_superuser.then(|| found.kept()),
+        "displaced": is_superuser.then_some(found.displaced),
         "retentionSeconds": audit_trail.retention().map(|retention| retention.as_secs()),
         "unanswered": unanswered,
     }))

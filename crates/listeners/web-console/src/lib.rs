@@ -27,7 +27,7 @@
 //! | what a server contributes to a bug report | `server_reports` |
 //! | the statements of the query page | `sql` |
 //! | the log lines that are kept | `recent_log` |
-//! | how the audit trail is read | `audit` |
+//! | how the audit trail is read, and which tenants a record concerns | `audit` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -84,6 +84,8 @@ pub struct Console {
     network: Network,
     monitor: Arc<Monitor>,
     audit_trail: Arc<AuditTrail>,
+    /// A search may read the whole trail, so those of tenants take turns.
+    audit_turn: tokio::sync::Mutex<()>,
     gateway: Gateway,
     search_turns: search::Turns,
     replay_turns: search::Turns,
@@ -114,6 +116,10 @@ pub struct Settings {
     pub masked_fields: String,
     /// The names of the protocols beside Pulsar's that have a port.
     pub protocols: Vec<&'static str>,
+    /// Tells the audit trail whose users act. `None` without authentication.
+    pub users: Option<Arc<authentication::UserStore>>,
+    /// The tenant of the AMQP virtual hosts that name none (`amqpTenant`).
+    pub amqp_tenant: String,
 }
 
 /// Replaces the session of a request by its token. A proxy needs this before it authenticates the request.
@@ -133,6 +139,7 @@ impl Console {
             network: network.clone(),
             monitor,
             audit_trail,
+            audit_turn: Default::default(),
             gateway: Gateway::new(network.broker().clone()),
             search_turns: Default::default(),
             replay_turns: Default::default(),
@@ -143,6 +150,10 @@ impl Console {
             own_bookie: OnceLock::new(),
         });
         network.add_inspector(INSPECTOR, &console);
+        let weak = Arc::downgrade(&console);
+        console.audit_trail.attribute_with(Box::new(move |report| {
+            weak.upgrade().map(|console| audit::tenants::of_report(&console, report)).unwrap_or_default()
+        }));
         runtime::spawn(runtime::TaskKind::Job("history of the console"), activity::record(Arc::downgrade(&console)));
         console
     }

@@ -20,8 +20,8 @@ mod record;
 mod sampling;
 mod storing;
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metadata::MetadataStore;
@@ -42,6 +42,9 @@ pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The most pages of one stream in memory.
 const MAX_PAGES_IN_MEMORY: usize = 16;
 
+/// Returns the tenants that a report concerns. It is called on any thread, and must not wait.
+pub type Attribution = Box<dyn Fn(&AuditReport<'_>) -> BTreeSet<String> + Send + Sync>;
+
 /// The audit trail, as one broker writes and reads it.
 pub struct AuditTrail {
     broker: String,
@@ -50,6 +53,7 @@ pub struct AuditTrail {
     retention: Option<Duration>,
     state: Mutex<State>,
     appended: Notify,
+    attribution: OnceLock<Attribution>,
 }
 
 /// Records that displace only each other.
@@ -85,9 +89,21 @@ struct Buffer {
 impl AuditTrail {
     /// Creates the trail, which gets the reports of the calling server from now on. A [`Writer`] stores them.
     pub fn open(broker: String, store: Arc<dyn MetadataStore>, retention: Option<Duration>) -> Arc<Self> {
-        let trail = Arc::new(Self { broker, store, retention, state: Mutex::default(), appended: Notify::new() });
+        let trail = Arc::new(Self {
+            broker,
+            store,
+            retention,
+            state: Mutex::default(),
+            appended: Notify::new(),
+            attribution: OnceLock::new(),
+        });
         telemetry::set_audit_sink(Arc::<Self>::downgrade(&trail));
         trail
+    }
+
+    /// Gives the later records their tenants. Only the first call counts.
+    pub fn attribute_with(&self, attribution: Attribution) {
+        self.attribution.get_or_init(|| attribution);
     }
 
     /// Returns for how long records are stored, or `None` if this broker keeps them only in memory.
@@ -140,9 +156,13 @@ impl AuditSink for AuditTrail {
         } else {
             Verdict::First
         };
+        let attributed = || {
+            let tenants = self.attribution.get().map(|tenants_of| tenants_of(report)).unwrap_or_default();
+            Record { tenants, ..Record::of(report) }
+        };
         let record = match verdict {
-            Verdict::First => Record::of(report),
-            Verdict::Repeated(count) if is_refused => Record::of(report).with_count(count),
+            Verdict::First => attributed(),
+            Verdict::Repeated(count) if is_refused => attributed().with_count(count),
             Verdict::LeftOut(count) => Record::left_out(report.status).with_count(count),
             Verdict::Repeated(_) | Verdict::Counted => return,
         };

@@ -158,7 +158,8 @@ mod tests {
     fn the_golden_page_is_read() {
         let mut page = Page::new("node-1:8080".to_owned(), 7);
         for number in [7, 9] {
-            page.push(&Record { number, message: "login".into(), fields: [("role".into(), "app".into())].into() });
+            let fields = [("role".into(), "app".into())].into();
+            page.push(&Record { number, message: "login".into(), fields, tenants: Default::default() });
         }
         let parse = |name| PageNode::parse("/hulse/audit-1/logins", name).unwrap();
         assert_eq!(parse(GOLDEN_NAME).outline, page.outline);

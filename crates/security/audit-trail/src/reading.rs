@@ -32,6 +32,8 @@ pub struct Query {
     /// The role or the original principal.
     pub role: Option<String>,
     pub broker: Option<String>,
+    /// One of [`Record::tenants`].
+    pub tenant: Option<String>,
     /// The earliest time, in milliseconds since 1970.
     pub since: u64,
     /// The [`Found::next`] of the previous result.
@@ -126,6 +128,7 @@ impl Query {
         let has_text = |text: &str| text.to_lowercase().contains(&filter);
         let is_by = |role: &str| [record.field("role"), record.field("original")].contains(&Some(role));
         self.overlaps(record.number, record.number)
+            && self.tenant.as_ref().is_none_or(|tenant| record.tenants.contains(tenant))
             && self.role.as_deref().is_none_or(is_by)
             && self.result.is_none_or(|wanted| wanted == record.outcome())
             && (has_text(&record.message)
@@ -145,7 +148,8 @@ impl Found {
 
     /// Adds what another broker has found in its memory.
     pub fn merge(&mut self, other: Found, query: &Query) {
-        self.records.extend(other.records);
+        // A broker of an earlier release ignores the tenant in a query.
+        self.records.extend(other.records.into_iter().filter(|(_, record)| query.matches(record)));
         self.next = self.next.max(other.next);
         self.displaced += other.displaced;
         self.counts.extend(other.counts);

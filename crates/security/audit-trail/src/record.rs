@@ -1,6 +1,6 @@
 //! One record of the trail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use telemetry::{AuditKind, AuditReport, escaped, logged_role};
@@ -19,6 +19,9 @@ pub struct Record {
     pub message: String,
     /// The values are escaped, and the roles anonymized.
     pub fields: BTreeMap<String, String>,
+    /// The tenants whose administrators may read it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub tenants: BTreeSet<String>,
 }
 
 /// How a request has ended.
@@ -79,6 +82,20 @@ impl Record {
     }
 
     fn new(message: &str, status: u16) -> Record {
-        Record { number: 0, message: message.to_owned(), fields: [("status".to_owned(), status.to_string())].into() }
+        let fields = [("status".to_owned(), status.to_string())].into();
+        Record { number: 0, message: message.to_owned(), fields, tenants: BTreeSet::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tenants_of_a_record_have_their_golden_text() {
+        let golden = r#"{"number":0,"message":"login","fields":{"status":"200"},"tenants":["shop"]}"#;
+        let record = Record { tenants: ["shop".to_owned()].into(), ..Record::new("login", 200) };
+        assert_eq!(serde_json::to_string(&record).unwrap(), golden);
+        assert_eq!(serde_json::from_str::<Record>(golden).unwrap(), record);
     }
 }

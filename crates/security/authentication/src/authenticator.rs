@@ -1,6 +1,7 @@
 //! The enabled authentication providers, and the choice of the provider for a client's credentials.
 
 mod revoking;
+mod uses;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -371,7 +372,8 @@ impl Authenticator {
         self.password_file().is_some_and(|file| file.hash_of(user).is_some())
     }
 
-    pub(crate) fn user_store(&self) -> Option<&Arc<UserStore>> {
+    /// Returns the users, once [`Self::follow`] has read them.
+    pub fn user_store(&self) -> Option<&Arc<UserStore>> {
         self.inner.users.get()
     }
 
@@ -390,7 +392,7 @@ impl Authenticator {
     /// Without a password file, the store also refuses the unknown users, which then take as long as known ones.
     fn store_for(&self, presented: PresentedCredentials<'_>) -> Option<Provider> {
         let store = self.user_store().filter(|_| presented.method == BASIC.1)?;
-        let is_alone = !self.supports_method(BASIC.1) && !store.users.records.read().is_empty();
+        let is_alone = !self.supports_method(BASIC.1) && !store.users.records().is_empty();
         (is_alone || self.is_stored(presented)).then(|| Provider::Stored(store.clone()))
     }
 

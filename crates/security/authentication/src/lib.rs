@@ -15,7 +15,8 @@
 //!
 //! - Which providers exist and which one is asked: `authenticator`.
 //! - One provider: `token`, `passwords` or `open_id`. The role of a client certificate is [`tls::common_name`].
-//! - Stored users and revoked tokens: `users`, over `mirror`. Their passwords are hashed by [`scram`].
+//! - Stored users and revoked tokens: `users`. Their passwords are hashed by [`scram`].
+//! - When each password was last used: `users::uses`.
 //! - When an open connection loses its login: `authenticator::revoking` and `validity`.
 //! - How keys and password files are located and parsed: `source`, `keys` and `hashes`.
 //! - The rules for proxies that act on behalf of clients: `proxies`.
@@ -31,7 +32,6 @@ mod hash_queue;
 mod hashes;
 mod internal;
 mod keys;
-mod mirror;
 mod open_id;
 mod passwords;
 mod proxies;
@@ -56,8 +56,9 @@ pub use source::BadSource;
 pub use tls::Reloaded;
 pub use token::{IssueError, TokenSettings, own_tokens};
 pub use users::revocations::Revocations;
-pub use users::user::{Credential, User, new_password};
-pub use users::{USERS, UserError, UserStore};
+pub use users::user::{Credential, User, check_user_name, new_password};
+pub use users::uses::Uses;
+pub use users::{FoundUser, USERS, UserError, UserStore};
 pub use validity::Validity;
 
 use crate::validity::Proof;

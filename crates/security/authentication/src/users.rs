@@ -2,6 +2,7 @@
 
 pub(crate) mod revocations;
 pub(crate) mod user;
+pub(crate) mod uses;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,13 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cluster_version::{ClusterVersion, NotInForce};
-use metadata::{MetadataError, MetadataStore};
+use metadata::{Expected, Guard, Incarnation, MetadataError, MetadataStore, Mirror, Mirrored as _, Update};
+use pulsar_proto::topic_name::{decode_form, encode_form};
+use runtime::BackgroundJob;
 use tokio::sync::Notify;
+use tracing::warn;
 
 use self::revocations::Revocations;
 use self::user::User;
+use self::uses::SeenUses;
 use crate::hash_queue::{FEW_WAITING, HashQueue};
-use crate::mirror::Mirror;
 use crate::passwords::{self, WRONG_PASSWORD};
 use crate::scram::{self, Hash, Verifier};
 use crate::validity::Proof;
@@ -32,12 +36,21 @@ pub struct UserStore {
     pub(crate) users: Mirror<User>,
     pub(crate) revocations: Mirror<Revocations>,
     pub(crate) changed: Arc<Notify>,
+    pub(crate) uses: SeenUses,
     is_followed: AtomicBool,
     connections: HashQueue,
     /// The HTTP server has far fewer connections to spare.
     requests: HashQueue,
     /// The key from which the salts of unknown users are derived, so that they look like those of known ones.
     decoy_key: [u8; 32],
+}
+
+/// The user that had a name when it was looked up. A deletion takes this, so that a late step spares the next one.
+#[derive(Clone)]
+pub struct FoundUser {
+    pub name: String,
+    pub user: User,
+    pub incarnation: Incarnation,
 }
 
 /// Why a user or a revocation cannot be read or changed. The message is for the client, and has no secret.
@@ -49,10 +62,27 @@ pub enum UserError {
     NotFound(&'static str),
     #[error("{0}")]
     Conflict(&'static str),
+    #[error("{0}")]
+    Denied(String),
+    /// The request can be repeated.
+    #[error("{0}")]
+    Unavailable(String),
     #[error(transparent)]
     NotInForce(#[from] NotInForce),
     #[error(transparent)]
     Store(#[from] MetadataError),
+}
+
+impl UserError {
+    pub const EXISTS: Self = Self::Conflict("a user of this name exists already");
+    pub const NO_USER: Self = Self::NotFound("there is no such user");
+}
+
+impl FoundUser {
+    /// Adds the condition that the user with this name and incarnation still exists.
+    pub fn while_exists(guard: Guard, name: &str, incarnation: Incarnation) -> Guard {
+        guard.while_exists(User::path(name), incarnation)
+    }
 }
 
 impl UserStore {
@@ -64,6 +94,7 @@ impl UserStore {
                 users: Mirror::new(store.clone(), changed.clone()),
                 revocations: Mirror::new(store.clone(), changed.clone()),
                 changed,
+                uses: SeenUses::default(),
                 is_followed: AtomicBool::new(false),
                 connections: HashQueue::new(WAITING_CONNECTIONS),
                 requests: HashQueue::new(FEW_WAITING),
@@ -77,35 +108,94 @@ impl UserStore {
         Ok(self.users.read(name).await?.0)
     }
 
-    /// Lists all users, or those of one tenant. A change through another server may be missing for a moment.
+    /// Like [`Self::user`], with the incarnation.
+    pub async fn find(&self, name: &str) -> Result<Option<FoundUser>, UserError> {
+        let (Some(user), Expected::Revision(revision)) = self.users.read(name).await? else { return Ok(None) };
+        Ok(Some(FoundUser { name: name.to_owned(), user, incarnation: revision.incarnation }))
+    }
+
+    /// Returns a user as this server knows it, without reading the metadata store.
+    pub fn known(&self, name: &str) -> Option<Arc<User>> {
+        self.users.get(name)
+    }
+
+    /// Returns the store for the steps of a deletion. They fail once the user is gone.
+    pub fn guard_of(&self, found: &FoundUser) -> Guard {
+        FoundUser::while_exists(Guard::unconditional(self.users.store().clone()), &found.name, found.incarnation)
+    }
+
+    /// Lists all users, or those of one tenant. A server that is cut off may lack the latest changes.
     pub async fn list(&self, tenant: Option<&str>) -> Result<Vec<(String, Arc<User>)>, UserError> {
-        if !self.is_followed.load(Relaxed) {
+        if self.is_followed.load(Relaxed) {
+            self.users.catch_up().await;
+        } else {
             self.users.load().await?;
         }
-        let all = self.users.records.read();
+        let all = self.users.records();
         let chosen = all.iter().filter(|(_, user)| tenant.is_none() || user.tenant.as_deref() == tenant);
         Ok(chosen.map(|(name, user)| (name.clone(), user.clone())).collect())
     }
 
     /// Counts the users of a tenant that this server knows.
     pub fn count(&self, tenant: &str) -> usize {
-        self.users.records.read().values().filter(|user| user.tenant.as_deref() == Some(tenant)).count()
+        self.users.records().values().filter(|user| user.tenant.as_deref() == Some(tenant)).count()
     }
 
-    /// Creates, changes or deletes a user. `None` stands for one that does not exist.
+    /// Creates, changes or deletes the record of a user. `None` stands for one that does not exist.
     pub async fn change_user(
         &self,
         name: &str,
         in_force: ClusterVersion,
         change: impl Fn(Option<User>) -> Result<Option<User>, UserError>,
     ) -> Result<(), UserError> {
-        self.users.update(name, in_force, change).await
+        let update = |before: Option<User>| {
+            let Some(after) = change(before.clone())? else { return Ok(Update::Delete) };
+            if before.as_ref() == Some(&after) {
+                return Ok(Update::Keep);
+            }
+            Ok(Update::Write(after.encode(in_force)?.into()))
+        };
+        self.users.update(name, update).await
+    }
+
+    /// Stores `after` if the user is still `before`, for which the caller was authorized.
+    pub async fn replace(
+        &self,
+        name: &str,
+        in_force: ClusterVersion,
+        before: Option<&User>,
+        after: Option<&User>,
+    ) -> Result<(), UserError> {
+        let change = |found: Option<User>| match before {
+            // A write whose answer was lost is found as a conflict with itself.
+            _ if found.as_ref() == before || found.as_ref() == after => Ok(after.cloned()),
+            Some(_) => Err(UserError::Conflict("the user was changed at the same time: repeat the request")),
+            None => Err(UserError::EXISTS),
+        };
+        self.change_user(name, in_force, change).await
+    }
+
+    /// The first step of a deletion. It closes the user's connections.
+    pub async fn remove_passwords(&self, found: &FoundUser, in_force: ClusterVersion) -> Result<(), UserError> {
+        let update = |user: Option<User>| {
+            let Some(mut user) = user.filter(|user| !user.credentials().is_empty()) else { return Ok(Update::Keep) };
+            user.remove_passwords();
+            Ok(Update::Write(user.encode(in_force)?.into()))
+        };
+        self.users.update_in(&self.guard_of(found), &found.name, update).await
+    }
+
+    /// The last step of a deletion.
+    pub async fn delete(&self, found: &FoundUser) -> Result<(), MetadataError> {
+        let guard = self.guard_of(found);
+        uses::delete(&guard, &found.name).await?;
+        self.users.update_in(&guard, &found.name, |_| Ok(Update::Delete)).await
     }
 
     /// Returns the revocations of each role that has some.
     pub async fn revocations(&self) -> Result<BTreeMap<String, Revocations>, UserError> {
         self.revocations.load().await?;
-        Ok(self.revocations.records.read().iter().map(|(role, of)| (role.clone(), Revocations::clone(of))).collect())
+        Ok(self.revocations.records().iter().map(|(role, of)| (role.clone(), Revocations::clone(of))).collect())
     }
 
     /// Changes which tokens of a role are revoked, and forgets those that have expired.
@@ -119,9 +209,12 @@ impl UserStore {
             let mut revocations = before.unwrap_or_default();
             revocations.forget_expired(runtime::clock::unix_ms());
             change(&mut revocations)?;
-            Ok(Some(revocations).filter(|after| *after != Revocations::default()))
+            if revocations == Revocations::default() {
+                return Ok(Update::Delete);
+            }
+            Ok(Update::Write(revocations.encode(in_force)?.into()))
         };
-        self.revocations.update(role, in_force, change).await
+        self.revocations.update(role, change).await
     }
 
     /// Reads everything, and returns the future that keeps it up to date.
@@ -132,7 +225,9 @@ impl UserStore {
         self.users.load().await?;
         self.is_followed.store(true, Relaxed);
         Ok(async move {
-            tokio::join!(self.revocations.follow(of_revocations), self.users.follow(of_users));
+            let job = |root| BackgroundJob::new("read users and revocations").about(root);
+            let revocations = self.revocations.follow(of_revocations, job(Revocations::ROOT));
+            tokio::join!(revocations, self.users.follow(of_users, job(USERS)));
         })
     }
 
@@ -163,4 +258,17 @@ impl fmt::Debug for UserStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UserStore").finish_non_exhaustive()
     }
+}
+
+/// The prefix keeps the names `.` and `..` out of paths.
+fn node_name(prefix: &str, name: &str) -> String {
+    format!("{prefix}{}", encode_form(name))
+}
+
+fn name_in(prefix: &str, node_name: &str) -> Option<String> {
+    Some(decode_form(node_name.strip_prefix(prefix)?)?.into_owned())
+}
+
+fn warn_of_unreadable(path: &str) {
+    warn!(path, "cannot parse a metadata node; its credentials are refused until it is deleted");
 }

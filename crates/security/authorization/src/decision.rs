@@ -2,9 +2,9 @@
 //! them within that tenant, and other roles need a grant: a stored list of actions, such as `produce`, for a role on a
 //! namespace or topic. Kafka's ACLs on reading and writing topics add to the grants, and their denials override them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use policies::acls::{Kind, Operation, Principal, Verdict, WILDCARD};
+use policies::acls::{Acl, Kind, Operation, Principal, Verdict, WILDCARD};
 use policies::{ByRole, Grants, TenantInfo};
 use pulsar_proto::TopicName;
 
@@ -37,6 +37,19 @@ pub struct ResourceContext<'a> {
     pub subscription: Option<&'a str>,
     /// The AMQP exchange that the topic stands for, or whose bindings lead to it. Its ACLs count like those of the topic.
     pub exchange: Option<&'a str>,
+}
+
+/// What the grants and ACLs of one namespace say about a client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rights {
+    /// The actions on the whole namespace.
+    pub actions: BTreeSet<String>,
+    /// The actions on single topics, by their full names.
+    pub topics: BTreeMap<String, BTreeSet<String>>,
+    /// The subscriptions that are reserved for it.
+    pub subscriptions: BTreeSet<String>,
+    /// Its ACLs and those of all roles, with the denials.
+    pub acls: Vec<Acl>,
 }
 
 /// The reason why a permission is denied.
@@ -136,13 +149,34 @@ impl Authorization {
         caller.principals().try_for_each(|roles| self.decide_for_any(roles, permission, resource))
     }
 
-    /// Whether a grant or an ACL allows something to this role in particular. What all roles may do is found with the role `*`.
+    /// Whether a grant or an ACL allows something to this role in particular. What all roles may do does not count.
     #[must_use]
     pub fn has_grants(&self, grants: &Grants, role: &str) -> bool {
         let mut granted = grants.destination_auth.values().chain([&grants.namespace_auth]).flat_map(ByRole::keys);
         granted.any(|one| one == role || self.wildcards && one != WILDCARD && matches_wildcard(one, role))
             || grants.subscription_auth_roles.values().flatten().any(|one| one == role)
             || grants.acls.as_slice().iter().any(|acl| acl.allows && acl.role == role)
+    }
+
+    /// Returns the rights of a client with these roles.
+    #[must_use]
+    pub fn rights_in(&self, grants: &Grants, roles: &[&str]) -> Rights {
+        let is_own =
+            |name: &str| roles.iter().any(|role| name == *role || self.wildcards && matches_wildcard(name, role));
+        let actions = |by_role: &ByRole| {
+            BTreeSet::from_iter(by_role.iter().filter(|(name, _)| is_own(name)).flat_map(|(_, all)| all).cloned())
+        };
+        let topics = grants.destination_auth.iter().map(|(topic, by_role)| (topic, actions(by_role)));
+        let is_listed = |listed: &[String]| listed.iter().any(|one| roles.contains(&one.as_str()));
+        let reserved = grants.subscription_auth_roles.iter().filter(|(_, listed)| is_listed(listed));
+        let acls =
+            grants.acls.as_slice().iter().filter(|acl| acl.role == WILDCARD || roles.contains(&acl.role.as_str()));
+        Rights {
+            actions: actions(&grants.namespace_auth),
+            topics: topics.filter(|(_, all)| !all.is_empty()).map(|(topic, all)| (topic.clone(), all)).collect(),
+            subscriptions: reserved.map(|(name, _)| name.clone()).collect(),
+            acls: acls.cloned().collect(),
+        }
     }
 
     /// One role must have the permission. An ACL that denies it to any of them overrides that, except for superusers.

@@ -15,7 +15,9 @@
 //! - The list of permissions: `permission`.
 //! - Which roles have which permission: `decision`.
 //! - Which ACLs are stored as grants: `stored_acls`.
+//! - What RabbitMQ's management API stores beside them: `amqp_permissions`.
 
+pub mod amqp_permissions;
 mod caller;
 mod decision;
 mod permission;
@@ -23,7 +25,7 @@ mod scope;
 pub mod stored_acls;
 
 pub use self::caller::{Caller, first_role, role_list};
-pub use self::decision::{Authorization, Denied, ResourceContext};
+pub use self::decision::{Authorization, Denied, ResourceContext, Rights};
 pub use self::permission::{
     Access, BrokerOperation, NamespaceOperation, Permission, PolicyName, TenantOperation, TopicOperation,
 };

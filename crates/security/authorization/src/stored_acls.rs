@@ -7,6 +7,8 @@ use policies::{AUTH_POLICIES, Grants, Policies};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use serde_json::json;
 
+use crate::amqp_permissions;
+
 /// The operations that grants have, with their actions in Pulsar.
 const ACTIONS: [(Operation, &str); 2] = [(Operation::Write, "produce"), (Operation::Read, "consume")];
 
@@ -32,6 +34,8 @@ pub enum ChangeError {
     Malformed(#[from] serde_json::Error),
     #[error("the ACLs of {0} would exceed {MAX_BYTES} bytes: use prefixes instead")]
     TooLarge(NamespaceName),
+    #[error("the permissions of the vhost would exceed {} bytes", amqp_permissions::MAX_BYTES)]
+    TooManyPermissions,
 }
 
 /// Returns the action of the grant that means the same as an ACL, if there is one.
@@ -88,6 +92,38 @@ pub fn apply<'a>(
         return Err(ChangeError::TooLarge(namespace.clone()));
     }
     Ok(())
+}
+
+/// Returns the roles that [`remove_roles`] would find in these policies, which have these grants.
+pub fn named_roles(policies: &Policies, grants: &Grants) -> BTreeSet<String> {
+    let granted = grants.destination_auth.values().chain([&grants.namespace_auth]).flat_map(|by_role| by_role.keys());
+    let allowed = grants.acls.as_slice().iter().filter(|acl| acl.allows).map(|acl| &acl.role);
+    let mut roles =
+        BTreeSet::from_iter(granted.chain(allowed).chain(grants.subscription_auth_roles.values().flatten()).cloned());
+    roles.extend(amqp_permissions::all(policies).unwrap_or_default().into_keys());
+    roles
+}
+
+/// Revokes all that a namespace allows these roles by their names. Denials stay, because a token may have such a role.
+pub fn remove_roles(policies: &mut Policies, roles: &BTreeSet<String>) -> Result<(), ChangeError> {
+    let mut grants = Grants::of(policies)?;
+    grants.namespace_auth.retain(|role, _| !roles.contains(role));
+    grants.destination_auth.retain(|_, by_role| {
+        by_role.retain(|role, _| !roles.contains(role));
+        !by_role.is_empty()
+    });
+    grants.subscription_auth_roles.retain(|_, listed| {
+        listed.retain(|role| !roles.contains(role));
+        !listed.is_empty()
+    });
+    policies.rest.insert(AUTH_POLICIES.to_owned(), json!(grants));
+    let others = grants.acls.as_slice().iter().filter(|acl| !(acl.allows && roles.contains(&acl.role)));
+    Acls::store(others.cloned().collect(), policies);
+    // Permissions that cannot be read allow nothing, and must not keep the grants.
+    let with_permissions = amqp_permissions::all(policies).unwrap_or_default().into_keys();
+    with_permissions
+        .filter(|role| roles.contains(role))
+        .try_for_each(|role| amqp_permissions::set(policies, &role, None))
 }
 
 fn grantable_action(acl: &Acl) -> Option<&'static str> {

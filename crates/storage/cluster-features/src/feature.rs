@@ -75,4 +75,9 @@ features! {
         "A new AMQP queue or policy with delayed retries is refused, and so are very large arguments without an effect.";
     DiskLeveling: V0_8, "Closed ledgers move from the fullest nodes to the emptiest, unless diskLevelingMargin is 0.";
     CountedNarrowing: V0_8, "After a removal, nodes read all ledgers again only if one of them has lost a replica.";
+    UserDeletion: V0_8,
+        "Deleting a user also removes the rights, the home and the MQTT sessions of its role, and stops its functions and connectors.";
+    PasswordUses: V0_8, "The last use of each password is stored, so that it is known after a restart.";
+    TenantAudit: V0_8, "The administrators of a tenant can read its audit records from then on.";
+    AmqpUsers: V0_8, "RabbitMQ's management API can set the tags and the permissions of users.";
 }

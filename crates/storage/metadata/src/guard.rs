@@ -42,7 +42,7 @@ enum Condition {
 }
 
 impl Guard {
-    /// Returns a guard that always holds. The next three methods add conditions.
+    /// Returns a guard that always holds. The next four methods add conditions.
     pub fn unconditional(store: Arc<dyn MetadataStore>) -> Guard {
         Guard { store, conditions: Vec::new() }
     }
@@ -63,6 +63,13 @@ impl Guard {
     #[must_use]
     pub fn while_absent(self, path: String) -> Guard {
         self.with(path, Condition::Absent)
+    }
+
+    /// Holds while the other guard holds too.
+    #[must_use]
+    pub fn and(mut self, other: &Guard) -> Guard {
+        self.conditions.extend_from_slice(&other.conditions);
+        self
     }
 
     fn with(mut self, path: String, condition: Condition) -> Guard {

@@ -31,6 +31,7 @@
 //! - To see how a late step is kept from a later node of the same name, start in `guard`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
 //! - To change what a broker answers from memory, also while the servers are away, start in `view`.
+//! - To change how a server keeps all users or homes in memory, start in `mirror`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -49,6 +50,7 @@ mod embedded;
 mod guard;
 mod incarnation;
 mod memory;
+mod mirror;
 mod path;
 mod session;
 mod tree;
@@ -63,6 +65,7 @@ pub use embedded::{
 pub use guard::Guard;
 pub use incarnation::{Incarnation, Revision};
 pub use memory::MemoryStore;
+pub use mirror::{Mirror, Mirrored, Update};
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use session::{Session, SessionState, SessionWatch};
 pub use view::{LEASE, REJOIN_TIME, Remember, Trust, Unannounced, View};

@@ -14,10 +14,12 @@ const FIELDS: [&str; 14] = [
 pub(crate) fn print(out: &mut String, answer: &Value) {
     for record in answer["lines"].as_array().into_iter().flatten() {
         let time = cli_tools::time::text(record["time"].as_u64().unwrap_or_default());
-        let [result, message, broker] = ["result", "message", "broker"].map(|name| record[name].as_str().unwrap_or(""));
+        let [result, message] = ["result", "message"].map(|name| record[name].as_str().unwrap_or(""));
+        // Only superusers are told the broker.
+        let broker = record["broker"].as_str().map(|broker| format!(" broker={broker}")).unwrap_or_default();
         let fields =
             FIELDS.iter().filter_map(|name| Some(format!(" {name}={}", quoted(record["fields"][name].as_str()?))));
-        line(out, &escape_value(&format!("{time} {result} {message}:{} broker={broker}", String::from_iter(fields))));
+        line(out, &escape_value(&format!("{time} {result} {message}:{}{broker}", String::from_iter(fields))));
     }
     if let Some(next) = answer["next"].as_u64() {
         line(out, &format!("For older records, add --before {next}"));

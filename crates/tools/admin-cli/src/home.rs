@@ -14,7 +14,7 @@ use crate::server::{HttpServer, Server, is_missing};
 /// # Errors
 /// The server has not told. A tool must not guess then, because another team may have a topic of the same name.
 pub(crate) async fn of_caller(server: &mut HttpServer) -> Result<Option<NamespaceName>, Failure> {
-    match get(server, "/admin/v2/whoami").await? {
+    match get(server, "/admin/v2/whoami?rights=false").await? {
         Some(caller) => namespace(&caller["home"]),
         None => on_older_server(server).await,
     }

@@ -1,9 +1,9 @@
 //! Durable notices of deletions, for state that only its owner can change.
 //!
-//! A *reader* registers once, as the node `/hulse/deletions-1/<topics|namespaces>/<reader>`. From then on each deletion
-//! leaves a child there, which stays until the reader confirms it. Its name is the URL-encoded name of the topic or
-//! namespace, and its value the time in Unix milliseconds, in decimal. An empty child is no notice. This is a stored
-//! format.
+//! A *reader* registers once, as the node `/hulse/deletions-1/<topics|namespaces|users>/<reader>`. From then on each
+//! deletion leaves a child there, which stays until the reader confirms it. Its name is the URL-encoded name of the topic
+//! or namespace, or `user-` and that of the user. Its value is the time in Unix milliseconds, in decimal. An empty child
+//! is no notice. This is a stored format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +17,11 @@ use pulsar_proto::{NamespaceName, TopicName};
 
 use super::store_failed;
 use crate::registration::unix_ms;
+
+const USERS: &str = "/hulse/deletions-1/users";
+
+/// Keeps the names `.` and `..` out of paths.
+const USER_PREFIX: &str = "user-";
 
 /// The deletions that a reader gets. Partitions and inactive topics are never among them.
 #[derive(Clone, Copy, Debug)]
@@ -36,14 +41,30 @@ pub struct Deletion {
     revision: Revision,
 }
 
+/// The last deletion of a user of this name. It is stored before the name can be used again.
+#[derive(Clone, Debug)]
+pub struct DeletedUser {
+    pub name: String,
+    revision: Revision,
+}
+
+/// What the node of a notice is read as.
+pub trait Notice: Sized {
+    /// `name` is that of the node, decoded.
+    fn parse(name: &str, node: &Node) -> Option<Self>;
+
+    /// Returns the name and the revision that it was parsed from.
+    fn node(&self) -> (String, Revision);
+}
+
 /// A copy of the deletions that one reader has not confirmed. Any number of processes may have one. All methods are
 /// cancel-safe.
-pub struct Deletions {
+pub struct Deletions<T = Deletion> {
     store: Arc<dyn MetadataStore>,
     path: String,
     watch: Watch,
     /// Keyed by the names of their nodes.
-    pending: BTreeMap<String, Deletion>,
+    pending: BTreeMap<String, T>,
     /// The nodes that must be read again.
     changed: BTreeSet<String>,
     must_list: bool,
@@ -52,7 +73,25 @@ pub struct Deletions {
 impl Deletions {
     /// Registers a reader unless it is known, and reads its pending deletions.
     pub async fn follow(store: Arc<dyn MetadataStore>, reader: &str, of: DeletionsOf) -> Result<Self, BrokerError> {
-        let path = format!("{}/{}", of.root(), encode_form(reader));
+        Self::register(store, of.root(), reader).await
+    }
+
+    /// Returns the pending deletion of the topic or namespace with this full name.
+    pub fn of(&self, name: &str) -> Option<&Deletion> {
+        self.pending.get(&encode_form(name))
+    }
+}
+
+impl Deletions<DeletedUser> {
+    /// Like [`Deletions::follow`], for the deletions of users.
+    pub async fn follow_users(store: Arc<dyn MetadataStore>, reader: &str) -> Result<Self, BrokerError> {
+        Self::register(store, USERS, reader).await
+    }
+}
+
+impl<T: Notice> Deletions<T> {
+    async fn register(store: Arc<dyn MetadataStore>, root: &str, reader: &str) -> Result<Self, BrokerError> {
+        let path = format!("{root}/{}", encode_form(reader));
         if store.get_from_view(&path).await.map_err(store_failed)?.is_none() {
             store.put(&path, Bytes::new(), Expected::Any).await.map_err(store_failed)?;
         }
@@ -85,7 +124,7 @@ impl Deletions {
         }
         while let Some(name) = self.changed.first() {
             let node = self.store.get(&format!("{}/{name}", self.path)).await.map_err(store_failed)?;
-            match node.and_then(|node| Deletion::parse(name, &node)) {
+            match node.and_then(|node| T::parse(&decode_form(name)?, &node)) {
                 Some(deletion) => self.pending.insert(name.clone(), deletion),
                 None => self.pending.remove(name),
             };
@@ -100,21 +139,17 @@ impl Deletions {
         self.refresh().await
     }
 
-    pub fn pending(&self) -> impl Iterator<Item = &Deletion> {
+    pub fn pending(&self) -> impl Iterator<Item = &T> {
         self.pending.values()
     }
 
-    /// Returns the pending deletion of the topic or namespace with this full name.
-    pub fn of(&self, name: &str) -> Option<&Deletion> {
-        self.pending.get(&encode_form(name))
-    }
-
     /// Removes a deletion that has been carried out. It stays pending if the name has been deleted once more.
-    pub async fn confirm(&mut self, deletion: &Deletion) -> Result<(), BrokerError> {
-        let name = encode_form(deletion.topic.as_ref().map_or(deletion.namespace.as_str(), TopicName::as_str));
+    pub async fn confirm(&mut self, deletion: &T) -> Result<(), BrokerError> {
+        let (name, revision) = deletion.node();
+        let name = encode_form(&name);
         let path = format!("{}/{name}", self.path);
         self.changed.insert(name);
-        match self.store.delete(&path, Expected::Revision(deletion.revision)).await {
+        match self.store.delete(&path, Expected::Revision(revision)).await {
             Err(error) if !error.is_not_found() && !error.is_bad_version() => Err(store_failed(error)),
             Ok(()) | Err(_) => self.refresh().await,
         }
@@ -130,22 +165,45 @@ impl DeletionsOf {
     }
 }
 
-impl Deletion {
+impl Notice for Deletion {
     fn parse(name: &str, node: &Node) -> Option<Deletion> {
-        let name = decode_form(name)?;
-        let topic = name.contains("://").then(|| TopicName::parse(&name)).transpose().ok()?;
-        let namespace = topic.as_ref().map(TopicName::namespace).or_else(|| NamespaceName::parse(&name).ok())?;
+        let topic = name.contains("://").then(|| TopicName::parse(name)).transpose().ok()?;
+        let namespace = topic.as_ref().map(TopicName::namespace).or_else(|| NamespaceName::parse(name).ok())?;
         let at_ms = str::from_utf8(&node.value).ok()?.parse().ok()?;
         Some(Deletion { namespace, topic, at_ms, revision: node.stat.revision() })
+    }
+
+    fn node(&self) -> (String, Revision) {
+        (self.topic.as_ref().map_or(self.namespace.as_str(), TopicName::as_str).to_owned(), self.revision)
+    }
+}
+
+impl Notice for DeletedUser {
+    fn parse(name: &str, node: &Node) -> Option<DeletedUser> {
+        let name = name.strip_prefix(USER_PREFIX).filter(|_| !node.value.is_empty())?;
+        Some(DeletedUser { name: name.to_owned(), revision: node.stat.revision() })
+    }
+
+    fn node(&self) -> (String, Revision) {
+        (format!("{USER_PREFIX}{}", self.name), self.revision)
     }
 }
 
 /// Stores a notice for each reader of these kinds.
 pub(super) async fn post(guard: &Guard, name: &str, kinds: &[DeletionsOf]) -> Result<(), BrokerError> {
+    post_below(guard, name, &Vec::from_iter(kinds.iter().map(|kind| kind.root()))).await
+}
+
+/// Stores a notice for each reader of the deletions of users.
+pub(crate) async fn post_deleted_user(guard: &Guard, name: &str) -> Result<(), BrokerError> {
+    post_below(guard, &format!("{USER_PREFIX}{name}"), &[USERS]).await
+}
+
+async fn post_below(guard: &Guard, name: &str, roots: &[&str]) -> Result<(), BrokerError> {
     let mut writes = Vec::new();
-    for kind in kinds {
-        for reader in guard.children(kind.root()).await.map_err(store_failed)? {
-            let path = format!("{}/{reader}/{}", kind.root(), encode_form(name));
+    for root in roots {
+        for reader in guard.children(root).await.map_err(store_failed)? {
+            let path = format!("{root}/{reader}/{}", encode_form(name));
             writes.push(write(guard, path));
         }
     }
@@ -203,5 +261,19 @@ mod tests {
         assert_eq!(pending.iter().map(|one| one.topic.is_some()).collect::<Vec<_>>(), [false, true]);
         deletions.confirm(&pending[1]).await.unwrap();
         assert_eq!((deletions.pending().count(), store.exists(golden).await.unwrap()), (1, false));
+    }
+
+    #[tokio::test]
+    async fn a_deleted_user_has_its_golden_notice() {
+        let store = Arc::new(MemoryStore::new());
+        let golden = "/hulse/deletions-1/users/r/user-a%2Fb";
+        let mut deletions = Deletions::follow_users(store.clone(), "r").await.unwrap();
+        post_deleted_user(&Guard::unconditional(store.clone()), "a/b").await.unwrap();
+        assert!(store.exists(golden).await.unwrap());
+        deletions.refresh().await.unwrap();
+        let user = deletions.pending().next().unwrap().clone();
+        assert_eq!(user.name, "a/b");
+        deletions.confirm(&user).await.unwrap();
+        assert!(!store.exists(golden).await.unwrap());
     }
 }

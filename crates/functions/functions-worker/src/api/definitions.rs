@@ -247,6 +247,7 @@ async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
     topics::check_scalable(worker, &details).await?;
     topics::deduplicate_output(call, &details).await?;
     let member = worker.join().await?;
+    member.await_earlier_user(&call.caller).await?;
     // With a pattern, a topic that lacked the subscription would be taken for new and read from its first message.
     let subscribes_first = old.is_none() && has_pattern(&details);
     if subscribes_first {

@@ -16,8 +16,8 @@ use crate::api::topics;
 use crate::logs::{Change, Function};
 use crate::refusal::Refusal;
 
-/// How long a request waits for the functions of an earlier namespace to go.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a request waits for the leader to deal with the functions of an earlier namespace or user.
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
 impl Member {
     /// Deletes a function with its uploaded code, its state and its subscriptions. Returns the sentences in which a

@@ -63,6 +63,7 @@ kinds! {
     schema: Schema, Rest, OWNER, "";
     namespace: Namespace, Rest, ANY_NODE, "";
     tenant: Tenant, Rest, ANY_NODE, "";
+    user: User, Rest, OWNER, "";
     unsubscribe: Subscription, Unsubscribe, OWNER, "";
     kafka_topic: KafkaTopic, DeleteTopics, ANY_NODE, KAFKA;
     kafka_group: KafkaGroup, DeleteGroups, OWNER, KAFKA;
@@ -100,6 +101,11 @@ fn a_late_step_spares_the_next_subscription_and_schema() {
 fn a_late_step_spares_the_next_namespace_and_tenant() {
     namespace().check_steps(Role::Caller, &["DELETE at"]);
     tenant().check_steps(Role::Owner, &["put /managed-ledgers"]);
+}
+
+#[test]
+fn a_late_step_spares_the_next_user() {
+    user().check_steps(Role::Owner, &["put /kafka/scram", "put /admin/policies", "delete /kafka/scram"]);
 }
 
 #[test]

@@ -23,8 +23,10 @@ const RECORDED_PATHS: &[&str] = &[
     "/admin/v2/scalable/",
     "/admin/v2/tenants/",
     "/api/operator-policies/",
+    "/api/permissions/",
     "/api/policies/",
     "/api/queues/",
+    "/api/vhost-limits/",
 ];
 
 /// The fields whose texts are recorded, with those of everything inside them.
@@ -36,6 +38,7 @@ const RECORDED_TEXTS: &[&str] = &[
     "apply-to",
     "auth_policies",
     "brokers",
+    "configure",
     "definition",
     "exchange",
     "host",
@@ -51,11 +54,13 @@ const RECORDED_TEXTS: &[&str] = &[
     "policy",
     "primary",
     "rack",
+    "read",
     "replication_clusters",
     "role",
     "secondary",
     "topic",
     "topicType",
+    "write",
 ];
 
 /// Of a larger body, only the size is recorded.

@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
     DescribeUserScramCredentialsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use network::UserAdmin;
+use network::{UserAdmin, Users};
 use tracing::info;
 
 use super::outcome;
@@ -27,8 +27,7 @@ use crate::{Code, Cx, Refusal, text};
 /// The most iterations that Kafka accepts.
 const MAX_ITERATIONS: u32 = 16_384;
 
-/// The longest user name and the longest salt.
-const MAX_BYTES: usize = 1024;
+const MAX_SALT_BYTES: usize = 1024;
 
 const NO_CREDENTIAL: UserError = UserError::NotFound("the user has no such SCRAM credential");
 
@@ -42,6 +41,8 @@ impl From<UserError> for Refusal {
     fn from(error: UserError) -> Refusal {
         let code = match error {
             UserError::Store(error) => return error.into(),
+            UserError::Unavailable(why) => return BrokerError::new(BrokerErrorKind::Metadata, why).into(),
+            UserError::Denied(_) => Code::ClusterAuthorizationFailed,
             UserError::NotFound(_) => Code::ResourceNotFound,
             UserError::Invalid(_) | UserError::Conflict(_) | UserError::NotInForce(_) => Code::UnacceptableCredential,
         };
@@ -130,9 +131,6 @@ pub(super) async fn alter_credentials(
 
 async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refusal> {
     let (right, tenant) = authorize(cx).await?;
-    if name.trim().is_empty() || name.len() > MAX_BYTES {
-        return Err(unacceptable(format!("a user name must have 1 to {MAX_BYTES} bytes")));
-    }
     let mut deleted = Vec::new();
     let mut set = Vec::new();
     for change in changes {
@@ -141,20 +139,10 @@ async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refus
             Change::Set(given) => set.push((hash(given.mechanism)?, verifier(given)?)),
         }
     }
-    let users = store(cx);
-    let broker = &cx.shared.broker;
-    let is_new = users.user(name).await?.is_none();
-    if !set.is_empty() {
-        right.authorize_password(broker, cx.shared.settings.authenticator.as_ref(), name).await.map_err(denied)?;
-        if is_new {
-            right.authorize_new(broker, &users, name).await.map_err(denied)?;
-        }
-    }
-    let apply = |user: Option<User>| {
-        if user.is_none() && !is_new {
-            return Err(UserError::Conflict("the user was deleted at the same time: repeat the request"));
-        }
-        let mut user = user.unwrap_or_else(|| User::new(tenant.map(str::to_owned)));
+    let store = store(cx);
+    let users =
+        Users { network: &cx.shared.network, store: &store, authenticator: cx.shared.settings.authenticator.as_ref() };
+    let apply = |mut user: User| {
         if !is_managed(&user, tenant) {
             return Err(UserError::Conflict("the name is that of a user outside the tenant"));
         }
@@ -163,9 +151,21 @@ async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refus
         }
         deleted.iter().for_each(|hash| user.remove_mechanism(*hash));
         set.iter().for_each(|(hash, verifier)| user.set_mechanism(*hash, verifier.clone()));
-        Ok(Some(user).filter(|user| !user.credentials().is_empty()))
+        Ok(user)
     };
-    users.change_user(name, broker.cluster_version(), apply).await?;
+    if store.user(name).await?.is_none() {
+        users.create(right, name, &apply(User::new(tenant.map(str::to_owned)))?).await?;
+    } else {
+        if !set.is_empty() {
+            users.authorize_password(right, name)?;
+        }
+        let change = |user: Option<User>| {
+            let user = user.ok_or(UserError::Conflict("the user was deleted at the same time: repeat the request"))?;
+            // As in Kafka, the role keeps its rights without a password. So its tenant must keep the user.
+            Ok(Some(apply(user)?).filter(|user| *user != User::default()))
+        };
+        store.change_user(name, cx.shared.broker.cluster_version(), change).await?;
+    }
     let by = cx.client.caller.role().map(telemetry::logged_role);
     info!(user = name, by, "SCRAM credentials changed");
     Ok(())
@@ -176,7 +176,7 @@ fn verifier(given: &ScramCredentialUpsertion) -> Result<Verifier, Refusal> {
     if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&iterations) {
         return Err(unacceptable(format!("the number of iterations must be {MIN_ITERATIONS} to {MAX_ITERATIONS}")));
     }
-    if !(1..=MAX_BYTES).contains(&given.salt.len()) || given.salted_password.len() != hash.output_bytes() {
+    if !(1..=MAX_SALT_BYTES).contains(&given.salt.len()) || given.salted_password.len() != hash.output_bytes() {
         return Err(unacceptable("the salt or the salted password has a wrong length".to_owned()));
     }
     Ok(Verifier::new(hash, iterations, &given.salt, &given.salted_password))

@@ -44,7 +44,7 @@ pub(crate) struct View {
     version: Option<&'static str>,
     address: Option<SocketAddr>,
     broker: String,
-    persistent: bool,
+    pub(crate) persistent: bool,
     disconnected_at: Option<u64>,
     expires_at: Option<u64>,
     will: Option<String>,

@@ -57,6 +57,7 @@ impl Authenticator {
         }
         let validity = self.inner.logins.add(&identity, origin);
         self.check_again(&identity).map_err(AuthenticationError::new)?;
+        self.note_use(&identity);
         Ok(Identity { validity, ..identity })
     }
 

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use cluster_version::{ClusterVersion, Feature};
+use metadata::Mirrored;
 use serde::{Deserialize, Serialize};
 
-use crate::mirror::Record;
+use super::{name_in, node_name, warn_of_unreadable};
 use crate::token::{encode, unix_ms};
 use crate::validity::{Proof, TokenProof};
 use crate::{Identity, UserError};
+
+const PREFIX: &str = "role-";
 
 const MAX_TOKENS: usize = 1000;
 
@@ -57,23 +60,31 @@ impl Revocations {
     pub(crate) fn forget_expired(&mut self, now_ms: u64) {
         self.tokens.retain(|_, expiry| expiry.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) < KEPT_AFTER_EXPIRY_MS));
     }
+
+    pub(super) fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
+        in_force.require(Feature::Revocations, "revoking tokens")?;
+        Ok(serde_json::to_vec(self).expect("a struct of strings and numbers encodes"))
+    }
 }
 
-impl Record for Revocations {
+impl Mirrored for Revocations {
     const ROOT: &str = "/hulse/revocations-1";
-    const PREFIX: &str = "role-";
+
+    fn node_name(role: &str) -> String {
+        node_name(PREFIX, role)
+    }
+
+    fn key_of(node_name: &str) -> Option<String> {
+        name_in(PREFIX, node_name)
+    }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 
-    fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
-        in_force.require(Feature::Revocations, "revoking tokens")?;
-        Ok(serde_json::to_vec(self).expect("a struct of strings and numbers encodes"))
-    }
-
-    fn unreadable() -> Self {
-        Self { issued_before: Some(u64::MAX), tokens: BTreeMap::new() }
+    fn unreadable(path: &str) -> Option<Self> {
+        warn_of_unreadable(path);
+        Some(Self { issued_before: Some(u64::MAX), tokens: BTreeMap::new() })
     }
 }
 
@@ -97,7 +108,7 @@ mod tests {
         {
             let token = TokenProof { digest: Fingerprint::of(signed.as_bytes()), issued_ms, key: None };
             assert_eq!(revocations.check(&token).is_ok(), is_valid, "{signed} {issued_ms:?}");
-            assert!(Revocations::unreadable().check(&token).is_err());
+            assert!(Revocations::unreadable("/").unwrap().check(&token).is_err());
         }
         revocations.forget_expired(5000 + KEPT_AFTER_EXPIRY_MS);
         assert!(revocations.tokens.is_empty());

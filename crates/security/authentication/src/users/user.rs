@@ -1,28 +1,38 @@
 //! A user, and its node `/kafka/scram/user-<name>`. The name is the role.
 //!
 //! Version 1 has a verifier for each SCRAM mechanism, and is written whenever it can express the user. Version 2 adds the
-//! tenant, and passwords that have a verifier for both mechanisms.
+//! tenant, and passwords that have a verifier for both mechanisms. Version 3 adds the tags.
 
 use std::collections::BTreeMap;
 
 use cluster_version::{ClusterVersion, Feature};
+use metadata::Mirrored;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
+use super::{name_in, node_name, warn_of_unreadable};
 use crate::UserError;
 use crate::hash_queue::Verified;
-use crate::mirror::Record;
 use crate::passwords::MAX_PASSWORD;
 use crate::scram::{self, Hash, Verifier};
 use crate::validity::Fingerprint;
 
 const MIN_PASSWORD: usize = 8;
+const MAX_NAME_BYTES: usize = 256;
+
+pub(super) const PREFIX: &str = "user-";
+
+/// New passwords are hashed one at a time.
+static HASHING: Semaphore = Semaphore::const_new(1);
 
 /// **Invariant:** at most two credentials have the same mechanism, and they share its salt and iterations, because a
 /// SCRAM server must name those before it learns which password the client has.
 #[derive(Clone, Default, PartialEq)]
 pub struct User {
-    /// The tenant whose administrators manage the user.
+    /// The tenant whose administrators manage the user. It never changes.
     pub tenant: Option<String>,
+    /// What RabbitMQ's management API shows as the user's tags. They give no permission.
+    pub tags: Vec<String>,
     credentials: Vec<Credential>,
 }
 
@@ -40,6 +50,8 @@ struct Stored<C> {
     version: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tenant: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<String>,
     credentials: C,
 }
 
@@ -50,7 +62,7 @@ pub fn new_password() -> String {
 
 impl User {
     pub fn new(tenant: Option<String>) -> Self {
-        Self { tenant, credentials: Vec::new() }
+        Self { tenant, ..Self::default() }
     }
 
     pub fn credentials(&self) -> &[Credential] {
@@ -59,6 +71,16 @@ impl User {
 
     pub fn verifiers(&self, hash: Hash) -> impl Iterator<Item = &Verifier> {
         self.credentials.iter().filter_map(move |credential| credential.verifiers.get(&hash))
+    }
+
+    /// Makes a change that hashes a password, on a thread that may block.
+    pub async fn hashing(
+        mut self,
+        change: impl FnOnce(&mut User) -> Result<(), UserError> + Send + 'static,
+    ) -> Result<User, UserError> {
+        let _turn = HASHING.acquire().await;
+        let changed = runtime::blocking("password hash", move || change(&mut self).map(|()| self)).await;
+        changed.map_err(|_| UserError::Unavailable("cannot hash the password".to_owned()))?
     }
 
     /// Adds a credential. This computes for some milliseconds.
@@ -71,6 +93,19 @@ impl User {
         let verifiers = Hash::ALL.map(verifier);
         self.push(verifiers.into());
         Ok(())
+    }
+
+    /// Makes this the only password, unless the user has it already. This computes for some milliseconds.
+    pub fn set_password(&mut self, password: &str) -> Result<(), UserError> {
+        if password.len() <= MAX_PASSWORD && self.verify(password.as_bytes()).is_some() {
+            return Ok(());
+        }
+        self.remove_passwords();
+        self.add_password(password)
+    }
+
+    pub fn remove_passwords(&mut self) {
+        self.credentials.clear();
     }
 
     pub fn remove_credential(&mut self, id: u32) -> Result<(), UserError> {
@@ -91,7 +126,7 @@ impl User {
     }
 
     pub(crate) fn has(&self, verifier: Fingerprint) -> bool {
-        self.credentials.iter().flat_map(|one| one.verifiers.values()).any(|one| one.fingerprint() == verifier)
+        self.credentials.iter().flat_map(Credential::fingerprints).any(|one| one == verifier)
     }
 
     /// Returns the verifier that a password matches. This computes for some milliseconds.
@@ -107,6 +142,22 @@ impl User {
         self.credentials.iter().find_map(|credential| credential.verified.recall(password))
     }
 
+    pub(super) fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
+        let tenant = self.tenant.clone();
+        let tags = self.tags.clone();
+        let encoded = if !tags.is_empty() {
+            in_force.require(Feature::AmqpUsers, "the tags of a user")?;
+            serde_json::to_vec(&Stored { version: 3, tenant, tags, credentials: &self.credentials })
+        } else if tenant.is_some() || self.credentials.iter().any(|one| one.verifiers.len() != 1) {
+            in_force.require(Feature::Users, "users other than a superuser's SCRAM credentials")?;
+            serde_json::to_vec(&Stored { version: 2, tenant, tags, credentials: &self.credentials })
+        } else {
+            let credentials = BTreeMap::from_iter(self.credentials.iter().flat_map(|one| &one.verifiers));
+            serde_json::to_vec(&Stored { version: 1, tenant, tags, credentials })
+        };
+        Ok(encoded.expect("a struct of strings and numbers encodes"))
+    }
+
     fn push(&mut self, verifiers: BTreeMap<Hash, Verifier>) {
         let id = self.credentials.last().map_or(1, |last| last.id.wrapping_add(1));
         self.credentials.push(Credential { id, verifiers, verified: Verified::default() });
@@ -117,6 +168,10 @@ impl Credential {
     pub fn mechanisms(&self) -> Vec<Hash> {
         self.verifiers.keys().copied().collect()
     }
+
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = Fingerprint> {
+        self.verifiers.values().map(Verifier::fingerprint)
+    }
 }
 
 impl PartialEq for Credential {
@@ -125,13 +180,20 @@ impl PartialEq for Credential {
     }
 }
 
-impl Record for User {
+impl Mirrored for User {
     const ROOT: &str = super::USERS;
-    const PREFIX: &str = "user-";
+
+    fn node_name(name: &str) -> String {
+        node_name(PREFIX, name)
+    }
+
+    fn key_of(node_name: &str) -> Option<String> {
+        name_in(PREFIX, node_name)
+    }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        if let Ok(Stored { version: 2, tenant, credentials }) = serde_json::from_slice(bytes) {
-            return Some(Self { tenant, credentials });
+        if let Ok(Stored { version: 2 | 3, tenant, tags, credentials }) = serde_json::from_slice(bytes) {
+            return Some(Self { tenant, tags, credentials });
         }
         let stored: Stored<BTreeMap<Hash, Verifier>> = serde_json::from_slice(bytes).ok()?;
         let mut user = Self::default();
@@ -139,20 +201,22 @@ impl Record for User {
         (stored.version == 1).then_some(user)
     }
 
-    fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
-        let encoded = if self.tenant.is_none() && self.credentials.iter().all(|one| one.verifiers.len() == 1) {
-            let credentials = BTreeMap::from_iter(self.credentials.iter().flat_map(|one| &one.verifiers));
-            serde_json::to_vec(&Stored { version: 1, tenant: None, credentials })
-        } else {
-            in_force.require(Feature::Users, "users other than a superuser's SCRAM credentials")?;
-            serde_json::to_vec(&Stored { version: 2, tenant: self.tenant.clone(), credentials: &self.credentials })
-        };
-        Ok(encoded.expect("a struct of strings and numbers encodes"))
+    fn unreadable(path: &str) -> Option<Self> {
+        warn_of_unreadable(path);
+        Some(Self::default())
     }
+}
 
-    fn unreadable() -> Self {
-        Self::default()
+/// The rule for the names of new users. Basic authentication ends a name at its first colon, and grants take `*` for a
+/// wildcard.
+pub fn check_user_name(name: &str) -> Result<(), UserError> {
+    let has_reserved = name.contains([':', '*']) || name.contains(char::is_control);
+    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || name.trim() != name || has_reserved {
+        return Err(UserError::Invalid(format!(
+            "a user's name has 1 to {MAX_NAME_BYTES} bytes, no `:`, `*` or control character, and no spaces around it"
+        )));
     }
+    Ok(())
 }
 
 /// Refuses a password that some protocol could not carry, or would take for a token.
@@ -187,6 +251,25 @@ mod tests {
             assert_eq!(user.encode(ClusterVersion::V0_7).unwrap(), golden.as_bytes());
             assert_eq!(user.encode(ClusterVersion::V0_6).is_ok(), golden == GOLDEN_1);
             assert!(User::decode(golden.replace("version\":", "version\":1").as_bytes()).is_none());
+        }
+    }
+
+    #[test]
+    fn golden_tags_wait_for_their_cluster_version() {
+        let golden = r#"{"version":3,"tenant":"shop","tags":["management"],"credentials":[]}"#;
+        let user = User::decode(golden.as_bytes()).unwrap();
+        assert_eq!(user.tags, ["management"]);
+        assert_eq!(user.encode(ClusterVersion::V0_8).unwrap(), golden.as_bytes());
+        assert!(user.encode(ClusterVersion::V0_7).is_err());
+    }
+
+    #[test]
+    fn a_name_must_work_in_every_protocol_and_in_grants() {
+        for name in ["", "*", "a*", "a:b", "a\nb", " a", "a ", &"a".repeat(257)] {
+            assert!(check_user_name(name).is_err(), "{name}");
+        }
+        for name in ["a b", "..", "a/b@ü", &"a".repeat(256)] {
+            assert!(check_user_name(name).is_ok(), "{name}");
         }
     }
 

@@ -26,6 +26,18 @@ conditions! {
         ..SERVER
     };
 
+    FUNCTION_USER_DELETED = Condition {
+        name: "HulseFunctionUserDeleted",
+        summary: "the {kind} {fqfn} has stopped, because its user has been deleted",
+        description: "A function, source or sink has stopped, because the user who last changed it has been deleted.",
+        warning: after(MINUTE),
+        effect: "Its input waits. A subscription keeps its backlog, and a source's database may keep its log.",
+        cure: "Check what it does with `hulse admin functions get`, `sources get` or `sinks get`. Then delete it, or run \
+            `update --update-auth-data` as the role that is to take it over.",
+        details: Some("security/teams.md"),
+        ..SERVER
+    };
+
     FUNCTION_ERRORS = Condition {
         name: "HulseFunctionErrors",
         summary: "the {kind} {fqfn} fails {value} times a second",

@@ -43,7 +43,7 @@ pub(super) async fn store(cx: &Cx, namespace: &NamespaceName, acls: &[Acl], pres
 fn refusal(error: ChangeError) -> Refusal {
     let code = match error {
         ChangeError::Malformed(_) => Code::KafkaStorageError,
-        ChangeError::TooLarge(_) => Code::PolicyViolation,
+        ChangeError::TooLarge(_) | ChangeError::TooManyPermissions => Code::PolicyViolation,
     };
     Refusal::new(code, error.to_string())
 }

@@ -25,6 +25,8 @@ pub(crate) struct Schema;
 pub(crate) struct Namespace;
 /// It has the namespace `n` with the topic `t`.
 pub(crate) struct Tenant;
+/// It has a grant and a reserved subscription in `public/default`, and administers that tenant.
+pub(crate) struct User;
 
 #[async_trait(?Send)]
 impl Thing for Topic {
@@ -258,6 +260,33 @@ impl Thing for Tenant {
 
     fn home(&self, name: &str) -> String {
         format!("persistent/{name}/n/t")
+    }
+}
+
+#[async_trait(?Send)]
+impl Thing for User {
+    async fn create(&self, node: &Server, name: &str, content: &str) {
+        node.put(&format!("users/{name}"), json!({"password": "open sesame"})).await;
+        node.post(&format!("namespaces/public/default/permissions/{name}"), ["consume"]).await;
+        node.post(&format!("namespaces/public/default/permissions/subscription/{content}"), [name]).await;
+        let clusters = node.get("clusters").await;
+        node.post("tenants/public", json!({"adminRoles": [name], "allowedClusters": clusters})).await;
+    }
+
+    async fn describe(&self, node: &Server, name: &str) -> Value {
+        json!({
+            "user": show(node, &format!("users/{name}")).await,
+            "grants": show(node, "namespaces/public/default").await["auth_policies"],
+            "admins": show(node, "tenants/public").await["adminRoles"],
+        })
+    }
+
+    fn record(&self, name: &str) -> Option<String> {
+        Some(format!("/kafka/scram/user-{name}"))
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("/admin/v2/users/{name}")
     }
 }
 
