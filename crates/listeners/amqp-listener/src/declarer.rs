@@ -10,9 +10,10 @@ use authorization::{Caller, Permission, TopicOperation};
 use broker::api::{Access, Feature, Grant, Resource, Session, TopicName};
 use runtime::random;
 
-use crate::admission::{host_of, roles_of};
+use crate::admission::{host_of, role_of, roles_of};
 use crate::codec::{short, text_value};
 use crate::exception::{Code, Exception};
+use crate::permissions::Names;
 use crate::queue::{Queue, SUBSCRIPTION, patiently, topic_of};
 use crate::records::{Binding, ExchangeSpec, Holder, QueueArguments, QueueSpec};
 use crate::routing::{Name, check_binding};
@@ -37,6 +38,7 @@ impl Declarer<'_> {
     ) -> Result<(Arc<Queue>, bool), Exception> {
         let topic = topic_of(&self.vhost.namespace, name)?;
         self.may_use(&topic).await?;
+        self.may_configure(&Name::Queue(name.to_owned())).await?;
         let present = unless_missing(self.renewed_queue(name).await)?;
         let mut wanted = QueueSpec {
             id: random::value(),
@@ -111,12 +113,27 @@ impl Declarer<'_> {
         self.may_write_exchange(exchange).await
     }
 
+    /// Requires that the permission `configure` matches a name, if the management API has given the role one.
+    pub(crate) async fn may_configure(&self, name: &Name) -> Result<(), Exception> {
+        let broker = self.vhost.broker();
+        let caller = self.session.caller();
+        let Some(role) = role_of(caller).filter(|_| broker.is_authorization_enabled()) else { return Ok(()) };
+        let Some(given) = broker.roles().amqp_permissions(role, &self.vhost.namespace).await? else { return Ok(()) };
+        if Names::parse(&given.configure).is_ok_and(|names| names.contains(name.parts().1)) {
+            return Ok(());
+        }
+        let tenant = Resource::Tenant(self.vhost.namespace.tenant());
+        let attempt = format!("configure {}", self.vhost.describe(name));
+        Ok(self.session.check(Permission::TenantAdmin, tenant, &attempt).await?)
+    }
+
     pub(crate) async fn delete_exchange(&self, delete: &exchange::Delete) -> Result<(), Exception> {
         let (name, vhost) = (delete.exchange.as_str(), self.vhost);
         check_not_default(name)?;
         check_not_reserved("exchange", name)?;
         // An ACL on the exchange does not let its publishers remove the bindings of others.
         self.may_write(vhost.topic_of_exchange(name)?).await?;
+        self.may_configure(&Name::Exchange(name.to_owned())).await?;
         let exchange = vhost.find_exchange(name).await?;
         vhost.catch_up().await?;
         if delete.if_unused && vhost.has_bindings_from(name) {
@@ -134,6 +151,7 @@ impl Declarer<'_> {
         if declare.passive {
             return self.existing_exchange(name).await.map(drop);
         }
+        self.may_configure(&Name::Exchange(name.to_owned())).await?;
         let mut wanted = ExchangeSpec::parse(declare)?;
         let present = match unless_missing(self.existing_exchange(name).await)? {
             Some(present) => Some(present),

@@ -20,10 +20,10 @@ pub const SECTIONS: [&str; 5] = ["vhosts", "policies", "exchanges", "queues", "b
 
 /// The sections that are not imported, each with what replaces it.
 pub const SKIPPED: [(&str, &str); 4] = [
-    ("users", "give the applications tokens or passwords of the broker"),
-    ("permissions", "use `hulse admin namespaces grant-permission`"),
+    ("users", "set their passwords with PUT /api/users/NAME, or give the applications tokens"),
+    ("permissions", "set them with PUT /api/permissions/VHOST/USER"),
     ("topic_permissions", "grant permissions on exchanges and queues"),
-    ("parameters", "there are no shovels, federation or limits of vhosts"),
+    ("parameters", "there are no shovels or federation, and limits are set with PUT /api/vhost-limits"),
 ];
 
 /// The `component` of the only `parameters` that are imported.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use authentication::UserError;
 use broker::api::{BrokerError, BrokerErrorKind};
 use network::AuditedError;
 
@@ -74,6 +75,18 @@ impl AuditedError for Exception {
             _ => 400,
         };
         (status, self.code.name().to_owned())
+    }
+}
+
+impl From<UserError> for Exception {
+    fn from(error: UserError) -> Exception {
+        let code = match error {
+            UserError::Invalid(_) | UserError::Conflict(_) | UserError::NotInForce(_) => Code::PreconditionFailed,
+            UserError::NotFound(_) => Code::NotFound,
+            UserError::Denied(_) => Code::AccessRefused,
+            UserError::Unavailable(_) | UserError::Store(_) => Code::InternalError,
+        };
+        code.because(error.to_string())
     }
 }
 

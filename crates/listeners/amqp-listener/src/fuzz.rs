@@ -9,16 +9,18 @@ use crate::content::Content;
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::definitions::Definitions;
 use crate::delaying::DelayedRoute;
+use crate::permissions::Names;
 use crate::properties::{Field, Properties};
 use crate::records::{Binding, QueueArguments, Record};
 use crate::streams::{Selection, Start};
 
 /// Reads the input as a client's frames, as the native data of a stored message, as a stored record, binding or
-/// route, and as a definitions file.
+/// route, as a definitions file, and as the expression of a permission.
 pub fn amqp_frames(input: &[u8]) {
     let mut rest = Bytes::copy_from_slice(input);
     convert(rest.clone());
     let _ = Definitions::parse(input, None);
+    let _ = str::from_utf8(input).map(Names::parse);
     if let Ok(record) = Record::decode(input) {
         assert_eq!(Record::decode(&record.encode()).map(|again| again.encode()), Ok(record.encode()));
     }
@@ -59,6 +61,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [b"\x01\x01x\x01k", &properties[..]].concat(),
         record.to_vec(),
         definitions.to_vec(),
+        br"^(?:a|b\..*)$|^c.+".to_vec(),
         br#"{"version":1,"source":"x","key":"k","arguments":"AAAABAFhYgc="}"#.to_vec(),
         br#"{"version":1,"exchange":"x","keys":["k"],"role":"app","queue":"q"}"#.to_vec(),
     ]

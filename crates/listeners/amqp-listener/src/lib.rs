@@ -59,6 +59,7 @@ mod inspection;
 mod listener;
 mod management;
 mod patterns;
+mod permissions;
 mod policies;
 mod properties;
 mod queue;

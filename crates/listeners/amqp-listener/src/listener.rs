@@ -69,7 +69,7 @@ pub(crate) struct Shared {
     pub(crate) health: Health,
     /// Counts the publishes of the management API that wait for a held queue, each with its HTTP connection.
     pub(crate) waiting_requests: TenantBudget,
-    store: Arc<dyn MetadataStore>,
+    pub(crate) store: Arc<dyn MetadataStore>,
     vhosts: Arc<OpenHosts>,
 }
 

@@ -7,16 +7,19 @@ mod changing;
 mod exporting;
 mod getting;
 mod importing;
+mod limits;
 mod listing;
+mod permissions;
 mod policies;
 mod publishing;
 mod status;
+mod users;
 mod vhosts;
 mod views;
 
 use std::sync::Arc;
 
-use admin::LongRequests;
+use admin::{Changed, LongRequests};
 use authorization::Caller;
 use axum::body::to_bytes;
 use axum::extract::{Query, Request};
@@ -63,6 +66,8 @@ enum Answer {
     NoContent,
     /// A health check has failed for this reason.
     Unhealthy(String),
+    /// An answer, with what the audit trail records in place of a body that has a secret.
+    Audited(Box<Answer>, Changed),
 }
 
 impl admin::Extension for Management {
@@ -96,6 +101,10 @@ impl Call {
         let parts: Option<Vec<_>> = uri.path()[ROOT.len()..].split('/').map(decode).collect();
         let parts = parts.ok_or_else(|| bad_request("the path is not URL-encoded UTF-8"))?;
         let mut parts = Vec::from_iter(parts.iter().map(String::as_str));
+        // Clients ask for these lists with a slash at the end.
+        if let ["users" | "permissions" | "topic-permissions" | "user-limits" | "vhost-limits", ""] = parts[..] {
+            parts.pop();
+        }
         if let Some(vhost @ &mut "") = parts.get_mut(1) {
             *vhost = "/";
         }
@@ -110,6 +119,17 @@ impl Call {
             ("POST", ["definitions"] | ["definitions", _]) => {
                 self.import(parts.get(1).copied(), body).await.map(Answer::Json)
             }
+            ("PUT", ["users", name]) => Box::pin(self.set_user(name, body)).await,
+            ("DELETE", ["users", name]) => Box::pin(self.delete_user(name)).await,
+            ("PUT", ["permissions", vhost, user]) => Box::pin(self.set_permissions(vhost, user, body)).await,
+            ("DELETE", ["permissions", vhost, user]) => Box::pin(self.delete_permissions(vhost, user)).await,
+            ("PUT", ["topic-permissions", ..]) => Err(bad_request(
+                "cannot express rights on routing keys: give the user its own exchange, and write on that",
+            )),
+            ("PUT", ["vhost-limits", vhost, limit]) => self.set_vhost_limit(vhost, limit, Some(body)).await,
+            ("DELETE", ["vhost-limits", vhost, limit]) => self.set_vhost_limit(vhost, limit, None).await,
+            ("PUT", ["user-limits", name, limit]) => self.set_user_limit(name, limit, Some(body)).await,
+            ("DELETE", ["user-limits", name, limit]) => self.set_user_limit(name, limit, None).await,
             ("PUT", ["vhosts", vhost]) => self.set_vhost(vhost, body).await,
             ("DELETE", ["vhosts", vhost]) => Box::pin(self.delete_vhost(vhost)).await,
             ("PUT", [kind @ ("policies" | "operator-policies"), vhost, name]) => {
@@ -137,8 +157,10 @@ impl Call {
                 .await?
                 .then_some(Answer::NoContent)
                 .ok_or_else(not_found),
-            _ => Err(Code::NotImplemented
-                .because("only vhosts, queues, exchanges, bindings, policies and connections can be changed here")),
+            _ => Err(Code::NotImplemented.because(
+                "only single users, permissions, limits, vhosts, queues, exchanges, bindings, policies and connections can \
+                 be changed here",
+            )),
         }
     }
 
@@ -155,6 +177,20 @@ impl Call {
             ([kind @ ("policies" | "operator-policies")] | [kind @ ("policies" | "operator-policies"), _], _) => {
                 self.list_policies(level(kind), vhost, selection).await
             }
+            (["users"], _) => self.list_users(selection).await,
+            (["users", name], _) => self.user(name, selection).await,
+            (["permissions"], _) => self.list_permissions(None, None, selection).await,
+            (["vhosts", _, "permissions"], _) => self.list_permissions(vhost, None, selection).await,
+            (["users", name, "permissions"], _) => self.list_permissions(None, Some(name), selection).await,
+            (["permissions", vhost, user], _) => self.permissions(vhost, user).await,
+            (["vhost-limits"] | ["vhost-limits", _], _) => self.list_vhost_limits(vhost).await,
+            // Neither can be set.
+            (
+                ["topic-permissions" | "user-limits"]
+                | ["user-limits", _]
+                | ["users" | "vhosts", _, "topic-permissions"],
+                _,
+            ) => Ok("[]".to_owned()),
             (["feature-flags"], _) => Ok(status::feature_flags()),
             (["definitions"] | ["definitions", _], _) => self.export(vhost).await,
             (["connections", name], _) => self.connection(name, selection).await,
@@ -271,6 +307,11 @@ fn respond(answer: Result<Answer, Exception>) -> Response {
             return (StatusCode::CREATED, location.map(|location| [(header::LOCATION, location)]), ()).into_response();
         }
         Ok(Answer::NoContent) => return StatusCode::NO_CONTENT.into_response(),
+        Ok(Answer::Audited(answer, changed)) => {
+            let mut response = respond(Ok(*answer));
+            response.extensions_mut().insert(changed);
+            return response;
+        }
         Ok(Answer::Unhealthy(reason)) => (503, json!({ "status": "failed", "reason": reason }).to_string()),
         Err(exception) => {
             let (status, error) = match exception.outcome().0 {

@@ -487,7 +487,7 @@ fn permits_of(consumer: &ConsumerStats) -> u64 {
 
 /// Returns the topic of a queue. A name with a slash or a percent sign is encoded as in a URL.
 pub(crate) fn topic_of(namespace: &NamespaceName, queue: &str) -> Result<TopicName, Exception> {
-    let local = if queue.contains(['/', '%']) { encode_form(queue) } else { queue.to_owned() };
+    let local = local_name_of(queue);
     match TopicName::of(Domain::Persistent, namespace, &local) {
         Ok(topic) if is_system(&topic) || queue.starts_with("__") => {
             Err(Code::AccessRefused.because(format!("queue name '{queue}' is reserved for the broker's topics")))
@@ -495,6 +495,11 @@ pub(crate) fn topic_of(namespace: &NamespaceName, queue: &str) -> Result<TopicNa
         Ok(topic) if topic.local_name() == local => Ok(topic),
         Ok(_) | Err(_) => Err(Code::PreconditionFailed.because(format!("'{queue}' cannot be the name of a topic"))),
     }
+}
+
+/// Returns the name of a queue's topic, without its namespace.
+pub(crate) fn local_name_of(queue: &str) -> String {
+    if queue.contains(['/', '%']) { encode_form(queue) } else { queue.to_owned() }
 }
 
 /// Repeats a request for up to 20 seconds while its topic is between owners.

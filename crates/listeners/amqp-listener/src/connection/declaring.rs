@@ -202,6 +202,7 @@ impl Declaring {
 
     async fn delete_queue(&self, delete: &queue::Delete) -> Result<u32, Exception> {
         let Some(queue) = unless_missing(self.readable_queue(&delete.queue).await)? else { return Ok(0) };
+        self.declarer().may_configure(&Name::Queue(queue.name.clone())).await?;
         let ready = declarer::check_conditions(&self.vhost, &queue, delete).await?;
         self.vhost.delete_queue(&queue).await?;
         Ok(count(ready))

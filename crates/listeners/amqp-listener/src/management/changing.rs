@@ -55,6 +55,7 @@ impl Call {
     pub(super) async fn delete_queue(&self, vhost: &str, name: &str, query: &Selection) -> Result<Answer, Exception> {
         let vhost = self.enter(vhost).await?;
         let queue = self.declarer(&vhost).readable_queue(name).await?;
+        self.declarer(&vhost).may_configure(&Name::Queue(name.to_owned())).await?;
         let delete = queue::Delete { if_unused: query.if_unused, if_empty: query.if_empty, ..queue::Delete::default() };
         declarer::check_conditions(&vhost, &queue, &delete).await?;
         vhost.delete_queue(&queue).await.map(|()| Answer::NoContent)
