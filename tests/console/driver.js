@@ -19,7 +19,9 @@ if (isFirefox) {
   const send = session.send.bind(session);
   session.send = async (method, params) => (method === "emulation.setMediaFeaturesOverride" ? {} : send(method, params));
 }
-export const page = await (await browser.newContext({ viewport: { width: 1280, height: 800 } })).newPage();
+// The reference deployment has a certificate of a CA that its test has made.
+const hasOwnAuthority = url.startsWith("https://127.");
+export const page = await (await browser.newContext({ viewport: { width: 1280, height: 800 }, ignoreHTTPSErrors: hasOwnAuthority })).newPage();
 // For hangs, not for speed.
 page.context().setDefaultTimeout(60_000);
 

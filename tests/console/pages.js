@@ -116,6 +116,7 @@ const roles = {
   }),
 
   "a tenant admin": () => checkControls(values[2], {
+    navigation: "Overview, Topics, Traces, Tenants, Functions, Access, Audit and logs",
     topics: "Policies, Create topic",
     topic: "Unload, Delete, Produce, Last hour, Messages, Search, Dead letters, Policies, Kept data, Create subscription",
     partitioned: "Add partitions, Unload, Delete, Produce, Last hour, Messages, Search, Dead letters, Policies, Kept data, Create subscription",
@@ -160,4 +161,71 @@ const roles = {
   },
 };
 
-await run({ pages, roles });
+/** The administrator of the tenant `green`, which has the namespace `green/prod`, on the reference deployment. */
+const team = {
+  async "it begins at the overview of its tenant, with its limits"() {
+    await open("");
+    await main.getByLabel("User name").fill("green-admin");
+    await main.getByLabel("Password").fill(values[0]);
+    await press("Sign in");
+    await see("500", card("green").getByRole("row", { name: /onnections/ }));
+    await see("No alert is open");
+    await see("Messages in");
+    await scan("own-overview");
+  },
+
+  async "it creates a topic"() {
+    for (const [name, partitions] of [["orders", "2"], ["plain-1", "0"], ["plain-2", "0"], ["plain-3", "0"]]) {
+      await open("topics");
+      await press("Create topic");
+      assert.equal(await dialog.getByLabel("Namespace").inputValue(), "green/prod");
+      await complete({ name, partitions });
+    }
+    await open("topics");
+    await see("green/prod/orders");
+    await see("4 topics in your namespaces");
+  },
+
+  async "it creates a user, and rotates its password"() {
+    const shownPassword = async () => {
+      const password = await dialog.locator("pre").textContent();
+      await press("Close", dialog);
+      return password;
+    };
+    const status = async (password) => {
+      const headers = { authorization: `Basic ${btoa(`green-app:${password}`)}` };
+      return (await page.request.get(`${url}/admin/v2/persistent/green/prod`, { headers })).status();
+    };
+    const row = main.getByRole("row", { name: "green-app" });
+    await open("");
+    await card("green").getByRole("link", { name: "Users" }).click();
+    await press("Create user");
+    await dialog.getByLabel("Name").fill("green-app");
+    await press("Create", dialog);
+    const old = await shownPassword();
+    assert.equal(await status(old), 200);
+    await press("Add password", row);
+    await press("Add", dialog);
+    const fresh = await shownPassword();
+    await see(/^1: last used /, row);
+    await see("2: no use is known", row);
+    await scan("own-users");
+    assert.equal(await status(fresh), 200);
+    await press("Revoke password 1", row);
+    await press("Revoke password 1", dialog);
+    await see(/^2: last used /, row);
+    assert.deepEqual([await status(old), await status(fresh)], [401, 200]);
+  },
+
+  async "it reads its own audit trail"() {
+    await open("logs");
+    await see("DELETE /admin/v2/users/green-app/passwords/1");
+    assert.doesNotMatch(await main.innerText(), /public\/default/);
+    await open("tenants");
+    await press("Create namespace");
+    await complete({ name: "test" });
+    await see("green/test");
+  },
+};
+
+await run({ pages, roles, team });

@@ -59,6 +59,28 @@ export const openIdStep = async (step, headers) =>
 /** What the server offers. The frame asks once, before the first page. */
 export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "", broker: "", cluster: "", protocols: /** @type {string[]} */ ([]), persistence: /** @type {Json} */ ({}) };
 
+/** Who the user is. The frame asks with `learnWhoAmI`, before the first page. */
+export const me = {
+  /** The tenants that it administers, unless it is a super-user. @type {string[]} */
+  tenants: [],
+  /** Whether it may look at the whole cluster. */
+  monitor: true,
+  /** The namespace of its short names. */
+  home: "public/default",
+  /** The namespace at which the pages begin. */
+  namespace: "public/default",
+};
+
+export async function learnWhoAmI() {
+  // A broker of an earlier release does not tell.
+  const { home, superuser = true, monitor = true, tenants = [], rights = {} } = (await getIfAvailable("whoami")) ?? {};
+  const own = superuser ? [] : tenants;
+  const listed = own.length > 0 && !home ? (await getIfAvailable(`namespaces/${segment(own[0])}`)) ?? [] : Object.keys(rights);
+  const usual = `${own[0] ?? "public"}/default`;
+  const first = (monitor && own.length === 0) || listed.includes(usual) ? usual : (listed[0] ?? usual);
+  Object.assign(me, { tenants: own, monitor, home: home ?? "public/default", namespace: home ?? first });
+}
+
 export class ApiError extends Error {
   /**
    * @param {"unreachable" | "unavailable" | "unauthenticated" | "denied" | "elsewhere" | "missing" | "refused"} kind
@@ -157,7 +179,7 @@ function knownName(local) {
 export const shortName = (name) => name.replace(/[^/]+$/, knownName).replace(/^persistent:\/\//, "");
 
 /** The topic that a user means. `a/b/c` is a name in `namespace` if that has such a topic, and otherwise `c` in `a/b`. @param {string} name */
-export async function typedTopic(name, namespace = "public/default") {
+export async function typedTopic(name, namespace = me.home) {
   if (name.startsWith("segment://")) return parseTopic(name);
   const [, domain, named, local] = /^([\w-]+:\/\/)?([^/]+\/[^/]+)\/(.+)$/s.exec(name) ?? [];
   const near = parseTopic(`persistent://${namespace}/${storedName(name)}`);

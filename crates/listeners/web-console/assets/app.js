@@ -3,7 +3,7 @@
 // A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
 
 import { DEMO_TOPIC, allowedPages } from "./allowed.js";
-import { ApiError, get, getIfAvailable, server, session, typedTopic } from "./api.js";
+import { ApiError, get, getIfAvailable, learnWhoAmI, me, server, session, typedTopic } from "./api.js";
 import { clock } from "./format.js";
 import { goToProvider, providerName, returnFromProvider } from "./openid.js";
 import { access } from "./pages/access.js";
@@ -91,12 +91,14 @@ async function showPage() {
   let content;
   try {
     if (!server.isKnown) {
-      const [offers, pages] = await Promise.all([get("console"), allowedPages()]);
+      const [offers, pages] = await Promise.all([get("console"), allowedPages(), learnWhoAmI()]);
+      // The administrator of a tenant sees its part of these pages.
+      if (me.tenants.length > 0) Object.assign(pages, { "": true, tenants: true, logs: true });
       pages.iot &&= Boolean(await getIfAvailable(DEMO_TOPIC));
       Object.assign(server, offers, { isKnown: true });
       mayOpen = pages;
     }
-    // The overview is only for super-users, so other roles start with the topics.
+    // A role without an overview starts with the topics.
     if (page === "" && !mayOpen[page]) return signal.aborted ? undefined : location.replace(href("topics"));
     content = Object.hasOwn(PAGES, page) ? await PAGES[page](view) : [heading("No such page"), link("Go to the overview", "")];
   } catch (error) {

@@ -15,7 +15,7 @@ const MAX_NODES = 8;
 export const health = (report) => columns(alertsCard(report.alerts), nodesCard(report));
 
 /** @param {Record<string, {count: number, worst: Json[]}>} alerts */
-function alertsCard(alerts) {
+export function alertsCard(alerts) {
   const cases = Object.entries(alerts).flatMap(([name, { worst }]) => worst.map((one) => ({ ...one, name })));
   const isCritical = (/** @type {Json} */ one) => one.severity === "critical";
   const shown = [...cases.filter(isCritical), ...cases.filter((one) => !isCritical(one))].slice(0, MAX_ALERTS);

@@ -1,6 +1,6 @@
 // The roles that may use a namespace, and their tokens.
 
-import { get, getIfAvailable, namespacePath, request, segment, server, someNamespaces } from "../api.js";
+import { get, getIfAvailable, me, namespacePath, request, segment, server, someNamespaces } from "../api.js";
 import { ask, show } from "../dialog.js";
 import { dateTime, duration } from "../format.js";
 import { badge, button, card, changeButton, changeColumn, checkbox, copyButton, empty, facts, h, heading, input, linkForm, muted, namespaceInput, notice, row, select, table, tabs, text } from "../ui.js";
@@ -14,7 +14,7 @@ const LIFETIMES = [3600, 86_400, 604_800, 2_592_000, 31_536_000];
 
 /** @param {import("../ui.js").View} view */
 export async function access(view) {
-  const namespace = view.param("namespace", "public/default");
+  const namespace = view.param("namespace", me.namespace);
   const hasAcls = server.protocols.includes("Kafka");
   const tenant = await getIfAvailable(`tenants/${segment(namespace.split("/")[0])}`);
   const sections = (Boolean(tenant) || hasAcls) && tabs(view, { "": "Permissions", ...(tenant && { users: "Users" }), ...(hasAcls && { acls: "Kafka ACLs" }) });

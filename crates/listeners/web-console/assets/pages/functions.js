@@ -1,6 +1,6 @@
 // The functions, sources and sinks of a namespace, with the state, the last error and the log of their instances.
 
-import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, server, someNamespaces } from "../api.js";
+import { fullTopicName, get, getIfAvailable, me, namespacePath, request, segment, server, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, plural } from "../format.js";
 import { badge, card, changeButton, empty, h, heading, input, link, linkForm, muted, namespaceInput, notice, number, reasonOf, row, table, tabs, text, topicLink } from "../ui.js";
@@ -45,7 +45,7 @@ const KINDS = {
 
 /** @param {import("../ui.js").View} view */
 export async function functions(view) {
-  const [namespace, kind] = [view.param("namespace", "public/default"), KINDS[Object.hasOwn(KINDS, view.param("tab")) ? view.param("tab") : ""]];
+  const [namespace, kind] = [view.param("namespace", me.namespace), KINDS[Object.hasOwn(KINDS, view.param("tab")) ? view.param("tab") : ""]];
   const root = `/admin/v3/${kind.noun}s/${namespacePath(namespace)}`;
   if (view.param("log")) {
     const [name, instance] = [view.param("log"), view.param("instance", "0")];

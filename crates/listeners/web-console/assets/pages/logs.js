@@ -1,6 +1,6 @@
-// The audit trail of all brokers, and the newest log lines of one.
+// The audit trail of all brokers or of one tenant, and the newest log lines of one.
 
-import { get, getIfAvailable, request, server } from "../api.js";
+import { get, getIfAvailable, me, request, server } from "../api.js";
 import { ask } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
 import { announce, badge, button, card, changeButton, empty, h, heading, input, linkForm, muted, notice, reasonOf, saveFile, select, table, tabs, text } from "../ui.js";
@@ -25,7 +25,7 @@ const auditColumns = (...what) => [
   text("Result", ({ result, fields }) => badge(`${result} ${fields.status ?? ""}`.trim(), TONES[result])),
   text("Role", ({ fields }) => (fields.original && fields.original !== fields.role ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
   ...what,
-  text("From", ({ broker, fields }) => h("div", {}, fields.from ?? "–", h("div", { class: "muted" }, `to ${broker}`))),
+  text("From", ({ broker, fields }) => h("div", {}, fields.from ?? "–", broker && h("div", { class: "muted" }, `to ${broker}`))),
 ];
 
 const CHANGE_COLUMNS = auditColumns(text("Action", ({ message, fields }) =>
@@ -59,10 +59,11 @@ export async function logs(view) {
   const isLog = view.param("tab") === "log";
   const { path, columns, whenEmpty } = LISTS[Object.hasOwn(LISTS, view.param("tab")) ? view.param("tab") : ""];
   const [noun, filters] = isLog ? ["line", ["filter", "level"]] : ["record", ["filter", "result", "role"]];
-  const chosen = Object.fromEntries([...filters, "broker"].map((name) => [name, view.param(name)]).filter(([, value]) => value));
+  const tenant = isLog ? "" : view.param("tenant", me.tenants[0] ?? "");
+  const chosen = Object.fromEntries([...[...filters, "broker"].map((name) => [name, view.param(name)]), ["tenant", tenant]].filter(([, value]) => value));
   const broker = view.param("broker") || (isLog ? server.broker : "");
   /** @type {string[]} */
-  const brokers = (await getIfAvailable("brokers")) ?? [];
+  const brokers = (me.tenants.length === 0 ? await getIfAvailable("brokers") : null) ?? [];
   const before = view.param("before");
   const download = () => get(`${path}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
     const rows = lines.reverse().map((/** @type {Json} */ line) => `${JSON.stringify({ ...line, time: new Date(line.time) })}\n`);
@@ -74,7 +75,7 @@ export async function logs(view) {
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
     const nothing = page.kept > 0
       ? empty(`No ${noun} matches`, `The ${isLog ? "broker" : "audit trail"} keeps ${plural(page.kept, noun)}.`)
-      : empty(`No ${noun}s yet`, whenEmpty);
+      : empty(tenant ? "No record matches" : `No ${noun}s yet`, whenEmpty);
     const isChanged = levels && levels.secondsLeft !== null;
     return [
       isChanged && notice("warn", `The levels are changed for ${duration(levels.secondsLeft)} more`, h("code", {}, levels.filter)),
@@ -87,12 +88,12 @@ export async function logs(view) {
       page.lines.length > 0 && button("Download", download)),
     ];
     // A search of the audit trail may read all of it, so it is not repeated.
-  }, before || (!isLog && filters.some((name) => chosen[name])) ? Infinity : undefined);
+  }, before || tenant || (!isLog && filters.some((name) => chosen[name])) ? Infinity : undefined);
 
   return [
-    heading("Audit and logs", [], muted(`Of ${broker || "all brokers"}`)),
-    tabs(view, { "": "Changes", access: "Logins and refusals", views: "Message views", log: "Log" }, { before: "" }),
-    linkForm(view, "Show", { before: "" }, brokers.length > 1 && select("Broker", "broker", broker, Object.fromEntries([...(isLog ? [] : [["", "All"]]), ...brokers.map((id) => [id, id])])), input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
+    heading("Audit and logs", [], muted(`Of ${tenant || broker || "all brokers"}`)),
+    tabs(view, { "": "Changes", access: "Logins and refusals", views: "Message views", ...(me.tenants.length === 0 && { log: "Log" }) }, { before: "" }),
+    linkForm(view, "Show", { before: "" }, me.tenants.length > 1 && select("Tenant", "tenant", tenant, Object.fromEntries(me.tenants.map((name) => [name, name]))), brokers.length > 1 && select("Broker", "broker", broker, Object.fromEntries([...(isLog ? [] : [["", "All"]]), ...brokers.map((id) => [id, id])])), input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
       ? select("Level", "level", view.param("level"), { "": "All", info: "Info and above", warn: "Warnings and errors", error: "Errors" })
       : [select("Result", "result", view.param("result"), { "": "All", ok: "OK", denied: "Denied", failed: "Failed" }), input("Role", "role", { value: view.param("role") })]),
     list,

@@ -1,6 +1,6 @@
 // The MQTT clients and sessions of the cluster, and the retained messages of a namespace.
 
-import { get, namespacePath, request, server, someNamespaces } from "../api.js";
+import { get, me, namespacePath, request, server, someNamespaces } from "../api.js";
 import { bytesOf, decode, indent } from "../decode.js";
 import { ask, askDestructive, show } from "../dialog.js";
 import { ago, bytes, count, dateTime } from "../format.js";
@@ -91,7 +91,7 @@ function remove(session) {
 /** @param {View} view */
 async function retained(view) {
   const known = await someNamespaces();
-  const [namespace, filter] = [view.param("namespace", known.includes("public/default") ? "public/default" : (known[0] ?? "public/default")), view.param("filter")];
+  const [namespace, filter] = [view.param("namespace", me.namespace), view.param("filter")];
   const root = `mqtt/retained/${namespacePath(namespace)}`;
   const pathOf = (/** @type {string} */ name) => `${root}/message?${new URLSearchParams({ name })}`;
   const showValue = (/** @type {string} */ name) => get(pathOf(name)).then(({ value, base64 }) => {

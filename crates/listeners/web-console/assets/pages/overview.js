@@ -1,32 +1,37 @@
-// The overview: the traffic of the cluster, the topics behind it, and what needs attention.
+// The overview: the traffic of the cluster or of the user's tenants, the topics behind it, and what needs attention.
 
-import { get, getIfAvailable, server, topicList } from "../api.js";
+import { get, getIfAvailable, me, segment, server, topicList } from "../api.js";
 import { listedBacklog } from "../backlog.js";
 import { Traffic } from "../chart.js";
 import { ago, bytes, count, rate } from "../format.js";
-import { health } from "../health.js";
+import { alertsCard, health } from "../health.js";
 import { groupColumn, kafkaList, lagColumns } from "../kafka.js";
 import { RecentLatency } from "../latency.js";
 import { card, columns, empty, h, heading, lateRegion, link, muted, notice, number, reasonOf, table, text, tiles, topicLink, unanswered } from "../ui.js";
+import { tenantCard } from "./tenants.js";
 
 const WARNING_SHOWN_MS = 15 * 60_000;
+const MAX_TENANTS = 8;
 
 /** @param {import("../ui.js").View} view */
 export async function overview(view) {
-  const [traffic, writes, reads] = [await Traffic.from("history"), new RecentLatency(), new RecentLatency()];
+  const isOwn = !me.monitor;
+  const [traffic, writes, reads] = [isOwn ? new Traffic() : await Traffic.from("history"), new RecentLatency(), new RecentLatency()];
   const name = text("Topic", (topic) => topicLink(topic.name));
   // The report waits for nodes that do not answer, and the figures do not wait for the report.
-  const alerts = h("div", {}, columns(card("Open alerts", muted("…")), card("Node health", muted("…"))));
-  const report = view.live(async () => health(await get("alerts")));
+  const alerts = h("div", {}, columns(card("Open alerts", muted("…")), !isOwn && card("Node health", muted("…"))));
+  const report = view.live(async () => (isOwn ? Promise.all(me.tenants.slice(0, MAX_TENANTS).map(ofTenant)) : health(await get("alerts"))));
   report.then((region) => alerts.replaceChildren(region), (error) => alerts.replaceChildren(notice("warn", "The alerts cannot be shown", reasonOf(error))));
   const figures = await view.live(async () => {
-    const top = (/** @type {string} */ sort) => topicList("", { sort, limit: "10", grouped: "true" });
+    const top = (/** @type {string} */ sort) => topicList(isOwn ? "all" : "", { sort, limit: "10", grouped: "true" });
     const [busiest, behind, latencies, log] = await Promise.all([
-      top("msgRateIn"), top("backlogMessages"), get("latencies"), getIfAvailable("logs?level=warn&limit=1"),
+      top("msgRateIn"), top("backlogMessages"), isOwn ? null : get("latencies"), isOwn ? null : getIfAvailable("logs?level=warn&limit=1"),
     ]);
     const warning = log?.lines.find((/** @type {import("../api.js").Json} */ line) => line.time > Date.now() - WARNING_SHOWN_MS);
-    writes.add(latencies.write);
-    reads.add(latencies.read);
+    if (latencies) {
+      writes.add(latencies.write);
+      reads.add(latencies.read);
+    }
     const { totals } = busiest;
     traffic.add(totals, listedBacklog(totals), busiest.time);
     const sorted = (/** @type {string} */ figure, /** @type {string} */ sort) => link(figure, "topics", { sort });
@@ -37,8 +42,7 @@ export async function overview(view) {
       tiles({
         "Messages in": sorted(traffic.now("msgInCounter"), "msgRateIn"),
         "Messages out": sorted(traffic.now("msgOutCounter"), "msgRateOut"),
-        "Write p99": link(writes.p99(), "traces", { tab: "notable" }),
-        "Read p99": reads.p99(),
+        ...(latencies && { "Write p99": link(writes.p99(), "traces", { tab: "notable" }), "Read p99": reads.p99() }),
         Backlog: sorted(count(totals.backlogMessages), "backlogMessages"),
         Stored: sorted(bytes(totals.storageSize), "storageSize"),
         Producers: count(totals.producers),
@@ -58,10 +62,16 @@ export async function overview(view) {
         )),
       ),
     ];
-  }, 2000);
+  }, isOwn ? undefined : 2000);
   const lags = lateRegion(view, async () => {
     const behind = (await kafkaList("groups", { limit: "10" })).items.filter(({ lag }) => lag > 0);
     return behind.length > 0 && card("Largest Kafka lags", table([groupColumn, text("Topic", ({ topic }) => topicLink(topic)), ...lagColumns], behind));
   }, 10_000);
-  return [heading("Overview", [], muted(`Topics of all brokers, latencies of ${server.broker}`)), alerts, figures, lags];
+  return [heading("Overview", [], muted(isOwn ? "Topics of your namespaces" : `Topics of all brokers, latencies of ${server.broker}`)), alerts, figures, lags];
+}
+
+/** The alerts, the limits and the namespaces of a tenant that the user administers. @param {string} tenant */
+async function ofTenant(tenant) {
+  const [{ alerts }, own] = await Promise.all([get(`alerts/${segment(tenant)}`), tenantCard(tenant, true)]);
+  return columns(alertsCard(alerts), own);
 }

@@ -1,6 +1,6 @@
 // The subjects of a namespace's schema registry, their versions, and the differences between two versions.
 
-import { get, getIfAvailable, namespacePath, segment, someNamespaces } from "../api.js";
+import { get, getIfAvailable, me, namespacePath, segment, someNamespaces } from "../api.js";
 import { indent } from "../decode.js";
 import { differenceView, differences } from "../diff.js";
 import { plural } from "../format.js";
@@ -19,7 +19,7 @@ const formatOf = (version) => version.schemaType ?? "AVRO";
 
 /** @param {View} view */
 export async function subjects(view) {
-  const [namespace, filter, after] = [view.param("namespace", "public/default"), view.param("filter"), view.param("after")];
+  const [namespace, filter, after] = [view.param("namespace", me.namespace), view.param("filter"), view.param("after")];
   const root = registry(namespace);
   const list = await view.live(async () => {
     /** @type {string[]} */
@@ -48,7 +48,7 @@ export async function subjects(view) {
 
 /** @param {View} view */
 export async function subject(view) {
-  const [namespace, name] = [view.param("namespace", "public/default"), view.param("name")];
+  const [namespace, name] = [view.param("namespace", me.namespace), view.param("name")];
   const [root, path] = [registry(namespace), `${registry(namespace)}/subjects/${segment(name)}/versions`];
   /** @type {string[]} */
   const versions = (await get(path)).map(String);

@@ -1,7 +1,7 @@
 // Tenants with their namespaces, and one namespace with its policies.
 
 import { allowed, mayOperate } from "../allowed.js";
-import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
+import { get, getIfAvailable, me, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { LIMITS, bytes, count, duration, plural } from "../format.js";
 import { differences, policies } from "../policies.js";
@@ -17,9 +17,9 @@ export async function tenants(view) {
   const mayChange = await mayOperate();
   const list = await view.live(async () => {
     /** @type {string[]} */
-    const names = (await get("tenants")).filter((/** @type {string} */ name) => name.includes(view.param("filter"))).sort();
+    const names = (me.monitor || me.tenants.length === 0 ? await get("tenants") : me.tenants).filter((/** @type {string} */ name) => name.includes(view.param("filter"))).sort();
     if (names.length === 0) return empty("No tenants", "A tenant groups the namespaces of one team or application.");
-    const cards = await Promise.all(names.slice(0, PAGE).map((name) => tenantCard(name, mayChange)));
+    const cards = await Promise.all(names.slice(0, PAGE).map((name) => tenantCard(name, mayChange || me.tenants.includes(name))));
     return [columns(cards), names.length > PAGE && muted(`${PAGE} of ${plural(names.length, "tenant")} are shown. Filter to find the others.`)];
   }, Infinity);
   const clusters = await get("clusters");
@@ -39,7 +39,7 @@ export async function tenants(view) {
 }
 
 /** @param {string} tenant @param {boolean} mayChange */
-async function tenantCard(tenant, mayChange) {
+export async function tenantCard(tenant, mayChange) {
   const [info, namespaces, usage] = await Promise.all([
     get(`tenants/${segment(tenant)}`), get(`namespaces/${segment(tenant)}`), getIfAvailable(`tenants/${segment(tenant)}/usage`),
   ]);
@@ -48,7 +48,7 @@ async function tenantCard(tenant, mayChange) {
     await request("PUT", `namespaces/${segment(tenant)}/${segment(name)}`);
     return `${tenant}/${name} is created.`;
   });
-  const remove = () => askDestructive("Delete tenant", tenant, "The tenant and its admin roles will be deleted.", [], async () => {
+  const remove = () => askDestructive("Delete tenant", tenant, "The tenant and its users will be deleted.", [], async () => {
     await request("DELETE", `tenants/${segment(tenant)}`);
     return `${tenant} is deleted.`;
   });
@@ -59,7 +59,7 @@ async function tenantCard(tenant, mayChange) {
       text("Namespace", (name) => link(name, "namespace", { namespace: name })),
       number("Contents", (name) => link("Topics", "topics", { namespace: name })),
     ], namespaces, muted("No namespaces yet.")),
-  ], mayChange && namespaces.length === 0 && changeButton("Delete", remove, "danger"), mayChange && changeButton("Create namespace", create));
+  ], mayChange && link("Users", "access", { namespace: namespaces[0] ?? `${tenant}/default`, tab: "users" }), mayChange && namespaces.length === 0 && changeButton("Delete", remove, "danger"), mayChange && changeButton("Create namespace", create));
 }
 
 /** @param {{used: number, isReached: boolean, waitedSeconds: number} | undefined} buffer */
@@ -94,7 +94,7 @@ export async function namespace(view) {
   });
   const go = (/** @type {string} */ title, /** @type {string} */ page) => h("a", { class: "button", href: href(page, { namespace: name }) }, title);
   return [
-    heading(name, may.listTenants ? [link("Tenants", "tenants")] : [], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), may.remove && changeButton("Delete", remove, "danger")),
+    heading(name, may.listTenants || me.tenants.length > 0 ? [link("Tenants", "tenants")] : [], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), may.remove && changeButton("Delete", remove, "danger")),
     card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
     tabs(view, { "": "Policies", compare: "Compare" }),
     list,

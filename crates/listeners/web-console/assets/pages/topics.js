@@ -1,7 +1,7 @@
 // The list of topics. The server filters, sorts and pages it.
 
 import { allowed } from "../allowed.js";
-import { namespacePath, parseTopic, request, someNamespaces, storedName, topicList } from "../api.js";
+import { me, namespacePath, parseTopic, request, someNamespaces, storedName, topicList } from "../api.js";
 import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
 import { kafkaList } from "../kafka.js";
@@ -68,12 +68,12 @@ export async function topics(view) {
       [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Rates are averages over the last statistics interval. Clients are counted on the partition that has the most, and Kafka's consumers on the broker that has the most. A topic gets an owner when it is used.")],
       row(after && go("First page", ""), page.next && go("Next page", page.next)));
   });
-  const path = namespacePath(namespace || "public/default");
+  const path = namespacePath(namespace || me.namespace);
   const rights = allowed({ create: `PUT persistent/${path}/new`, seePolicies: `GET namespaces/${path}` });
   const [list, suggestions, may, scalable] = await Promise.all([listing, someNamespaces(), rights, Boolean(namespace) && scalableTopics(namespace)]);
   return [
     heading("Topics", [], Boolean(namespace) && may.seePolicies && h("a", { class: "button", href: href("namespace", { namespace }) }, "Policies"),
-      may.create && changeButton("Create topic", () => create(namespace || "public/default"), "primary")),
+      may.create && changeButton("Create topic", () => create(namespace || me.namespace), "primary")),
     linkForm(view, "Show", { after: "" }, namespaceInput(namespace, suggestions),
       input("Name contains", "filter", { type: "search", value: view.param("filter"), oninput })),
     list,
@@ -95,7 +95,7 @@ function create(namespace) {
     input("Partitions (0 for none)", "partitions", { type: "number", min: 0, value: 0, required: true }),
   ], async (values) => {
     const [topic, partitions] = [parseTopic(`persistent://${values.namespace}/${storedName(values.name)}`), Number(values.partitions)];
-    await (partitions > 0 ? request("PUT", `${topic.path}/partitions`, partitions) : request("PUT", topic.path));
+    await (partitions > 0 ? request("PUT", `${topic.path}/partitions`, partitions) : request("PUT", `${topic.path}?forward=true`));
     location.hash = href("topic", { topic: topic.name });
     return `${topic.local} is created.`;
   });

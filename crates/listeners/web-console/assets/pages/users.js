@@ -1,7 +1,8 @@
 // The users of a tenant, and the revocation of tokens.
 
-import { get, getIfAvailable, request, segment } from "../api.js";
+import { get, getIfAvailable, me, request, segment } from "../api.js";
 import { ask, show } from "../dialog.js";
+import { dateTime } from "../format.js";
 import { button, card, changeButton, changeColumn, checkbox, copyButton, empty, h, input, muted, notice, row, table, text } from "../ui.js";
 
 const MAX_ROWS = 200;
@@ -19,14 +20,14 @@ export function users(view, namespace) {
   });
   return view.live(async () => {
     // Only a superuser may list the users of all tenants.
-    const all = await getIfAvailable("users");
+    const all = !me.tenants.includes(tenant) && (await getIfAvailable("users"));
     /** @type {import("../api.js").Json[]} */
-    const listed = all ?? await get(`users?tenant=${encodeURIComponent(tenant)}`);
+    const listed = all || await get(`users?tenant=${encodeURIComponent(tenant)}`);
     const found = listed.filter((user) => (user.tenant ?? tenant) === tenant && user.name.includes(view.param("filter")));
     return card(`Users of ${tenant}`, [table([
       text("Name", (user) => user.name),
       text("Managed by", (user) => user.tenant ?? "super-users"),
-      text("Passwords", (user) => String(user.passwords.length)),
+      text("Passwords", (user) => (user.passwords.length > 0 ? user.passwords.map(lastUse) : "none")),
       ...changeColumn(actions),
     ], found.slice(0, MAX_ROWS), empty("There is no such user", "A user's name and password work in every protocol.")),
     found.length > MAX_ROWS && muted(`These are the first ${MAX_ROWS} of ${found.length} users.`),
@@ -37,6 +38,9 @@ export function users(view, namespace) {
   });
 }
 
+/** @param {{id: number, lastUsed?: number | null}} password */
+const lastUse = ({ id, lastUsed }) => h("div", {}, `${id}: ${lastUsed ? `last used ${dateTime(lastUsed)}` : "no use is known"}`);
+
 /** @param {import("../api.js").Json} user */
 function actions({ name, passwords }) {
   const path = `users/${segment(name)}`;
@@ -44,15 +48,17 @@ function actions({ name, passwords }) {
     await showPassword(name, await request("POST", `${path}/passwords`));
     return "The password is added.";
   });
-  /** @param {string} label @param {string} target */
-  const remove = (label, target) => changeButton(label, () => ask(`${label}: ${name}`, label, [muted("Clients that have logged in with it are disconnected.")], async () => {
+  /** @param {string} label @param {string} target @param {string} effect @param {string} done */
+  const remove = (label, target, effect, done) => changeButton(label, () => ask(`${label}: ${name}`, label, [muted(effect)], async () => {
     await request("DELETE", target);
-    return "The credentials are revoked.";
+    return done;
   }), "danger");
   return row(
     changeButton("Add password", add),
-    passwords.map((/** @type {{id: number}} */ { id }) => remove(`Revoke password ${id}`, `${path}/passwords/${id}`)),
-    remove("Delete user", path),
+    passwords.map((/** @type {{id: number}} */ { id }) => remove(`Revoke password ${id}`, `${path}/passwords/${id}`,
+      "Clients that have logged in with it are disconnected.", "The credentials are revoked.")),
+    remove("Delete user", path,
+      "Its clients are disconnected. Its rights in all tenants, its home and its MQTT sessions are removed, and its functions and connectors stop.", "The user is deleted."),
   );
 }
 
