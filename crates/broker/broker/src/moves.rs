@@ -32,8 +32,8 @@ pub use self::splitting::SplitPoint;
 pub struct BundleMoves {
     /// Held during a split, so that a failed one releases no part of another.
     splitting: tokio::sync::Mutex<()>,
-    /// See [`Self::spread_partitions`].
-    spreading: tokio::sync::Mutex<()>,
+    /// A namespace uses one of these, by its hash; see [`Self::spread_partitions`].
+    spreading: [tokio::sync::Mutex<()>; 32],
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
     tenancy: Arc<Tenancy>,
@@ -57,7 +57,7 @@ impl BundleMoves {
     ) -> Arc<Self> {
         Arc::new(Self {
             splitting: tokio::sync::Mutex::default(),
-            spreading: tokio::sync::Mutex::default(),
+            spreading: Default::default(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
             tenancy: resources.tenancy.clone(),

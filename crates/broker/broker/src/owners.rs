@@ -295,7 +295,7 @@ impl Owners {
         let is_answerable = async {
             matches!(self.tenancy.address_of_owner(bundle).await, Ok(Some(_)))
                 || matches!(self.ownership.next_owner(bundle).await, Ok(Some(_)))
-                || self.tenancy.has_been_split(bundle).await
+                || matches!(self.tenancy.has_been_split(bundle).await, Ok(true))
         };
         // A store that has just failed to answer is not given the full time again.
         if !timeout(Duration::from_secs(1), is_answerable).await.unwrap_or(false) {

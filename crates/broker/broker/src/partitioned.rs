@@ -61,21 +61,45 @@ impl Broker {
         topic: &TopicName,
         metadata: PartitionedTopicMetadata,
     ) -> Result<(), BrokerError> {
-        let namespace = self.inner().catalog.namespace_for_new_topic(topic).await?;
+        self.inner().catalog.namespace_for_new_topic(topic).await?;
         self.check_partitions(metadata.partitions)?;
+        // This may take seconds, so the checks come after it.
+        let spreading = self.inner().bundle_moves.spread_partitions(topic, 0..metadata.partitions).await;
+        let namespace = self.inner().catalog.namespace_for_new_topic(topic).await?;
         if self.partitioned_metadata(topic).await?.is_some_and(|stored| stored == metadata) {
             // The refusal below must not leave an earlier attempt half done.
             self.store_partitions(topic, metadata.partitions).await?;
         }
         self.check_topic_name_unused(topic).await?;
         self.inner().catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
-        let spreading = self.inner().bundle_moves.spread_partitions(topic, 0..metadata.partitions).await;
         if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
         let partitions = self.store_partitions(topic, metadata.partitions).await?;
         drop(spreading);
         self.open_partitions(topic, &partitions).await
+    }
+
+    /// Creates a partitioned topic for its first client, and returns the number of partitions that the topic really has.
+    pub(crate) async fn auto_create_partitioned(&self, topic: &TopicName, partitions: u32) -> Result<u32, BrokerError> {
+        let inner = self.inner();
+        self.check_partitions(partitions)?;
+        // This may take seconds, so the checks come after it.
+        let spreading = inner.bundle_moves.spread_partitions(topic, 0..partitions).await;
+        let namespace = inner.catalog.namespace_for_new_topic(topic).await?;
+        if inner.catalog.is_stored_or_open(topic).await? {
+            return Ok(0);
+        }
+        inner.catalog.check_topic_limit_for(topic, &namespace, partitions).await?;
+        let metadata = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
+        if !inner.tenancy.create_partitioned(topic, &metadata).await? {
+            // A concurrent request created the topic first.
+            return Ok(inner.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions));
+        }
+        if spreading.is_some() {
+            self.store_partitions(topic, partitions).await?;
+        }
+        Ok(partitions)
     }
 
     /// Returns the number of partitions of a new partitioned topic whose creator names none, and whether the topic may
@@ -163,6 +187,7 @@ impl Broker {
         if partitions > max {
             return refuse(format!("Expect partitions {partitions} grater than maximum partitions per topic {max}"));
         }
+        let spreading = self.inner().bundle_moves.spread_partitions(topic, current..partitions).await;
         for index in current..partitions {
             let partition = topic.partition(index);
             if !force && self.inner().catalog.is_stored_or_open(&partition).await? {
@@ -175,7 +200,6 @@ impl Broker {
             }
         }
         self.inner().catalog.check_limit_of_tenant(topic, partitions).await?;
-        let spreading = self.inner().bundle_moves.spread_partitions(topic, current..partitions).await;
         let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(partitions);
         if tenancy.change_partitioned(topic, grow).await?.is_none() {
             return Err(topic_not_found(topic));

@@ -20,7 +20,7 @@ use managed_ledger::{Context, quorums_of_policy};
 use metadata::CreateMode;
 use packages::Packages;
 use parking_lot::Mutex;
-use policies::{PartitionedTopicMetadata, PersistencePolicies};
+use policies::PersistencePolicies;
 use pulsar_proto::TopicName;
 use rate_limit::{AttemptLimiter, Rate};
 use runtime::TaskKind;
@@ -788,17 +788,7 @@ impl Broker {
             _ if topic.is_persistent() && self.inner.tenancy.is_scalable(topic).await? => Ok(0),
             _ if !allowed || !auto_create || topic.is_scalable() => Err(topic_not_found(topic)),
             None => Ok(0),
-            Some(partitions) => {
-                self.check_partitions(partitions)?;
-                self.inner.catalog.check_topic_limit_for(topic, &namespace, partitions).await?;
-                let metadata = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
-                let _spreading = self.inner.bundle_moves.spread_partitions(topic, 0..partitions).await;
-                if self.inner.tenancy.create_partitioned(topic, &metadata).await? {
-                    return Ok(partitions);
-                }
-                // A concurrent request created the topic first.
-                Ok(self.inner.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions))
-            }
+            Some(partitions) => Box::pin(self.auto_create_partitioned(topic, partitions)).await,
         }
     }
 

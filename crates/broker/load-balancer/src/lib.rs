@@ -12,6 +12,7 @@
 //! - A decision counts as load of its destination at once, without waiting for the next report.
 //! - A bundle that was moved stays for the grace period, or for a sixth of it if no other move relieves its broker.
 //! - A move by traffic narrows the gap between its two brokers by more than it costs, so steady load cannot oscillate.
+//!   A move for the mix of namespaces may widen it, but leaves both in the tolerated range, and so causes no further round.
 //! - A wrong decision costs balance, never data: the ownership nodes alone say who serves a bundle.
 //!
 //! | To change | start in |

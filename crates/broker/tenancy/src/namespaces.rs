@@ -189,12 +189,12 @@ impl Tenancy {
     }
 
     /// Returns whether the store shows that the bundle has been split. From then on, [`Self::namespace`] shows that too.
-    pub async fn has_been_split(&self, bundle: &Bundle) -> bool {
-        let is_split = crate::ownership::is_split(&*self.store, bundle).await.unwrap_or(false);
+    pub async fn has_been_split(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
+        let is_split = crate::ownership::is_split(&*self.store, bundle).await?;
         if is_split && let Ok(name) = NamespaceName::parse(bundle.namespace()) {
             self.invalidate_namespace(&name);
         }
-        is_split
+        Ok(is_split)
     }
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.

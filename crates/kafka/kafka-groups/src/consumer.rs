@@ -380,9 +380,10 @@ impl ConsumerGroup {
     ) -> Result<MemberMemory, GroupError> {
         let members = self.stored().filter(|other| Some(&other.identity.member_id) != old_id).chain([new]);
         let batch = step.config.max_batch_bytes;
+        let partitions = partitions_of(members.clone());
         // One member may come to have all partitions. The last quarter is for those of the topics that it had before.
         let fits = new.stored_bytes(step.group) <= batch / 2
-            && partitions_of(members.clone()) * STORED_PARTITION_BYTES <= batch / 4
+            && partitions * STORED_PARTITION_BYTES <= batch / 4
             && self
                 .upgrade_bytes
                 .is_none_or(|bytes| step.fits_batch(bytes + stored_bytes_of(members.clone(), step.group)));
@@ -391,7 +392,8 @@ impl ConsumerGroup {
         }
         let mut memory = self.memory;
         let by = if old_id.is_some() { Grower::Admitted } else { Grower::Newcomer };
-        memory.resize(bytes_of(members, step.group), by, step)?;
+        let bytes = partitions * PARTITION_BYTES + members.map(|member| member.bytes(step.group)).sum::<usize>();
+        memory.resize(bytes, by, step)?;
         Ok(memory)
     }
 

@@ -3,7 +3,7 @@
 //!
 //! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
 //! Storing the new boundaries commits the split. The parent bundle is released afterwards, and its topics stay open.
-//! They also stay open if the split fails.
+//! They also stay open if the split is known to have failed.
 
 use std::sync::Arc;
 
@@ -85,10 +85,12 @@ impl BundleMoves {
         // A split that has just been made in the same way has the same parts.
         let new_parts = Vec::from_iter(parts.iter().filter(|part| !is_ours(part)));
         let result = self.commit_split(namespace, bundle, parts).await;
-        let is_split = result.is_ok() || self.tenancy.has_been_split(bundle).await;
+        let outcome = if result.is_ok() { Ok(true) } else { self.tenancy.has_been_split(bundle).await };
+        let is_split = matches!(outcome, Ok(true));
         if is_split {
             ownership.release_split(bundle).await;
-        } else if !was_ours {
+        } else if !was_ours || outcome.is_err() {
+            // If the boundaries are stored after all, other brokers may take the parts as soon as they are released.
             ownership.unload(bundle).await;
         }
         for part in new_parts {

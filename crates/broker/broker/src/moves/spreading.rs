@@ -25,7 +25,7 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_DIVISIONS: usize = 4;
 
 impl BundleMoves {
-    /// Spreads the partitions with these indexes over the brokers. Keep the result until they are stored: the next topic
+    /// Spreads the partitions with these indexes over the brokers. Keep the result until they are stored: the namespace's next topic
     /// waits for that, because it would otherwise take their bundles for empty.
     pub(crate) fn spread_partitions<'a>(
         self: &'a Arc<Self>,
@@ -34,7 +34,7 @@ impl BundleMoves {
     ) -> BoxFuture<'a, Option<MutexGuard<'a, ()>>> {
         Box::pin(async move {
             let is_balanced = !self.config.initializes_cluster && self.settings.current().load_balancing.is_enabled;
-            if !is_balanced || indexes.len() < 2 || is_system(topic) {
+            if !is_balanced || indexes.len() < 2 || is_system(topic) || !topic.is_classic() {
                 return None;
             }
             let late = |_| Err(not_ready(format!("it took more than {SPREAD_TIMEOUT:?}")));
@@ -48,14 +48,17 @@ impl BundleMoves {
         topic: &TopicName,
         indexes: Range<u32>,
     ) -> Result<Option<MutexGuard<'_, ()>>, BrokerError> {
-        let turn = self.spreading.lock().await;
         let name = topic.namespace();
+        let turn =
+            self.spreading[crc32c::crc32c(name.as_str().as_bytes()) as usize % self.spreading.len()].lock().await;
         let Some(namespace) = self.tenancy.namespace(&name).await? else { return Ok(None) };
         let Some((brokers, max_cuts)) = self.load_manager.brokers_for_partitions(&name, &namespace).await? else {
             return Ok(None);
         };
-        // Another client may have created the topic while this one waited.
-        if self.tenancy.partitioned(topic).await?.is_some_and(|stored| stored.partitions > indexes.start) {
+        // The creation is going to be refused, or another client has been faster.
+        if self.tenancy.partitioned(topic).await?.is_some_and(|stored| stored.partitions > indexes.start)
+            || self.catalog.is_stored_or_open(topic).await?
+        {
             return Ok(None);
         }
         let mut owners = Vec::new();

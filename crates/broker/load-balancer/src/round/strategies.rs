@@ -149,7 +149,7 @@ impl Round<'_> {
     /// placement strategy chooses among the brokers that are used less than the source.
     fn shed_at_least(&mut self, source: usize, mut amount: f64, target: Option<usize>, reason: &Reason) {
         let config = &self.config.shedding;
-        // What an operator has chosen in place of the defaults acts as in Pulsar.
+        // The other strategies, the lower boundary, and any without shedding by traffic act as in Pulsar.
         let needs_gain =
             config.strategy == SheddingStrategy::Threshold && config.traffic_threshold.is_some() && target.is_none();
         self.sort_largest_first(source, Measure::Throughput);

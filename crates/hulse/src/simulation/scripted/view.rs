@@ -264,6 +264,8 @@ fn a_majority_tells_which_topics_exist_while_the_store_and_a_node_are_silent() {
         wait(2 * metadata::LEASE).await;
         announce_fault(warnings::ABSENT_NODE);
         announce("the metadata session");
+        // The owner of the second partition has not opened it yet.
+        announce("timeout reading topic-level policies");
         all[..2].iter().for_each(Server::cut_from_store);
         all[2].freeze();
         for _ in 0..40 {
