@@ -51,10 +51,16 @@ pub(crate) enum Frame {
     Heartbeat,
 }
 
-/// Returns the channel of the frame with which the input begins, unless that is a heartbeat.
-pub(crate) fn next_channel(received: &[u8]) -> Option<u16> {
-    let [kind, high, low] = *received.first_chunk()?;
-    (kind != HEARTBEAT).then_some(u16::from_be_bytes([high, low]))
+/// Returns the channel of the frame with which the input begins, unless that is a heartbeat or a `basic.ack`. Those need
+/// not stay behind an earlier method.
+pub(crate) fn next_ordered_channel(received: &[u8]) -> Option<u16> {
+    match *received {
+        [HEARTBEAT, ..] | [METHOD, _, _, _, _, _, _, 0, 60, 0, 80, ..] => None,
+        // It is not known yet which method this is.
+        [METHOD, ..] if received.len() < HEAD_BYTES + 4 => None,
+        [_, high, low, _, _, _, _, ..] => Some(u16::from_be_bytes([high, low])),
+        _ => None,
+    }
 }
 
 impl Framing for Frames {

@@ -109,8 +109,10 @@ struct Connection {
     /// The method that is being handled.
     method: MethodId,
     slow_methods: Vec<SlowMethod>,
-    /// The connection has failed or is closing, so a method that waits must write nothing meanwhile.
-    is_ending: bool,
+    /// Why the connection must end, if it has learned that in the middle of a method.
+    pending_stop: Option<Stop>,
+    /// A method that waits writes nothing from now on, because the deliveries in the output may be back in their queues.
+    is_closing: bool,
 
     producers: HashMap<TopicName, OpenProducer>,
     /// These are apart, because a tenant at its storage limit may store only dead letters.
@@ -265,7 +267,8 @@ impl Connection {
             failed: VecDeque::new(),
             method: (0, 0),
             slow_methods: Vec::new(),
-            is_ending: false,
+            pending_stop: None,
+            is_closing: false,
             producers: HashMap::default(),
             dead_letter_producers: HashMap::default(),
             exchange_producers: HashMap::default(),
@@ -322,7 +325,7 @@ impl Connection {
     async fn serve_frames(&mut self) -> Result<usize, Stop> {
         loop {
             let mut is_drained = false;
-            while self.has_room() && self.failed.is_empty() {
+            while self.has_room() && self.failed.is_empty() && self.pending_stop.is_none() {
                 // RabbitMQ tolerates clients that count only the payload against the frame size.
                 let Some(frame) = self.transport.next_frame(self.terms.tuning.frame_max as usize + FRAME_OVERHEAD)?
                 else {
@@ -333,6 +336,9 @@ impl Connection {
             }
             self.advance_and_check().await;
             self.unbuffer_stored();
+            if let Some(stop) = self.pending_stop.take() {
+                return Err(stop);
+            }
             // The last input of a client that has gone may still need its auto-delete queues.
             if !self.failed.is_empty() || (!self.abandoned.is_empty() && !self.transport.is_output_lost()) {
                 Box::pin(self.close_failed_channels()).await?;
@@ -373,6 +379,9 @@ impl Connection {
 
     /// Writes the output, and waits until there may be something to do.
     async fn wait(&mut self, intake: Intake, until: Option<Instant>) -> Result<(), Stop> {
+        if let Some(stop) = self.pending_stop.take() {
+            return Err(stop);
+        }
         self.transport.update_budget();
         let was_blocked = self.blocking.is_blocked();
         let may_block = self.has_published || was_blocked;
@@ -575,7 +584,7 @@ impl Connection {
 
     /// What the client has published or rejected still takes effect, also if it has gone.
     async fn close(&mut self, mut stop: Stop) {
-        self.is_ending = true;
+        self.is_closing = true;
         self.abandon_slow_methods();
         let is_stopping = matches!(stop, Stop::Transport(Closed::Stopping));
         let numbers: Vec<u16> = self.channels.keys().copied().collect();

@@ -42,6 +42,21 @@ fn heartbeats_and_other_channels_go_on_while_a_declaration_waits() {
 }
 
 #[test]
+fn an_acknowledgement_on_the_channel_of_a_slow_declaration_does_not_stop_the_others() {
+    script(async || {
+        let [node] = nodes(PROTOCOLS).await;
+        let mut connection = busy_connection(&node).await;
+        node.slow_down_store(SLOW);
+        connection.declare(2, "new", DURABLE).await;
+        connection.acknowledge(2, 1).await;
+        connection.publish(1, "busy").await;
+        assert_eq!(connection.methods_within(3 * SECOND).await, [DELIVER]);
+        node.slow_down_store(Duration::ZERO);
+        assert_eq!(connection.methods_within(5 * SECOND).await, ["2: 50.11"]);
+    });
+}
+
+#[test]
 fn a_slow_declaration_that_fails_closes_only_its_channel() {
     script(async || {
         let [node] = nodes(PROTOCOLS).await;

@@ -281,9 +281,12 @@ impl Connection {
     }
 
     /// Whether the queue has used a permit whose message has not arrived yet.
-    async fn is_on_its_way(&self, id: ConsumerId) -> Result<bool, BrokerError> {
+    async fn is_on_its_way(&mut self, id: ConsumerId) -> Result<bool, BrokerError> {
         let Some(getter) = self.consumers.get(&id).filter(|one| one.feed.has_permits()) else { return Ok(false) };
-        getter.queue.lacks_permits_of(self.vhost().broker(), &getter.name).await
+        let queue = Arc::clone(&getter.queue);
+        let name = getter.name.clone();
+        let broker = self.vhost().broker().clone();
+        self.while_serving(queue.lacks_permits_of(&broker, &name)).await
     }
 
     fn getter(&self, number: u16, queue: &Arc<Queue>) -> Option<ConsumerId> {

@@ -2,7 +2,7 @@
 //!
 //! It always goes on with heartbeats, confirms and deliveries. A method on a queue or an exchange that takes long also
 //! continues as a task, so that the frames of other channels are handled. Reading then stops at the next frame of its own
-//! channel, which most clients do not send before they have the answer.
+//! channel that is not an acknowledgement. Most clients send none before they have the answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,10 +52,10 @@ impl Connection {
     }
 
     async fn wait_without_reading(&mut self) {
-        if self.is_ending {
+        if self.is_closing || self.pending_stop.is_some() {
             self.links.outbox().ready().await;
         } else {
-            self.is_ending = self.wait(Intake::Paused, None).await.is_err();
+            self.pending_stop = self.wait(Intake::Paused, None).await.err();
         }
     }
 
@@ -128,7 +128,7 @@ impl Connection {
     #[inline]
     pub(super) fn is_behind_slow_method(&mut self) -> bool {
         !self.slow_methods.is_empty()
-            && codec::next_channel(self.transport.input())
+            && codec::next_ordered_channel(self.transport.input())
                 .is_some_and(|next| next == 0 || self.slow_methods.iter().any(|method| method.channel == Some(next)))
     }
 

@@ -31,6 +31,10 @@ impl Multiplexed {
         self.write(method(channel, [60, 20], &arguments)).await;
     }
 
+    pub(crate) async fn acknowledge(&mut self, channel: u8, tag: u64) {
+        self.write(method(channel, [60, 80], &[&tag.to_be_bytes()[..], &[0]].concat())).await;
+    }
+
     /// Sends a message without a body through the default exchange.
     pub(crate) async fn publish(&mut self, channel: u8, queue: &str) {
         self.write(method(channel, [60, 40], &[vec![0, 0], short(""), short(queue), vec![0]].concat())).await;
