@@ -248,7 +248,11 @@ impl Connection {
     /// Whether the entry that is being offered matches a filter whose SUBACK or retained messages must come first.
     #[inline]
     fn is_current_entry_early(&mut self) -> bool {
-        let Delivering { current, unanswered, scans, .. } = &self.delivering;
+        let Delivering { current, unanswered, scans, retained, .. } = &self.delivering;
+        // These wait behind the one of an unanswered filter, and may belong to any other.
+        if retained.iter().any(|(subscription, _)| !has_filter(unanswered, subscription)) {
+            return true;
+        }
         if unanswered.is_empty() && scans.is_empty() {
             return false;
         }
