@@ -59,7 +59,7 @@ pub use dead_letters::{DeadLetterError, DeadLetterPolicy, DeadLetters, Rejected}
 pub use embedded::{ConnectLocally, Dial, DialedSocket, Dialing, Embedding};
 pub use error::{AckError, ConnectError, OpenError, ReceiveError, RequestError, SendError};
 pub use memory::{Lease, MemoryAccount, MemoryPool, OWN_BYTES, Pause};
-pub use message::{Encryption, Message, MessageId, OutgoingMessage};
+pub use message::{Encryption, Message, MessageId, Native, OutgoingMessage};
 pub use producer::{Batching, Hashing, OnReceipt, Producer, ProducerOptions, Receipt, Routing};
 pub use pulsar_proto::proto::{CompressionType, ProducerAccessMode};
 pub use raw_consumer::{RawConsumer, RawConsumerEvent};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pulsar_proto::proto::{CompressionType, EncryptionKeys, KeyValue};
-use pulsar_proto::{MessageId as Id, TxnId};
+use pulsar_proto::wire::Reader;
+use pulsar_proto::{HulseField, MessageId as Id, TxnId};
 
 /// A message to send. Keys and properties are sent unchanged, and the payload is copied only when necessary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,6 +35,35 @@ pub struct OutgoingMessage {
     pub tag: Option<u64>,
     /// The transaction of the message. [`Transaction::queue`](crate::Transaction::queue) sets it.
     pub transaction: Option<TxnId>,
+    /// A message with native data is never batched.
+    pub native: Option<Box<Native>>,
+}
+
+/// What Hulse's listener for AMQP or MQTT stores with a message for the clients of its own protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Native {
+    /// [`HulseField::Amqp`] or [`HulseField::Mqtt`].
+    pub field: HulseField,
+    pub bytes: Bytes,
+}
+
+impl Native {
+    /// Finds the native data in an encoded `MessageMetadata`. `is_replicated` is whether that has `replicated_from`.
+    pub fn find(metadata: &[u8], is_replicated: bool) -> Option<Native> {
+        let mut fields = Reader::new(metadata);
+        let natives = std::iter::from_fn(|| fields.next_field().ok()?).filter_map(|one| {
+            let field = HulseField::of(one.number, is_replicated)?;
+            Some((field, one.bytes().ok()?)).filter(|_| matches!(field, HulseField::Amqp | HulseField::Mqtt))
+        });
+        natives.last().map(|(field, bytes)| Native { field, bytes: Bytes::copy_from_slice(bytes) })
+    }
+
+    /// Returns the field that is appended to an encoded `MessageMetadata`.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut encoded = Vec::new();
+        prost::encoding::bytes::encode(self.field as u32, &self.bytes, &mut encoded);
+        encoded
+    }
 }
 
 impl OutgoingMessage {
@@ -44,6 +74,7 @@ impl OutgoingMessage {
             || self.is_null
             || !self.replicate_to.is_empty()
             || self.schema_version.is_some()
+            || self.native.is_some()
     }
 }
 
@@ -103,6 +134,8 @@ pub(crate) struct EntryInfo {
     /// The number of the connection that delivered the entry, or `u64::MAX` if it was out of date when the entry was read.
     pub(crate) connection: u64,
     pub(crate) encryption: Option<Box<Encryption>>,
+    pub(crate) deliver_at_ms: Option<u64>,
+    pub(crate) native: Option<Box<Native>>,
 }
 
 /// What an application needs to decrypt and unpack an entry that was delivered encrypted.
@@ -156,6 +189,22 @@ impl Message {
     /// Returns the publish time in Unix milliseconds, by the producer's clock.
     pub fn publish_time_ms(&self) -> u64 {
         self.entry.publish_time_ms
+    }
+
+    /// Returns the message that stores the same again, except for its schema.
+    pub fn to_outgoing(&self) -> OutgoingMessage {
+        OutgoingMessage {
+            payload: self.payload.clone(),
+            key: self.key.clone(),
+            key_is_base64: self.key_is_base64,
+            ordering_key: self.ordering_key.clone(),
+            properties: self.properties.clone(),
+            event_time_ms: Some(self.event_time_ms).filter(|unix_ms| *unix_ms > 0),
+            deliver_at_ms: self.entry.deliver_at_ms,
+            is_null: self.is_null,
+            native: self.entry.native.clone(),
+            ..OutgoingMessage::default()
+        }
     }
 
     /// Returns how the payload is encrypted. See [`OnEncrypted::Deliver`](crate::OnEncrypted::Deliver).

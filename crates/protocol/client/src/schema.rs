@@ -224,6 +224,24 @@ impl Client {
     /// # Errors
     /// [`OpenError`] if the name is invalid or the request fails.
     pub async fn schema(&self, topic: &str, version: Option<i64>) -> Result<Option<Schema>, OpenError> {
+        Ok(self.numbered_schema(topic, version).await?.map(|(_, schema)| schema))
+    }
+
+    /// Returns all versions of a topic's schema, with the latest first.
+    ///
+    /// # Errors
+    /// As for [`Self::schema`].
+    pub async fn schemas(&self, topic: &str) -> Result<Vec<Schema>, OpenError> {
+        let Some((latest, schema)) = self.numbered_schema(topic, None).await? else { return Ok(Vec::new()) };
+        let mut all = vec![schema];
+        for version in (0..latest).rev() {
+            let Some(schema) = self.schema(topic, Some(version)).await? else { break };
+            all.push(schema);
+        }
+        Ok(all)
+    }
+
+    async fn numbered_schema(&self, topic: &str, version: Option<i64>) -> Result<Option<(i64, Schema)>, OpenError> {
         let name = &TopicName::parse(topic)?.partitioned_topic();
         let attempt = move |_, connection: Connection| async move {
             let schema_version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
@@ -232,7 +250,10 @@ impl Client {
                 return Err(connection.unexpected());
             };
             match answer.error_code.map(|_| answer.error_code()) {
-                None => Ok(answer.schema),
+                None => {
+                    let number = answer.schema_version.as_deref().and_then(|bytes| bytes.try_into().ok());
+                    Ok(answer.schema.map(|schema| (number.map_or(0, i64::from_be_bytes), schema)))
+                }
                 Some(ServerError::TopicNotFound) => Ok(None),
                 Some(code) => Err(RequestError::Refused { code, message: answer.error_message().to_owned() }),
             }

@@ -30,7 +30,7 @@ use super::demand::Demand;
 use super::{Acknowledged, OnEncrypted};
 use crate::error::ReceiveError;
 use crate::memory::{Lease, MemoryAccount};
-use crate::message::{Encryption, EntryInfo, Message, MessageId};
+use crate::message::{Encryption, EntryInfo, Message, MessageId, Native};
 
 /// The settings of one partition's consumer. They do not change while it is open.
 #[derive(Debug, Clone)]
@@ -576,6 +576,7 @@ impl ConsumerStateMachine {
             payload = lease.split_off(self.chunks.held_bytes()).attach(payload);
         }
         let encryption = peek.encrypted.then(|| encryption(bytes)).transpose();
+        let native = if peek.is_batch() { None } else { Native::find(bytes, peek.replicated_from.is_some()) };
         let entry = Arc::new(EntryInfo {
             topic: self.config.topic.clone(),
             producer_name: peek.producer_name.to_owned(),
@@ -583,6 +584,8 @@ impl ConsumerStateMachine {
             redelivery_count: message.redelivery_count(),
             connection: self.turn().filter(|_| self.stale_entries == 0).unwrap_or(u64::MAX),
             encryption: encryption.map_err(|error| deserialize(error.to_string()))?,
+            deliver_at_ms: peek.deliver_at_time_ms.and_then(|unix_ms| u64::try_from(unix_ms).ok()),
+            native: native.map(Box::new),
         });
         if peek.is_batch() && !peek.encrypted {
             let size = peek.messages();

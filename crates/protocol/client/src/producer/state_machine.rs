@@ -320,7 +320,8 @@ impl<W> ProducerStateMachine<W> {
         let body_bytes = message.payload.len();
         let mut attachments = Attachments::new();
         attachments.add(0, waiter, message.tag);
-        self.commit(metadata, None, message.payload, body_bytes, now, attachments, out);
+        let native = message.native.map(|native| native.encode()).unwrap_or_default();
+        self.commit(metadata, &native, None, message.payload, body_bytes, now, attachments, out);
     }
 
     /// Sends `messages` as one batch in which all have the same sequence id, whether or not the queue is full.
@@ -349,7 +350,7 @@ impl<W> ProducerStateMachine<W> {
         self.held_messages += count as usize;
         self.held_bytes += body_bytes;
         let earlier_effects = out.len();
-        self.commit(metadata, Some(count), batch.finish(), body_bytes, now, attachments, out);
+        self.commit(metadata, &[], Some(count), batch.finish(), body_bytes, now, attachments, out);
         // The caller must learn at once that the entry is too large: a later one would make it a duplicate.
         if let Some(Effect::Done(Completion { outcome: Err(error), .. })) = out.get(earlier_effects) {
             let error = error.clone();
@@ -370,7 +371,7 @@ impl<W> ProducerStateMachine<W> {
             ..open.metadata
         };
         let payload = open.batch.finish();
-        self.commit(metadata, Some(messages), payload, open.body_bytes, open.opened_at, open.attachments, out);
+        self.commit(metadata, &[], Some(messages), payload, open.body_bytes, open.opened_at, open.attachments, out);
     }
 
     /// Builds an entry from a payload, adds it to the pending queue, and sends it if there is a connection.
@@ -378,6 +379,7 @@ impl<W> ProducerStateMachine<W> {
     fn commit(
         &mut self,
         mut metadata: MessageMetadata,
+        native: &[u8],
         batch: Option<u32>,
         uncompressed: Bytes,
         body_bytes: usize,
@@ -399,7 +401,8 @@ impl<W> ProducerStateMachine<W> {
         }
         let limit_bytes = self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES);
         let chunk_bytes = self.config.chunk_bytes.filter(|_| batch.is_none());
-        let chunk_bytes = chunk_bytes.map(|bytes| bytes.min(limit_bytes.saturating_sub(metadata.encoded_len())));
+        let chunk_bytes =
+            chunk_bytes.map(|bytes| bytes.min(limit_bytes.saturating_sub(metadata.encoded_len() + native.len())));
         let chunk_bytes = chunk_bytes.filter(|bytes| (1..payload.len()).contains(bytes));
         if payload.len() > chunk_bytes.map_or(limit_bytes, |_| i32::MAX as usize) {
             let outcome = Err(SendError::TooLarge { bytes: payload.len(), limit_bytes });
@@ -427,7 +430,7 @@ impl<W> ProducerStateMachine<W> {
             for index in 0..count - 1 {
                 metadata.chunk_id = Some(index);
                 let payload = payload.split_to(chunk_bytes);
-                let (head, attachments) = (block::head(send.clone(), &metadata, &payload), Attachments::new());
+                let (head, attachments) = (block::head(send.clone(), &metadata, native, &payload), Attachments::new());
                 let (messages, body_bytes) = (0, 0);
                 let chunk =
                     PendingEntry { first_sequence_id, messages, body_bytes, head, payload, accepted_at, attachments };
@@ -435,7 +438,7 @@ impl<W> ProducerStateMachine<W> {
             }
             metadata.chunk_id = Some(count - 1);
         }
-        let head = block::head(send, &metadata, &payload);
+        let head = block::head(send, &metadata, native, &payload);
         self.send(
             PendingEntry { first_sequence_id, messages, body_bytes, head, payload, accepted_at, attachments },
             out,
@@ -482,11 +485,11 @@ impl<W> ProducerStateMachine<W> {
             return;
         }
         for entry in &mut self.pending {
-            if let Some((send, mut metadata)) = block::parts(&entry.head, &entry.payload)
+            if let Some((send, mut metadata, native)) = block::parts(&entry.head, &entry.payload)
                 && metadata.schema_version == old
             {
                 metadata.schema_version.clone_from(&version);
-                entry.head = block::head(send, &metadata, &entry.payload);
+                entry.head = block::head(send, &metadata, &native, &entry.payload);
             }
         }
     }

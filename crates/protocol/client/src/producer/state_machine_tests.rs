@@ -427,7 +427,7 @@ fn a_chunked_message_has_one_outcome() {
     let mut fixture = Fixture::new(chunked());
     "connection 0 up, push 100 bytes".split(", ").for_each(|event| fixture.event(event));
     let chunks = fixture.frames.iter().map(|(head, payload)| {
-        let (send, metadata) = super::block::parts(head, payload).unwrap();
+        let (send, metadata, _) = super::block::parts(head, payload).unwrap();
         assert!(send.is_chunk() && metadata.uuid.is_some());
         (metadata.chunk_id(), metadata.num_chunks_from_msg(), metadata.total_chunk_msg_size(), payload.len())
     });
@@ -460,6 +460,20 @@ fn resent_entries_get_the_schema_version_of_their_new_cluster() {
 }
 
 #[test]
+fn native_data_is_sent_outside_a_batch_and_outlasts_another_schema_version() {
+    let mut fixture = Fixture::new(rules());
+    let native = crate::Native { field: pulsar_proto::HulseField::Amqp, bytes: Bytes::from_static(b"typed") };
+    fixture.event("connection 0 up");
+    fixture.push(OutgoingMessage { native: Some(Box::new(native.clone())), ..Default::default() });
+    fixture.event("connection 0 down");
+    fixture.machine.set_schema_version(Some(Bytes::from_static(b"green")));
+    fixture.event("connection 1 up");
+    let sent = fixture.frames.iter().map(|(head, payload)| super::block::parts(head, payload).unwrap().2);
+    let found = sent.map(|field| crate::Native::find(&field, false).unwrap());
+    assert_eq!(found.collect::<Vec<_>>(), [native.clone(), native]);
+}
+
+#[test]
 fn an_entry_that_is_too_large_does_not_use_its_sequence_id() {
     let (mut fixture, mut out) = (Fixture::new(rules()), Vec::new());
     fixture.event("connection 0 up");
@@ -468,7 +482,7 @@ fn an_entry_that_is_too_large_does_not_use_its_sequence_id() {
     assert!(out.is_empty());
     fixture.machine.push_entry(7, vec![OutgoingMessage::default(); 2], now, &mut out).unwrap();
     let Effect::Send { head, payload } = &out[0] else { panic!("{out:?}") };
-    let (send, _) = super::block::parts(head, payload).unwrap();
+    let (send, ..) = super::block::parts(head, payload).unwrap();
     assert_eq!((send.sequence_id, send.highest_sequence_id(), send.num_messages()), (7, 7, 2));
     assert_eq!(fixture.machine.next_sequence_id(), 8);
 }
