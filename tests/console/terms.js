@@ -8,11 +8,11 @@ const card = (name) => main.locator(".card", { has: page.getByRole("heading", { 
 const cells = (title, within = main) => within.locator(`td[data-title="${title}"]`).allTextContents();
 
 const terms = {
-  async "the overview has one row for a partitioned topic, and counts messages"() {
+  async "the overview has one row for a partitioned topic, and counts messages and Kafka's lag"() {
     await open("");
     await see("8598 records behind");
-    await see("9,000", card("Largest backlogs"));
-    assert.deepEqual(await cells("Topic", card("Largest backlogs")), ["public/default/orders", "public/default/mails"]);
+    await see("17,598", card("Largest backlogs"));
+    assert.deepEqual(await cells("Topic", card("Largest backlogs")), ["public/default/orders", "public/default/few", "public/default/mails"]);
   },
 
   async "a Kafka consumer of four partitions is one consumer"() {

@@ -11,9 +11,10 @@ import confluent_kafka
 import languages
 import pytest
 from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 from console_support import CHECKS, TOPICS, admin, drive, install_packages, refusal
 from hulse import Server, free_port, until
-from kafka_support import SECONDS, client_options, consume, kafka, produce
+from kafka_support import SECONDS, client_options, consume, kafka, produce, result
 from mqtt_support import Device, listener
 from proxies import Proxy
 from test_authentication import CLASSES, SECRET, token
@@ -217,6 +218,27 @@ def test_an_operator_works_on_all_protocols_through_the_proxy(proxied_cluster, c
     checkout.abort_transaction(SECONDS)
     audited = json.dumps([proxy.get(f"/admin/v2/audit?role=alice&result=ok&broker={one.id}") for one in brokers])
     assert [audited.count(path) for path in ("group/reset?", "connection?clientId=pump-7", "replay?subs")] == [1, 1, 1]
+
+
+def test_a_record_reaches_the_partition_of_its_key_on_any_broker(proxied_cluster):
+    proxy, brokers = proxied_cluster
+    login = {"sasl_username": "acme/shop", "sasl_password": f"token:{token('alice')}"}
+    options = client_options(brokers[0].bootstrap, security_protocol="SASL_PLAINTEXT", sasl_mechanism="PLAIN", **login)
+    creator = AdminClient(options)
+    result(creator.create_topics([NewTopic("t", 6)]))
+    producer, places = confluent_kafka.Producer(options), {}
+    for key in map(str, range(30)):
+        producer.produce("t", "v", key=key, on_delivery=lambda _, sent, key=key: places.update({key: sent.partition()}))
+    assert producer.flush(SECONDS) == 0
+
+    proxy.headers, publish = bearer("alice"), "/topics/persistent/acme/shop/t/record"
+    for key, partition in places.items():
+        status, answer = proxy.call("POST", publish, {"key": key, "value": None})
+        assert status == 200 and json.loads(answer)["topic"].endswith(f"t-partition-{partition}"), answer
+    read = f"/admin/v2/persistent/acme/shop/t-partition-{places['0']}/record?offset=0"
+    assert proxy.get(read)["key"] == "0"
+    proxy.headers = bearer("mallory")
+    assert proxy.call("GET", read)[0] == proxy.call("POST", publish, {"value": "v"})[0] == 401
 
 
 def test_topics_and_lags_are_known_after_a_restart_and_a_group_is_reset(kafka):

@@ -15,6 +15,7 @@ from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
+from google.protobuf.json_format import MessageToDict
 from hulse import free_port, until
 from kafka_support import SECONDS, consume, kafka, produce, result
 from logins import ANONYMOUS
@@ -189,6 +190,13 @@ def test_keys_of_an_empty_kafka_topic(server, user, options, partitioner, is_old
     assert len({(m.key(), m.partition()) for m in records(server, "t", 62, 6) if m.key()}) == 30
 
 
+def test_a_chosen_partition_takes_every_key(server, user):
+    server.create_topic("t", 3)
+    user.run("publish", "t", "-p", 2, "-K", ":", given="a:1\nb:2\nc:3\n")
+    assert places(user.stored("t")) == [(2, 0, "1"), (2, 1, "2"), (2, 2, "3")]
+    assert "has no partition 3: it has 3" in user.refused("publish", "t", "-p", 3, given="a\n")
+
+
 def test_keys_of_other_topics_keep_pulsars_partitions_and_doubts_are_reported(server, user):
     user.run("admin", "topics", "create-partitioned-topic", "p", "-p", 4)
     user.run("admin", "topics", "create-subscription", "p", "-s", "s")
@@ -255,7 +263,19 @@ def test_a_copy_of_records_of_the_registry_is_exact_or_refused(server, user, kin
     del typed["decodedBy"]
     user.run("publish", "t", given=json.dumps(typed))
     last = user.attempt("tail", "t", "-e", "--raw").stdout.splitlines()[-1]
-    assert "this topic has none" in user.refused("publish", "copy", given=last)
+    assert "a schema that this topic lacks" in user.refused("publish", "copy", given=last)
+
+
+def test_protobuf_is_shown_and_read_as_its_canonical_json(server, user):
+    server.create_topic("t")
+    serialize = ProtobufSerializer(Span, SchemaRegistryClient({"url": f"{server.web}/schema-registry/public/default"}))
+    span = Span(name="a", trace_id=b"\xff", kind=Span.SPAN_KIND_CLIENT, end_time_unix_nano=1 << 63, flags=0)
+    span.attributes.add(key="k").value.double_value = 1.5
+    value = serialize(span, SerializationContext("t", MessageField.VALUE))
+    produce(server.producer(), "t", [value])
+    assert user.values("t") == [MessageToDict(span)]
+    user.run("publish", "t", given=json.dumps(MessageToDict(span)))
+    assert [m.value() for m in records(server, "t", 2)] == [value] * 2
 
 
 def test_a_value_of_a_pulsar_schema_is_not_copied_as_text(server, user):
@@ -265,9 +285,9 @@ def test_a_value_of_a_pulsar_schema_is_not_copied_as_text(server, user):
         producer.send(Order(item="x" * (6 << 20), count=1))
         producer.send(Order(item="tea", count=2))
     large, line = user.stored("t", "--raw")
-    assert large["decodedBy"] == line["decodedBy"] == "schema"
-    assert "this topic has none" in user.refused("publish", "copy", given=json.dumps(line))
-    del line["decodedBy"]
+    assert large["schema"]["hash"] == line["schema"]["hash"] and "definition" not in line["schema"]
+    assert "a schema that this topic lacks" in user.refused("publish", "copy", given=json.dumps(line))
+    del line["schema"]
     user.run("publish", "copy", given=json.dumps(line))
     assert user.values("copy") == [{"item": "tea", "count": 2}]
 

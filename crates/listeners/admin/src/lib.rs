@@ -130,6 +130,7 @@ pub use message_views::{TARGET as VIEWS_TARGET, Viewed};
 pub use path::{Topic as TopicInPath, namespace as namespace_in_path};
 pub use peer_brokers::HttpPeerBrokers;
 pub use permission_checks::{Endpoint, RouteDeclaration, Routes, delete, get, post, put};
+pub use producing::{SingleMessage, SinglePublisher};
 pub use request::Body;
 pub use stored_message::Page as MessagePage;
 

@@ -1,5 +1,6 @@
 //! Publishing over REST: `POST /topics/…`. Each request opens a producer that lasts as long as the request.
 
+mod single;
 mod values;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +13,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use broker::api::{
-    NewProducer, OwnOutbox, Peer, Position, Producer, PublishHeader, REST_PRODUCER, SchemaType, TopicName,
+    NewProducer, OwnOutbox, Peer, Position, Producer, PublishHeader, REST_PRODUCER, Schema, SchemaType, TopicName,
     ValidPublish, shared_producer,
 };
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+pub use self::single::{SingleMessage, SinglePublisher};
 use self::values::Encoding;
 use crate::path::{PathParams, redirect_to_owner};
 use crate::permission_checks::{Routes, post};
@@ -100,14 +102,8 @@ async fn produce(
             "expected at most {MAX_MESSAGES} messages and a producerName of at most {MAX_NAME_BYTES} bytes"
         )));
     }
-    let topic = choose_topic(&admin, &path_params).await?;
-    let _held_until_answered = admin
-        .long_requests
-        .admit_publish(topic.tenant(), &headers)
-        .map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later")))?;
-    if admin.broker.effective_policies(&topic).await?.encryption_required {
-        return Err(Refusal::precondition("the topic takes encrypted messages only"));
-    }
+    let topic = choose_topic(&admin, path_params.topic()?, path_params.param("number")).await?;
+    let _held_until_answered = admit(&admin, &topic, &headers).await?;
     let schema = match publish.schema_version.filter(|version| *version >= 0) {
         Some(version) => {
             let found = admin.broker.topic_schemas().schema(&topic, Some(version)).await?;
@@ -125,20 +121,13 @@ async fn produce(
     }
 
     let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
-    let peer = Peer {
-        address: caller.address().map(|address| format!("/{address}")).unwrap_or_default().into(),
-        client_version: None,
-        role: caller.original_principal().or(caller.role()).map(Arc::from),
-    };
     let outbox = OwnOutbox::new(admin.broker.new_outbox());
-    let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
-    let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(outbox.outbox())) };
-    let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
-    let publishes = validate(&producer, messages, created.schema_version).map_err(bad)?;
+    let (producer, schema_version) = open_producer(&admin, caller, &topic, Some(schema), &outbox).await?;
+    let publishes = validate(&producer, messages, schema_version).map_err(bad)?;
     let disconnected = client.map(|Extension(client)| client.disconnected());
     let outcomes = send(&producer, outbox, &admin.network.account(topic.tenant()), publishes, disconnected).await;
 
-    let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
+    let (partition, version) = (topic.partition_index().map_or(-1, i64::from), schema_version.unwrap_or(-1));
     let to_json = |outcome: &Outcome| match outcome {
         Ok(at) => json!({ "messageId": format!("{at}:{partition}"), "errorCode": 0, "schemaVersion": version }),
         Err(why) => json!({ "errorMsg": &**why, "errorCode": FAILED, "schemaVersion": version }),
@@ -147,13 +136,43 @@ async fn produce(
     reply::json(json!({ "messagePublishResults": results, "schemaVersion": version }))
 }
 
+/// Returns the charges of a request that may publish, which are held until it is answered.
+async fn admit(admin: &Admin, topic: &TopicName, headers: &HeaderMap) -> Result<impl Send + use<>, Refusal> {
+    let charges = admin
+        .long_requests
+        .admit_publish(topic.tenant(), headers)
+        .map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error}: repeat the request later")))?;
+    if admin.broker.effective_policies(topic).await?.encryption_required {
+        return Err(Refusal::precondition("the topic takes encrypted messages only"));
+    }
+    Ok(charges)
+}
+
+/// Also returns the version of the schema, which is registered if it is new.
+async fn open_producer(
+    admin: &Admin,
+    caller: Caller,
+    topic: &TopicName,
+    schema: Option<Schema>,
+    outbox: &OwnOutbox,
+) -> Result<(Producer, Option<i64>), Refusal> {
+    let peer = Peer {
+        address: caller.address().map(|address| format!("/{address}")).unwrap_or_default().into(),
+        client_version: None,
+        role: caller.original_principal().or(caller.role()).map(Arc::from),
+    };
+    let schema = schema.filter(|schema| schema.kind != SchemaType::None);
+    let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(outbox.outbox())) };
+    let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
+    Ok((producer, created.schema_version))
+}
+
 /// Chooses the topic or partition to publish to. Requests that name no partition go round-robin over the partitions
 /// that this broker owns.
-async fn choose_topic(admin: &Admin, path_params: &PathParams) -> Result<TopicName, Refusal> {
-    let topic = path_params.topic()?;
+async fn choose_topic(admin: &Admin, topic: TopicName, number: Option<&str>) -> Result<TopicName, Refusal> {
     unsupported::check_exists(admin, &topic).await?;
     let count = admin.broker.partitioned_metadata(&topic).await?.map_or(0, |stored| stored.partitions);
-    let chosen = match path_params.param("number") {
+    let chosen = match number {
         Some(number) => match number.parse().ok().filter(|index| *index < count) {
             Some(index) => topic.partition(index),
             None => {

@@ -96,7 +96,7 @@ export class ApiError extends Error {
  * Sends a request, and throws an `ApiError` unless it succeeds.
  * @param {string} method
  * @param {string} path Absolute, or relative to `/admin/v2/`.
- * @param {Json | FormData} [body]
+ * @param {Json | FormData | Blob} [body] A blob has JSON.
  * @param {Record<string, string>} [moreHeaders]
  */
 export async function request(method, path, body, moreHeaders) {
@@ -110,7 +110,7 @@ export async function request(method, path, body, moreHeaders) {
   const response = await fetch(path.startsWith("/") ? path : `/admin/v2/${path}`, {
     method,
     headers,
-    body: isForm ? body : JSON.stringify(body),
+    body: isForm || body instanceof Blob ? body : JSON.stringify(body),
     cache: "no-store",
     redirect: "manual",
     // Under the page's own policy, a browser may send `Origin: null`.

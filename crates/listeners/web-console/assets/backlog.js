@@ -1,4 +1,4 @@
-// Backlogs in messages. Pulsar's statistics count entries, each of which can be a batch.
+// Backlogs in messages. Pulsar's statistics count entries, each of which can be a batch, and lack the lag of Kafka's groups.
 
 import { get, getIfAvailable } from "./api.js";
 import { count, plural } from "./format.js";
@@ -40,4 +40,7 @@ export const backlogFigure = ({ backlog }) => `${backlog.exact ? "" : "≈ "}${c
 export const backlogWords = ({ backlog }) => `${backlog.exact ? "" : "about "}${plural(backlog.messages, "message")}`;
 
 /** The backlog of a row of the topic list. @param {Json} row */
-export const listedBacklog = (row) => ({ entries: row.msgBacklog, messages: row.backlogMessages });
+export const listedBacklog = (row) => ({ entries: row.msgBacklog, messages: row.backlogMessages, kafkaLag: row.kafkaLag ?? 0 });
+
+/** What the subscriptions and Kafka's groups have not consumed of a row of the topic list. @param {Json} row */
+export const unconsumed = (row) => row.backlogMessages + (row.kafkaLag ?? 0);

@@ -38,7 +38,7 @@ export class Traffic {
     return traffic;
   }
 
-  /** @param {Record<string, number>} stats @param {{entries: number, messages: number}} backlog @param {number} time When the counters were read. */
+  /** @param {Record<string, number>} stats @param {{entries: number, messages: number, kafkaLag?: number}} backlog @param {number} time When the counters were read. */
   add(stats, backlog, time = Date.now()) {
     const last = this.#last;
     if (last && Math.abs(time - last.time) < 500) return;
@@ -50,7 +50,7 @@ export class Traffic {
     }
     // Counters start again when a topic is unloaded.
     const rates = COUNTERS.map((name) => [name, (Math.max(0, (stats[name] ?? 0) - (last[name] ?? 0)) * 1000) / (time - last.time)]);
-    this.samples = withSample(this.samples, { ...Object.fromEntries(rates), backlog: backlog.messages, isOwn: 1, time });
+    this.samples = withSample(this.samples, { ...Object.fromEntries(rates), backlog: backlog.messages, kafkaLag: backlog.kafkaLag ?? 0, isOwn: 1, time });
   }
 
   /** The current rate of a counter, as text. @param {string} counter */
@@ -60,10 +60,12 @@ export class Traffic {
   }
 
   charts() {
+    // The brokers do not remember the lag, so its line begins with the page's own samples.
+    const hasLag = this.samples.some((sample) => sample.kafkaLag > 0);
     return columns(
       chart("Messages per second", this.samples, { In: "msgInCounter", Out: "msgOutCounter" }, rate),
       chart("Bytes per second", this.samples, { In: "bytesInCounter", Out: "bytesOutCounter" }, bytes),
-      chart("Backlog", this.samples, { Messages: "backlog" }, count),
+      chart("Backlog", this.samples, hasLag ? { Subscriptions: "backlog", "Kafka groups": "kafkaLag" } : { Messages: "backlog" }, count),
     );
   }
 }
@@ -74,7 +76,7 @@ export class Traffic {
  */
 export function chart(title, samples, series, format) {
   const lines = Object.entries(series);
-  const highest = Math.max(1, ...samples.flatMap((sample) => lines.map(([, field]) => sample[field])));
+  const highest = Math.max(1, ...samples.flatMap((sample) => lines.map(([, field]) => sample[field] ?? 0)));
   // The axis ends at a round number of the unit in which it is labelled.
   const unit = format === bytes ? 1024 ** Math.floor(Math.log2(highest) / 10) : 1;
   const step = unit * 10 ** Math.floor(Math.log10(highest / unit));
@@ -83,15 +85,16 @@ export function chart(title, samples, series, format) {
   const span = Math.max(MIN_SPAN_MS, end - (samples[0]?.time ?? end));
   const x = (/** @type {Sample} */ sample) => (100 - (100 * (end - sample.time)) / span).toFixed(2);
   const paths = samples.length === 0 ? [] : lines.map(([, field], index) => {
-    const line = `M${samples.map((sample) => `${x(sample)},${(100 - (100 * sample[field]) / top).toFixed(2)}`).join("L")}`;
-    return svg("g", { class: `series${index}` }, svg("path", { class: "area", d: `${line}V100H${x(samples[0])}Z` }), svg("path", { d: `${line}h0` }));
+    const known = samples.slice(Math.max(0, samples.findIndex((sample) => field in sample)));
+    const line = `M${known.map((sample) => `${x(sample)},${(100 - (100 * sample[field]) / top).toFixed(2)}`).join("L")}`;
+    return svg("g", { class: `series${index}` }, svg("path", { class: "area", d: `${line}V100H${x(known[0])}Z` }), svg("path", { d: `${line}h0` }));
   });
   const plot = h("div", { class: "plot" },
     h("span", {}, format(top)),
     svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
       svg("path", { class: "grid", d: "M0,0H100M0,50H100M0,100H100" }), paths),
     h("div", { class: "row spread" }, h("span", {}, clock(end - span)), h("span", {}, clock(end))));
-  const fields = [text("Time", (sample) => clock(sample.time)), ...lines.map(([label, field]) => number(label, (sample) => format(sample[field])))];
+  const fields = [text("Time", (sample) => clock(sample.time)), ...lines.map(([label, field]) => number(label, (sample) => (field in sample ? format(sample[field]) : "–")))];
   const values = h("details", {}, h("summary", {}, "Show as table"), table(fields, samples.slice(-12).reverse(), "No samples yet."));
   return card(title, [plot, values], lines.map(([label], index) => h("span", { class: `legend series${index}` }, label)));
 }

@@ -32,7 +32,7 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = files! {
     "index.html" "console.css" "icon.svg"
     "api.js" "app.js" "avro.js" "chart.js" "decode.js" "diagnosis.js" "dialog.js" "format.js" "policies.js" "ui.js"
-    "protobuf.js" "pages/scalable.js"
+    "protobuf.js" "pages/scalable.js" "pages/produce.js"
     "pages/iot.js" "iot/channel.js" "iot/fleet.js" "iot/simulator.js"
     "pages/access.js" "pages/cluster.js" "pages/functions.js" "pages/messages.js" "pages/overview.js"
     "pages/replication.js" "pages/subscription.js" "pages/tenants.js" "pages/topic.js" "pages/topics.js"

@@ -22,7 +22,7 @@
 //! | the read-only mode, and hidden payloads | `restrictions` |
 //! | the routes for the clients of Kafka and MQTT | `protocols` |
 //! | the history of the charts, and backlogs in messages | `activity` |
-//! | browsing and searching a topic, and dead letters | `messages` |
+//! | browsing and searching a topic, producing, and dead letters | `messages` |
 //! | how the open conditions of all servers are collected | `alerts` |
 //! | what a server contributes to a bug report | `server_reports` |
 //! | the statements of the query page | `sql` |
@@ -66,7 +66,7 @@ use futures_util::future::BoxFuture;
 use gateway::Gateway;
 use network::{Inspector, Network, Question, json_answer};
 
-use self::messages::{browsing, dead_letters, search};
+use self::messages::{browsing, dead_letters, records, search};
 pub use self::recent_log::keep_log_line;
 pub use self::server_reports::Process;
 pub use self::session::open_id::OpenIdClient;
@@ -184,6 +184,12 @@ impl Inspector for Console {
                 browsing::NEWEST => return json_answer(&browsing::newest(gateway.broker(), question).await?),
                 browsing::OUTLINE => return json_answer(&browsing::outline(gateway.broker(), question).await?),
                 browsing::READ => return json_answer(&browsing::read(gateway.broker(), question).await?),
+                records::READ => {
+                    return json_answer(&records::read(gateway.broker(), &self.search_turns, question).await?);
+                }
+                records::KEYS => {
+                    return json_answer(&records::oldest_keys(gateway.broker(), &self.search_turns, question).await?);
+                }
                 activity::BACKLOGS => activity::own_backlogs(gateway.broker(), question).await?,
                 activity::HISTORY => return json_answer(&activity::own_history(&self, question).await?),
                 alerts::VERB => return json_answer(&alerts::own_findings(&self.monitor, question).await),
@@ -204,6 +210,7 @@ impl Extension for Console {
             .nest(sql::ROOT, sql::routes())
             .nest("/admin/v2", protocols::routes())
             .nest("/admin/v2/persistent/{tenant}/{namespace}/{topic}", messages::routes())
+            .merge(messages::publishing_routes())
             .merge(figures::routes())
             .merge(activity::routes())
             .merge(session::routes())

@@ -5,6 +5,7 @@
 
 pub(crate) mod browsing;
 pub(crate) mod dead_letters;
+pub(crate) mod records;
 pub(crate) mod search;
 
 use std::collections::BTreeMap;
@@ -36,9 +37,16 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/entryIds", get(peek, browsing::ids))
         .route("/entries", get(peek, browsing::entries).showing_messages())
+        .route("/record", get(peek, records::get).showing_messages())
         .route("/search", get(peek, |asked: Asked| step(asked, "search")).showing_messages())
         .route("/deadLetters", get(peek, |asked: Asked| step(asked, "dead-letters")).showing_messages())
         .route("/deadLetters/replay", post(consume, |asked: Asked| step(asked, "replay")))
+}
+
+/// The route that publishes. It is below `/topics`, like the others whose requests are not audited as changes.
+pub(crate) fn publishing_routes() -> Routes {
+    let produce = Permission::Topic(TopicOperation::Produce);
+    Routes::new().route("/topics/{domain}/{tenant}/{namespace}/{topic}/record", post(produce, records::publish))
 }
 
 async fn step(asked: Asked, verb: &'static str) -> Answer {

@@ -2,6 +2,7 @@
 //!
 //! The figures are those of the topics that this broker, or any broker, has loaded. Listing never loads a topic.
 
+mod kafka_lags;
 mod snapshots;
 
 use std::cmp::Ordering;
@@ -21,12 +22,14 @@ use broker::{BrokerError, BrokerErrorKind};
 use broker_checks::is_internal;
 use bytes::Bytes;
 use conditions::Findings;
+use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use network::{Question, json_answer};
 use pulsar_proto::topic_name::decode_form;
 use runtime::{HashMap, clock};
 use serde::{Deserialize, Serialize};
 
+use self::kafka_lags::KafkaLags;
 use self::snapshots::{Snapshot, Snapshots};
 use crate::{Console, INSPECTOR};
 
@@ -58,6 +61,7 @@ pub(crate) fn routes() -> Routes {
 pub(crate) struct SharedSnapshots {
     loaded: Snapshots<LoadedTopics>,
     namespaces: Snapshots<NamespaceTopics>,
+    kafka_lags: Snapshots<KafkaLags>,
 }
 
 /// The figures of every loaded topic except the internal ones.
@@ -94,17 +98,29 @@ struct Page<'a> {
     topics: Vec<ShownRow<'a>>,
     /// The number of all rows that match.
     count: u64,
-    totals: TopicSummary,
+    totals: Totals,
     next: Option<String>,
     time: u64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unanswered: BTreeMap<String, String>,
 }
 
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Totals {
+    #[serde(flatten)]
+    figures: TopicSummary,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka_lag: Option<u64>,
+}
+
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct ShownRow<'a> {
     #[serde(flatten)]
     row: Row<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka_lag: Option<u64>,
     /// The brokers that own the topic or its partitions. `None` if they were not asked for or cannot be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     owners: Option<BTreeSet<String>>,
@@ -125,7 +141,7 @@ enum Sort {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct PageQuery {
     /// Text that a name must contain, in any letter case.
     filter: String,
@@ -146,6 +162,8 @@ struct PageQuery {
     /// Whether a list of namespaces has only the topics that may have a backlog: those whose figures show one, and those
     /// with a subscription on a partition whose figures are missing.
     behind: bool,
+    /// Whether each row and the totals have the lag of Kafka's groups. It then counts for the order of backlogs.
+    kafka_lag: bool,
 }
 
 /// Returns this broker's [`Figures`], unless it is the one that asks.
@@ -172,7 +190,8 @@ async fn all(
     Extension(caller): Extension<Caller>,
     Query(query): Query<PageQuery>,
 ) -> Answer {
-    of_namespaces(&admin, &visible_namespaces(&admin, &caller).await?, &PageQuery { cluster: true, ..query }).await
+    of_namespaces(&admin, &caller, &visible_namespaces(&admin, &caller).await?, &PageQuery { cluster: true, ..query })
+        .await
 }
 
 /// Returns the namespaces whose topics the caller may list, without those of the coordinators.
@@ -198,8 +217,14 @@ async fn visible_namespaces(admin: &Admin, caller: &Caller) -> Result<Vec<Namesp
 }
 
 /// Lists the topics and partitions that this broker has loaded.
-async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> Answer {
-    let loaded = LoadedTopics::get(&admin, &query).await?;
+async fn loaded(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<PageQuery>,
+) -> Answer {
+    let (loaded, lags) =
+        join(LoadedTopics::get(&admin, &query), KafkaLags::get(Console::of(&admin), &caller, &query)).await;
+    let loaded = loaded?;
     let (mut rows, mut sums) = (Vec::new(), BTreeMap::<TopicName, TopicSummary>::new());
     for (topic, figures) in &loaded.topics {
         if query.grouped && topic.is_partition() {
@@ -209,32 +234,34 @@ async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> A
         }
     }
     rows.extend(sums.iter().map(|(topic, figures)| Row { name: topic.as_str(), partitioned: true, figures }));
-    let page = Page { unanswered: loaded.unanswered.clone(), ..page(rows.into_iter(), loaded.unix_ms, &query)? };
-    respond(&admin, page, &query).await
+    respond(&admin, page(rows.into_iter(), &loaded, lags.as_deref(), &query)?, &query).await
 }
 
 /// Lists all topics of a namespace, loaded or not. A partitioned topic is one row.
 async fn of_namespace(
     State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
     Path((tenant, namespace)): Path<(String, String)>,
     Query(query): Query<PageQuery>,
 ) -> Answer {
-    of_namespaces(&admin, &[namespace_in_path(&tenant, &namespace)?], &query).await
+    of_namespaces(&admin, &caller, &[namespace_in_path(&tenant, &namespace)?], &query).await
 }
 
-async fn of_namespaces(admin: &Admin, namespaces: &[NamespaceName], query: &PageQuery) -> Answer {
+async fn of_namespaces(admin: &Admin, caller: &Caller, namespaces: &[NamespaceName], query: &PageQuery) -> Answer {
     let listed = Vec::from_iter(namespaces.iter().map(NamespaceName::as_str)).join(" ");
     let name = format!("{} {} {listed}", query.cluster, query.behind);
     let collect = NamespaceTopics::collect(admin, namespaces, query);
-    let topics = Console::of(admin).topic_snapshots.namespaces.get(&name, query.time, collect).await?;
+    let console = Console::of(admin);
+    let listing = console.topic_snapshots.namespaces.get(&name, query.time, collect);
+    let (topics, lags) = join(listing, KafkaLags::get(console, caller, query)).await;
+    let topics = topics?;
     let not_loaded = TopicSummary::default();
     let plain = topics.plain.iter().map(|(name, index)| {
         let figures = index.map_or(&not_loaded, |index| &topics.loaded.topics[index].1);
         Row { name: name.as_str(), partitioned: false, figures }
     });
     let partitioned = topics.partitioned.iter().map(|(name, figures)| Row { name, partitioned: true, figures });
-    let page = page(plain.chain(partitioned), topics.unix_ms(), query)?;
-    respond(admin, Page { unanswered: topics.loaded.unanswered.clone(), ..page }, query).await
+    respond(admin, page(plain.chain(partitioned), &topics.loaded, lags.as_deref(), query)?, query).await
 }
 
 async fn respond(admin: &Admin, mut page: Page<'_>, query: &PageQuery) -> Answer {
@@ -247,7 +274,7 @@ async fn respond(admin: &Admin, mut page: Page<'_>, query: &PageQuery) -> Answer
 
 async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), BrokerError> {
     let mut known = admin.broker.owners().bundle_owners();
-    for ShownRow { row, owners } in rows {
+    for ShownRow { row, owners, .. } in rows {
         let Ok(topic) = TopicName::parse(row.name) else { continue };
         let metadata = if row.partitioned { admin.broker.partitioned_metadata(&topic).await? } else { None };
         let mut found = BTreeSet::new();
@@ -418,7 +445,12 @@ fn interleaved(batches: Vec<TopicBatch>) -> Vec<TopicBatch> {
 }
 
 /// Returns one page of the rows that match, their number and their totals.
-fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery) -> Result<Page<'a>, Refusal> {
+fn page<'a>(
+    rows: impl Iterator<Item = Row<'a>>,
+    loaded: &LoadedTopics,
+    lags: Option<&KafkaLags>,
+    query: &PageQuery,
+) -> Result<Page<'a>, Refusal> {
     let invalid = |reason: &str| Refusal::new(StatusCode::BAD_REQUEST, reason);
     let limit = query.limit.unwrap_or(MAX_PAGE);
     if !(1..=MAX_PAGE).contains(&limit) {
@@ -429,10 +461,12 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
         cursor.ok_or_else(|| invalid("`after` must be the `next` of the previous page"))
     });
     let after = after.transpose()?;
-    let key = |row: &Row<'a>| (query.sort.value(row.figures), row.name);
+    let lag_of = |row: &Row<'a>| lags.map(|lags| lags.of(row.name));
+    let key = |row: &Row<'a>| (query.sort.value(row.figures, lag_of(row).unwrap_or(0)), row.name);
     let filter = query.filter.to_lowercase();
 
-    let (mut count, mut totals, mut rest) = (0u64, TopicSummary::default(), Vec::new());
+    let (mut count, mut totals, mut rest) = (0u64, Totals::default(), Vec::new());
+    totals.kafka_lag = lags.map(|_| 0);
     let mut lowercase = String::new();
     for row in rows {
         // The users of MQTT and AMQP know `plant%2F1` as `plant/1`.
@@ -441,7 +475,8 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
         let matches = filter.is_empty() || has_filter(row.name) || decoded().is_some_and(|name| has_filter(&name));
         if matches && (!query.replicated || row.figures.replicators > 0) {
             count += 1;
-            totals.add(row.figures);
+            totals.figures.add(row.figures);
+            totals.kafka_lag = totals.kafka_lag.zip(lag_of(&row)).map(|(sum, lag)| sum + lag);
             if after.is_none_or(|after| order(after, key(&row)).is_lt()) {
                 rest.push(row);
             }
@@ -454,8 +489,10 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
     }
     rest.sort_unstable_by(|a, b| order(key(a), key(b)));
     let next = rest.last().filter(|_| has_more).map(key).map(|(value, name)| format!("{value} {name}"));
-    let topics = rest.into_iter().map(|row| ShownRow { row, owners: None }).collect();
-    Ok(Page { topics, count, totals, next, time: unix_ms, unanswered: BTreeMap::new() })
+    let topics = rest.into_iter().map(|row| ShownRow { kafka_lag: lag_of(&row), row, owners: None }).collect();
+    let mut unanswered = lags.map(|lags| lags.unanswered.clone()).unwrap_or_default();
+    unanswered.extend(loaded.unanswered.clone());
+    Ok(Page { topics, count, totals, next, time: loaded.unix_ms, unanswered })
 }
 
 /// Like `str::to_lowercase`, without an allocation for each ASCII name.
@@ -474,13 +511,13 @@ fn order(a: (f64, &str), b: (f64, &str)) -> Ordering {
 }
 
 impl Sort {
-    fn value(self, figures: &TopicSummary) -> f64 {
+    fn value(self, figures: &TopicSummary, kafka_lag: u64) -> f64 {
         match self {
             Self::Name => 0.0,
             Self::MsgRateIn => figures.msg_rate_in,
             Self::MsgRateOut => figures.msg_rate_out,
             Self::MsgBacklog => figures.msg_backlog as f64,
-            Self::BacklogMessages => figures.backlog_messages as f64,
+            Self::BacklogMessages => (figures.backlog_messages + kafka_lag) as f64,
             Self::StorageSize => figures.storage_size as f64,
             Self::ReplicationBacklog => figures.replication_backlog as f64,
         }

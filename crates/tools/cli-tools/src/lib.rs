@@ -10,8 +10,8 @@
 //! `tests/e2e/test_tools.py` tests the real binary.
 //!
 //! - To change an option or an output line, start in the module of that command under `client`, `perf` or `tokens`.
-//! - To change the JSON lines of `hulse tail` and `hulse publish`, start in `lines::format`. These commands and
-//!   `hulse context` are tested in `tests/e2e/operations/test_everyday*.py`.
+//! - To change the JSON lines of `hulse tail` and `hulse publish`, start in the crate `json-record`. These
+//!   commands and `hulse context` are tested in `tests/e2e/operations/test_everyday*.py`.
 //! - To add a single-dash option with several letters (`-xy`), start in `options`.
 //! - To change the connection, TLS and authentication options, including those that are rejected, start in `cli-common`.
 

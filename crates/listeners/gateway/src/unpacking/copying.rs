@@ -15,7 +15,7 @@ pub struct MessageCopy {
     /// Only what the application has set: no producer, times of publishing or delivery, schema or transaction.
     pub metadata: MessageMetadata,
     native: Option<Native>,
-    body: Bytes,
+    pub body: Bytes,
 }
 
 /// Takes the fields that the metadata of an entry and of a message in a batch have in common.

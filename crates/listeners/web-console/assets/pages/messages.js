@@ -1,11 +1,12 @@
 // The message browser. It reads entries by their id, so it changes no subscription.
 
-import { get, getIfAvailable, partitionOf, request, server } from "../api.js";
+import { get, getIfAvailable, partitionOf, server } from "../api.js";
 import { MASKED_WHOLE, bytesOf, decode, indent, isDecodable, messagesOf } from "../decode.js";
-import { ask, show } from "../dialog.js";
+import { show } from "../dialog.js";
 import { bytes, dateTime, instantOf, plural, shellWord } from "../format.js";
 import { MASK, hasMasks, maskField } from "../mask.js";
-import { badge, button, card, copyButton, empty, facts, h, href, input, link, linkForm, muted, notice, number, pairsOf, row, saveFile, select, table, text, textArea, unanswered } from "../ui.js";
+import { announce, badge, button, card, changeButton, copyButton, empty, facts, h, href, input, link, linkForm, muted, notice, number, reasonOf, row, saveFile, select, table, text, unanswered } from "../ui.js";
+import { deleteKey, recordAt } from "./produce.js";
 
 /** @typedef {import("../api.js").Topic} Topic */
 /** @typedef {import("../decode.js").Metadata} Metadata */
@@ -24,8 +25,8 @@ export const payloadsHidden = () => empty("Messages are not shown here", "This b
 /** A message id or an offset, as a link to the message if that may be shown. @param {string} topic @param {string} id */
 export const messageLink = (topic, id) => (server.hidesPayloads ? id : link(id, "topic", { topic, tab: "messages", id }));
 
-/** @param {import("../ui.js").View} view @param {Topic} whole @param {number} partitions */
-export async function messages(view, whole, partitions) {
+/** @param {import("../ui.js").View} view @param {Topic} whole @param {number} partitions @param {boolean} mayProduce */
+export async function messages(view, whole, partitions, mayProduce) {
   if (server.hidesPayloads) return payloadsHidden();
   const chosen = view.param("partition", partitions > MAX_MERGED ? "0" : "");
   const [topic, isMerged] = [partitions && chosen ? partitionOf(whole, chosen) : whole, partitions > 0 && !chosen];
@@ -47,7 +48,7 @@ export async function messages(view, whole, partitions) {
     // The offset itself can be a transaction's marker, or be gone.
     const wanted = offset === undefined ? undefined : all.find((one) => one.offset === offset && !one.entry["marker-type"]);
     const found = wanted ? all.slice(all.indexOf(wanted)) : all;
-    if (wanted && mustOpen && !view.signal.aborted) inspect(wanted, zone);
+    if (wanted && mustOpen && !view.signal.aborted) inspect(wanted, zone, mayProduce);
     mustOpen = false;
     const byOffset = kafka || offset !== undefined;
     const matching = found.filter(({ key, properties, decoded }) =>
@@ -63,7 +64,7 @@ export async function messages(view, whole, partitions) {
       : [isFollowing ? go("Pause", {}) : go("Follow", { follow: "true" }), (id || start || time) && go("Newest", {}), go("Oldest", { order: "oldest", since: "" }), further && go("Older", { older: further })];
     return [unanswered(failures), instead, card(search ? `${matching.length} of ${plural(found.length, "message")}` : `Messages, ${isOldestFirst ? "oldest" : "newest"} first`, table([
       ...(partitions > 0 ? [text("Partition", (message) => partitionIndex(message.topic))] : []),
-      text(byOffset ? "Offset" : "Id", (message) => button(String((byOffset ? message.offset : null) ?? message.id), () => inspect(message, zone))),
+      text(byOffset ? "Offset" : "Id", (message) => button(String((byOffset ? message.offset : null) ?? message.id), () => inspect(message, zone, mayProduce))),
       text("Published", (message) => h("time", {}, dateTime(message.entry["publish-time"], zone))),
       text("Key", (message) => h("span", { class: "line" }, message.key)),
       text("Value", (message) => [remarks(message), h("code", { class: "line" }, message.decoded.text.slice(0, 300))]),
@@ -176,8 +177,8 @@ function remarks({ entry, isNull }) {
   ];
 }
 
-/** @param {Shown} message @param {string} zone */
-function inspect({ topic, offset, id, key, properties, payload, entry, decoded }, zone) {
+/** @param {Shown} message @param {string} zone @param {boolean} mayProduce */
+function inspect({ topic, offset, id, key, properties, payload, entry, decoded }, zone, mayProduce) {
   const time = (/** @type {string | undefined} */ value) => value && dateTime(value, zone);
   const [name, type] = [`message-${id.replace(/\D/g, "-")}`, { type: "application/octet-stream" }];
   const download = hasMasks()
@@ -185,9 +186,16 @@ function inspect({ topic, offset, id, key, properties, payload, entry, decoded }
     : button("Download", () => saveFile(`${name}.bin`, new Blob([payload.slice()], type)));
   const [ledgerId, entryId] = id.match(/\d+/g) ?? [];
   const command = h("code", {}, `hulse admin --admin-url ${shellWord(location.origin)} topics get-message-by-id -l ${ledgerId} -e ${entryId} ${shellWord(topic.name)}`);
+  const isRecord = offset !== undefined && !entry["marker-type"] && entry["is-encrypted"] !== "true" && !(Number(entry["num-chunks-from-msg"]) > 1);
+  const saveRecord = () => recordAt(topic, Number(offset)).then((line) => saveFile(`${name}.jsonl`, new Blob([line, "\n"], type)), (error) => announce(reasonOf(error)));
   show(offset === undefined ? `Message ${id}` : `Message at offset ${offset}`, (close) => [
     row(button("Close", close), download, h("a", { class: "button", href: href("traces", { topic: topic.name, id }) }, "Trace"),
-      copyButton("Copy as command", command)),
+      copyButton("Copy as command", command),
+      isRecord && !hasMasks() && button("Save as JSON line", saveRecord),
+      isRecord && mayProduce && key !== undefined && !topic.name.startsWith("segment:") && changeButton("Delete key", () => {
+        close();
+        deleteKey(topic, Number(offset));
+      }, "danger")),
     facts({
       Key: key,
       Partition: partitionIndex(topic),
@@ -203,24 +211,4 @@ function inspect({ topic, offset, id, key, properties, payload, entry, decoded }
     decoded.isCut && muted("Only the beginning is shown. The download has all of it."),
     h("pre", {}, indent(decoded.text)),
   ]);
-}
-
-/** @param {Topic} topic */
-export function produce(topic) {
-  ask(`Produce to ${topic.local}`, "Send", [
-    textArea("Value", "payload", 6),
-    input("Key", "key"),
-    textArea("Properties, one name=value per line", "properties", 2),
-    muted("The value is encoded with the topic's newest schema, if it has one. For Avro, write Avro's JSON encoding."),
-  ], async ({ payload, key, properties }) => {
-    const schema = await get(topic.schemaPath).catch((error) => (error.kind === "missing" ? null : Promise.reject(error)));
-    // Without a schema in the request, the server would register STRING on the topic.
-    const encoding = schema ? { schemaVersion: schema.version } : { valueSchema: JSON.stringify({ type: "BYTES" }) };
-    const message = { payload, key: key || undefined, properties: Object.fromEntries(pairsOf(properties)) };
-    const path = `/topics/${topic.path.replace(/-partition-(\d+)$/, "/partitions/$1")}`;
-    const response = await request("POST", path, { ...encoding, producerName: "console", messages: [message] });
-    const [result] = (await response.json()).messagePublishResults;
-    if (result.errorCode) throw new Error(result.errorMsg);
-    return `Stored as ${result.messageId}.`;
-  });
 }

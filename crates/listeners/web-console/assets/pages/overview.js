@@ -1,7 +1,7 @@
 // The overview: the traffic of the cluster or of the user's tenants, the topics behind it, and what needs attention.
 
 import { get, getIfAvailable, me, segment, server, topicList } from "../api.js";
-import { listedBacklog } from "../backlog.js";
+import { listedBacklog, unconsumed } from "../backlog.js";
 import { Traffic } from "../chart.js";
 import { ago, bytes, count, rate } from "../format.js";
 import { alertsCard, health } from "../health.js";
@@ -23,7 +23,7 @@ export async function overview(view) {
   const report = view.live(async () => (isOwn ? Promise.all(me.tenants.slice(0, MAX_TENANTS).map(ofTenant)) : health(await get("alerts"))));
   report.then((region) => alerts.replaceChildren(region), (error) => alerts.replaceChildren(notice("warn", "The alerts cannot be shown", reasonOf(error))));
   const figures = await view.live(async () => {
-    const top = (/** @type {string} */ sort) => topicList(isOwn ? "all" : "", { sort, limit: "10", grouped: "true" });
+    const top = (/** @type {string} */ sort) => topicList(isOwn ? "all" : "", { sort, limit: "10", grouped: "true", kafkaLag: "true" });
     const [busiest, behind, latencies, log] = await Promise.all([
       top("msgRateIn"), top("backlogMessages"), isOwn ? null : get("latencies"), isOwn ? null : getIfAvailable("logs?level=warn&limit=1"),
     ]);
@@ -43,7 +43,7 @@ export async function overview(view) {
         "Messages in": sorted(traffic.now("msgInCounter"), "msgRateIn"),
         "Messages out": sorted(traffic.now("msgOutCounter"), "msgRateOut"),
         ...(latencies && { "Write p99": link(writes.p99(), "traces", { tab: "notable" }), "Read p99": reads.p99() }),
-        Backlog: sorted(count(totals.backlogMessages), "backlogMessages"),
+        Backlog: sorted(count(unconsumed(totals)), "backlogMessages"),
         Stored: sorted(bytes(totals.storageSize), "storageSize"),
         Producers: count(totals.producers),
         Consumers: count(totals.consumers + totals.kafkaReaders),
@@ -56,9 +56,9 @@ export async function overview(view) {
           empty("No topic is in use", "Publish a message, and its topic appears here.", "hulse client produce greetings -m hello"),
         ), link("All topics", "topics")),
         card("Largest backlogs", table(
-          [name, number("Consumers", (topic) => count(topic.consumers + topic.kafkaReaders)), number("Backlog", (topic) => count(topic.backlogMessages))],
-          behind.topics.filter((/** @type {import("../api.js").Json} */ topic) => topic.msgBacklog > 0),
-          empty("No backlog", "Every subscription has acknowledged all of its messages."),
+          [name, number("Consumers", (topic) => count(topic.consumers + topic.kafkaReaders)), number("Backlog", (topic) => count(unconsumed(topic)))],
+          behind.topics.filter((/** @type {import("../api.js").Json} */ topic) => unconsumed(topic) > 0),
+          empty("No backlog", "Every subscription and Kafka group has consumed all of its messages."),
         )),
       ),
     ];

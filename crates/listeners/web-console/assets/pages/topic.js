@@ -15,8 +15,9 @@ import { configs } from "./configs.js";
 import { holders } from "./holders.js";
 import { lastHour } from "./hour.js";
 import { deadLetters } from "./letters.js";
-import { messages, produce } from "./messages.js";
+import { messages } from "./messages.js";
 import { mqttClientsOf } from "./mqtt.js";
+import { produce } from "./produce.js";
 import { replicatorColumns } from "./replication.js";
 import { scalable } from "./scalable.js";
 import { search } from "./search.js";
@@ -47,7 +48,7 @@ export async function topic(view) {
   })]);
   const sections = new Map(/** @type {[string, () => Promise<import("../ui.js").Child>][]} */ ([
     ["hour", () => lastHour(view, shown, partitions)],
-    ["messages", () => messages(view, shown, partitions)],
+    ["messages", () => messages(view, shown, partitions, may.produce)],
     ["search", () => search(view, shown, partitions)],
     ["letters", () => deadLetters(view, shown, partitions)],
     ["schema", () => schema(shown)],
@@ -64,7 +65,7 @@ export async function topic(view) {
       may.addPartitions && partitions > 0 && changeButton("Add partitions", () => addPartitions(shown, partitions)),
       may.unload && changeButton("Unload", () => unload(shown)),
       may.remove && whole.name === shown.name && changeButton("Delete", () => remove(shown, partitions), "danger"),
-      may.produce && !isSegment && shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
+      may.produce && !isSegment && shown.isPersistent && changeButton("Produce", () => produce(shown, partitions), "primary")),
     tabs(view, {
       "": "Activity",
       ...(may.seeHour && { hour: "Last hour" }),
@@ -93,7 +94,9 @@ async function activity(view, topic, partitions, maySubscribe) {
     const noSubscription = hasGroups || readers.items.length > 0
       ? muted("Kafka's consumers need no subscription, and nobody else has one.")
       : empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.");
-    traffic.add(stats, stats.backlog);
+    const kafkaLag = groups.items.reduce((sum, { lag }) => sum + (lag ?? 0), 0);
+    const isWhole = !groups.more && groups.items.every(({ lag }) => lag !== null);
+    traffic.add(stats, { ...stats.backlog, kafkaLag });
     const subscriptions = Object.entries(stats.subscriptions).map(([name, one]) => ({ ...one, name, state: diagnose(one) }));
     const replicators = Object.entries(stats.replication ?? {}).map(([cluster, one]) => ({ ...one, cluster }));
     const parts = Object.entries(stats.partitions ?? {}).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
@@ -101,7 +104,7 @@ async function activity(view, topic, partitions, maySubscribe) {
       tiles({
         "Messages in": traffic.now("msgInCounter"),
         "Messages out": traffic.now("msgOutCounter"),
-        ...((subscriptions.length > 0 || !hasGroups) && { Backlog: backlogFigure(stats) }),
+        Backlog: backlogFigure({ backlog: { ...stats.backlog, messages: stats.backlog.messages + kafkaLag, exact: stats.backlog.exact && isWhole } }),
         ...(hasGroups && { "Largest Kafka lag": groups.items[0].lag === null ? "–" : count(groups.items[0].lag) }),
         Stored: bytes(stats.storageSize),
         ...(partitions > 0 && { Partitions: count(partitions) }),

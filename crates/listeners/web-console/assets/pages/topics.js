@@ -2,13 +2,11 @@
 
 import { allowed } from "../allowed.js";
 import { me, namespacePath, parseTopic, request, someNamespaces, storedName, topicList } from "../api.js";
+import { unconsumed } from "../backlog.js";
 import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
-import { kafkaList } from "../kafka.js";
 import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink, unanswered } from "../ui.js";
 import { scalableTopics } from "./scalable.js";
-
-const LAG_REFRESH_MS = 10_000;
 
 /** @param {import("../ui.js").View} view */
 export async function topics(view) {
@@ -30,21 +28,11 @@ export async function topics(view) {
   /** @type {(title: string, field: string, format: (value: number) => string) => import("../ui.js").Column} */
   const figure = (title, field, format) => number(title, (topic) => (topic.loaded ? format(topic[field]) : "–"));
 
-  /** The largest lag on each topic. The list does not wait for it, and a key stroke does not ask for it. @type {Map<string, number>} */
-  let lags = new Map();
-  let lagsDue = 0;
-  const measureLags = async () => {
-    lagsDue = Date.now() + LAG_REFRESH_MS;
-    const groups = await kafkaList("groups", { filter: namespace, limit: "1000" }).catch(() => null);
-    lags = new Map(groups?.items.filter(({ lag }) => lag !== null).reverse().map(({ topic, lag }) => [topic, lag]));
-  };
-
   const listing = view.live(async () => {
-    if (Date.now() >= lagsDue) measureLags();
     const [filter, after] = [view.param("filter"), view.param("after")];
     // A key stroke narrows the list that is shown, so the server need not collect its figures again.
     const age = shown && shown.filter !== filter && { time: shown.time };
-    const page = await topicList(namespace || "all", { sort, filter, limit: "50", owners: "true", ...(after && { after }), ...age });
+    const page = await topicList(namespace || "all", { sort, filter, limit: "50", owners: "true", kafkaLag: "true", ...(after && { after }), ...age });
     shown = { filter, time: String(page.time) };
     const nothing = filter
       ? empty("No topic matches", `No name contains "${filter}".`)
@@ -56,8 +44,8 @@ export async function topics(view) {
       ]), "name"),
       sortable(figure("In/s", "msgRateIn", rate), "msgRateIn"),
       sortable(figure("Out/s", "msgRateOut", rate), "msgRateOut"),
-      sortable(figure("Backlog", "backlogMessages", count), "backlogMessages"),
-      ...(lags.size > 0 ? [number("Kafka lag", ({ name }) => (lags.has(name) ? count(Number(lags.get(name))) : "–"))] : []),
+      sortable(number("Backlog", (topic) => (topic.loaded || topic.kafkaLag > 0 ? count(unconsumed(topic)) : "–")), "backlogMessages"),
+      ...(page.totals.kafkaLag > 0 ? [number("Kafka lag", ({ kafkaLag }) => count(kafkaLag))] : []),
       sortable(figure("Stored", "storageSize", bytes), "storageSize"),
       figure("Producers", "producers", count),
       number("Consumers", ({ loaded, consumers, kafkaReaders }) => (loaded ? count(consumers + kafkaReaders) : "–")),
@@ -65,7 +53,7 @@ export async function topics(view) {
     ], page.topics, nothing);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ after: to }) }, title);
     return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "in your namespaces"}`,
-      [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Rates are averages over the last statistics interval. Clients are counted on the partition that has the most, and Kafka's consumers on the broker that has the most. A topic gets an owner when it is used.")],
+      [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Its backlog includes the lag of all its Kafka groups. Rates are averages over the last statistics interval. Clients are counted on the partition that has the most, and Kafka's consumers on the broker that has the most. A topic gets an owner when it is used.")],
       row(after && go("First page", ""), page.next && go("Next page", page.next)));
   });
   const path = namespacePath(namespace || me.namespace);

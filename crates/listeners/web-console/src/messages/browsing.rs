@@ -238,7 +238,11 @@ impl Part {
     }
 }
 
-async fn ask<T: DeserializeOwned>(network: &Network, topic: &TopicName, question: Question) -> Result<T, BrokerError> {
+pub(super) async fn ask<T: DeserializeOwned>(
+    network: &Network,
+    topic: &TopicName,
+    question: Question,
+) -> Result<T, BrokerError> {
     let question = question.with("topic", topic);
     network.broker().retry_while_moving(|| network.inspect_owner(topic, &question)).await
 }

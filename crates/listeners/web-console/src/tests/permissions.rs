@@ -1,7 +1,7 @@
 //! The permissions of the console's routes, and the table of all routes in `docs/security/rights.md`.
 
 use admin::{Extension as _, RouteDeclaration};
-use authorization::{Authorization, Permission};
+use authorization::{Authorization, Permission, TopicOperation};
 use broker::BrokerConfig;
 
 use super::fixture::with_brokers;
@@ -19,12 +19,14 @@ fn every_route_is_allowed_only_with_its_permission_and_a_role_can_ask_which() {
         for RouteDeclaration { method, path, permission, .. } in declared {
             let allowed: &[&str] = match permission {
                 Permission::Open => &["nobody", "consumer", "root"],
+                Permission::Topic(TopicOperation::Produce) => &["root"],
                 Permission::Namespace(_) | Permission::Topic(_) => &["consumer", "root"],
                 _ => &["root"],
             };
             let path = path
                 .replace("{tenant}/{namespace}", "public/default")
                 .replace("{tenant}", "public")
+                .replace("{domain}", "persistent")
                 .replace("{role}", "other")
                 .replace("{topic}", "t");
             for role in [None, Some("nobody"), Some("consumer"), Some("root")] {

@@ -1,6 +1,6 @@
 //! `hulse tail` and `hulse publish`, which convert between a topic and lines of text.
 
-mod format;
+mod decoding;
 mod input;
 mod offsets;
 mod originals;
@@ -118,6 +118,16 @@ fn is_same_url(given: &str, configured: Option<&str>) -> bool {
         given.trim_end_matches('/') == configured.trim_end_matches('/')
             || is_default_address(given) && is_default_address(configured)
     })
+}
+
+/// Returns the one of a topic's `parts` that `--partition` names. A topic without partitions has partition 0.
+fn chosen_partition(topic: &TopicName, parts: Vec<TopicName>, index: u32) -> Result<TopicName, Failure> {
+    let count = parts.len();
+    if parts.iter().any(TopicName::is_scalable) {
+        return Err(Failure::Usage(format!("{topic} is scalable, and has no partitions")));
+    }
+    let missing = || Failure::Usage(format!("{topic} has no partition {index}: it has {count}, counted from 0"));
+    parts.into_iter().find(|part| part.partition_index().unwrap_or(0) == index).ok_or_else(missing)
 }
 
 /// Returns the partitions of a topic, or `None` if it does not exist. It does not create the topic.

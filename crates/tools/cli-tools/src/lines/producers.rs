@@ -1,22 +1,18 @@
 //! The producers of `hulse publish`. One serves the whole topic, unless this command chooses the partitions itself.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use client::schema::Schema;
 use client::{Client, OutgoingMessage, Producer, ProducerOptions};
+use json_record::{Key, Partitioner, Publication};
 use pulsar_proto::TopicName;
 
-use super::partitioner::{Key, Partitioner};
 use crate::failure::Failure;
 use crate::runtime::wall_clock_ms;
 
 /// This many messages without a key go to one partition, so that its batches fill.
 const MESSAGES_PER_TURN: u64 = 1000;
-
-/// A message, and whether its payload is to be stored without the topic's schema.
-pub(super) struct Record {
-    pub(super) message: OutgoingMessage,
-    pub(super) is_raw: bool,
-}
 
 /// Invariant: a partition has at most one producer, so its messages keep their order.
 pub(super) struct Producers {
@@ -26,8 +22,8 @@ pub(super) struct Producers {
     /// It is 1 for a topic without partitions.
     partitions: u32,
     partitioner: Partitioner,
-    /// Whether the open producers lack the topic's schema.
-    are_raw: bool,
+    /// The schema of the open producers.
+    schema: Option<Arc<Schema>>,
     /// The producers by their partition. That of the whole topic has none.
     open: BTreeMap<Option<u32>, Producer>,
     /// Counts the messages without a key, from a number that differs between runs.
@@ -36,15 +32,21 @@ pub(super) struct Producers {
 
 impl Producers {
     /// Opens a producer at once, so that the topic exists and a refusal comes before any input is read.
-    pub(super) async fn open(client: &Client, topic: &TopicName, options: ProducerOptions) -> Result<Self, Failure> {
-        let producer = client.producer(topic.as_str(), options.clone()).await?;
+    pub(super) async fn open(
+        client: &Client,
+        topic: &TopicName,
+        options: ProducerOptions,
+        schema: Option<Arc<Schema>>,
+    ) -> Result<Self, Failure> {
+        let typed = ProducerOptions { schema: schema.as_deref().cloned(), ..options.clone() };
+        let producer = client.producer(topic.as_str(), typed).await?;
         Ok(Producers {
             client: client.clone(),
             topic: topic.clone(),
             options,
             partitions: u32::try_from(producer.partitions()).unwrap_or(u32::MAX),
             partitioner: Partitioner::Pulsar,
-            are_raw: false,
+            schema,
             open: BTreeMap::from([(None, producer)]),
             keyless: wall_clock_ms().wrapping_mul(MESSAGES_PER_TURN),
         })
@@ -62,15 +64,15 @@ impl Producers {
     }
 
     /// Queues a message, and waits while too many are pending.
-    pub(super) async fn queue(&mut self, Record { message, is_raw }: Record) -> Result<(), Failure> {
-        if is_raw != self.are_raw && self.options.schema.is_some() {
+    pub(super) async fn queue(&mut self, Publication { message, schema, .. }: Publication) -> Result<(), Failure> {
+        if schema.as_ref().map(Arc::as_ptr) != self.schema.as_ref().map(Arc::as_ptr) {
             self.close().await;
-            self.are_raw = is_raw;
+            self.schema = schema;
         }
         let partition = (self.partitioner != Partitioner::Pulsar).then(|| self.partition_for(&message));
         if !self.open.contains_key(&partition) {
             let mut options = self.options.clone();
-            options.schema = options.schema.filter(|_| !self.are_raw);
+            options.schema = self.schema.as_deref().cloned();
             options.max_pending_bytes /= partition.map_or(1, |_| self.partitions as usize);
             let topic = partition.map_or_else(|| self.topic.clone(), |index| self.topic.partition(index));
             self.open.insert(partition, self.client.producer(topic.as_str(), options).await?);

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use client::{OutgoingMessage, ProducerOptions, Receipt, SendError};
+use client::{ProducerOptions, Receipt, SendError};
+use json_record::{Key, Partitioner, ProtobufUse, Publication, Record, Schemas};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::format::{Line, Payloads};
 use super::input::{InputLine, standard_input};
-use super::partitioner::{Key, Partitioner};
-use super::producers::{Producers, Record};
+use super::partitioner;
+use super::producers::Producers;
 use super::rest::{ConnectRest, Rules};
-use super::{Reached, Target, parts_of};
+use super::{Reached, Target, chosen_partition, parts_of};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::runtime::StopSignal;
@@ -48,8 +48,11 @@ pub struct PublishArguments {
     input: Option<Input>,
     /// The hash that selects the partition of a key [default: on a Kafka topic the one that fits its stored keys, or else
     /// murmur2; on other topics pulsar]
-    #[arg(long, value_name = "HASH", value_enum)]
+    #[arg(long, value_name = "HASH", value_parser = partitioner::value_parser())]
     partitioner: Option<Partitioner>,
+    /// Publish all messages to this partition, counted from 0
+    #[arg(short, long, value_name = "INDEX", conflicts_with = "partitioner")]
+    partition: Option<u32>,
     /// Split messages that are larger than the server's limit into chunks, which consumers put together again
     #[arg(long)]
     chunking: bool,
@@ -71,10 +74,8 @@ enum Input {
 const WITHOUT_REST: &str = "a short name is shown in public/default even if you have a home, an empty Kafka topic is not \
                             recognised, and nothing checks whether the messages will be kept";
 
-/// The AMQP listener stores the routing key as this property. Pulsar's protocol does not carry its typed properties.
-const AMQP_ROUTING_KEY: &str = "routing-key";
-const AMQP_WARNING: &str = "warning: the copy of an AMQP message is not exact. Its headers become strings, and it lacks \
-                            the exchange and properties such as `priority`, `type` and `app_id`.";
+const AMQP_WARNING: &str = "warning: the key, the headers or the event time of an AMQP message were changed. So its headers \
+                            become strings, and it lacks the exchange and properties such as `type` and `app_id`.";
 
 /// What the server has answered so far.
 #[derive(Default)]
@@ -92,26 +93,30 @@ struct Outcomes {
 
 pub(super) async fn run(arguments: &PublishArguments, connect: ConnectRest) -> Result<(), Failure> {
     let mut reached = arguments.target.reach(connect, WITHOUT_REST).await?;
-    let topic = reached.topic.clone();
     let client = reached.client.clone();
+    if let Some(index) = arguments.partition {
+        let missing = || Failure::Usage(format!("{} does not exist, so it has no partition {index}", reached.topic));
+        let parts = parts_of(&client, &reached.topic).await?.ok_or_else(missing)?;
+        reached.topic = chosen_partition(&reached.topic, parts, index)?;
+    }
+    let topic = reached.topic.clone();
     if let Some(note) = &reached.note
         && parts_of(&client, &topic).await?.is_none()
     {
         return Err(Failure::Usage(format!("{topic} does not exist, and was not created\n{note}")));
     }
     let schema = client.schema(topic.as_str(), None).await?;
-    let payloads = Payloads::of(schema.as_ref())
+    let mut schemas = Schemas::new(schema, ProtobufUse::Json)
         .map_err(|error| Failure::Run(format!("cannot use the schema of {topic}: {error}")))?;
     let receipts = Arc::new(Receipts::default());
     let noting = Arc::clone(&receipts);
     let options = ProducerOptions {
-        schema,
         chunk_bytes: arguments.chunking.then_some(usize::MAX),
         one_key_per_batch: true,
         on_receipt: Some(Arc::new(move |receipt: &Receipt| noting.note(receipt))),
         ..ProducerOptions::default()
     };
-    let mut producers = Producers::open(&client, &topic, options).await?;
+    let mut producers = Producers::open(&client, &topic, options, schemas.latest().cloned()).await?;
     let rules = reached.rest.rules(&topic).await;
     warn_unless_kept(&mut reached, &rules).await?;
     let mut stop = StopSignal::listen()?;
@@ -120,7 +125,7 @@ pub(super) async fn run(arguments: &PublishArguments, connect: ConnectRest) -> R
     }
     // When the first branch is dropped, only lines that were not yet queued are left out.
     let queued = tokio::select! {
-        queued = queue_lines(arguments, &payloads, &mut producers, &mut reached, &rules) => queued,
+        queued = queue_lines(arguments, &mut schemas, &mut producers, &mut reached, &rules) => queued,
         () = receipts.failed.notified() => Ok(()),
         () = stop.requested() => Err(Failure::Run("interrupted before the end of the input".to_owned())),
     };
@@ -167,41 +172,58 @@ async fn partitioner_of(reached: &mut Reached, rules: &Rules, partitions: u32) -
         None if rest.has_kafka_id(topic).await => Partitioner::Murmur2,
         None => Partitioner::Pulsar,
     };
-    usual.unless_topic_has_another(client, topic, partitions, rules.is_compacted).await
+    let sample = partitioner::sample(client, topic, partitions, rules.is_compacted).await;
+    let (chosen, warning) = usual.unless_topic_has_another(topic, partitions, sample);
+    if let Some(warning) = warning {
+        print_error(&format!("warning: {warning} Name the hash of the topic's producers with --partitioner."));
+    }
+    chosen
 }
 
 /// Stops at the first line that cannot be published.
 async fn queue_lines(
     arguments: &PublishArguments,
-    payloads: &Payloads,
+    schemas: &mut Schemas,
     producers: &mut Producers,
     reached: &mut Reached,
     rules: &Rules,
 ) -> Result<(), Failure> {
     let mut has_seen_key = false;
-    let mut has_seen_amqp = false;
+    let mut has_warned_of_amqp = false;
+    let mut has_all_schemas = false;
     let unreadable = |source| Failure::File { doing: "read", path: "standard input".to_owned(), source };
     let mut groups = standard_input().map_err(Failure::Start)?;
     let mut input = arguments.input.or(arguments.key_separator.as_ref().map(|_| Input::Text));
     let is_guessed = input.is_none();
     while let Some(group) = groups.recv().await {
         for InputLine { number, text } in group.map_err(unreadable)? {
-            let input = *input.get_or_insert_with(|| if Line::is_from_tail(&text) { Input::Json } else { Input::Text });
+            let input =
+                *input.get_or_insert_with(|| if Record::is_from_tail(&text) { Input::Json } else { Input::Text });
             if input == Input::Json && text.trim_ascii().is_empty() {
                 continue;
             }
-            if is_guessed && input == Input::Text && Line::begins_like_tail(&text) {
+            if is_guessed && input == Input::Text && Record::begins_like_tail(&text) {
                 let reason =
                     "it is from `hulse tail`, but the first line is not: give `--input text` or `--input json`";
                 return Err(at_line(number, reason));
             }
-            let mut record = arguments.record(input, text, payloads).map_err(|reason| at_line(number, &reason))?;
-            record.message.tag = Some(number);
-            let is_amqp = record.message.properties.iter().any(|(name, _)| name == AMQP_ROUTING_KEY);
-            if input == Input::Json && is_amqp && !std::mem::replace(&mut has_seen_amqp, true) {
+            let publication = match input {
+                Input::Text => arguments.publication_of_text(text, schemas),
+                Input::Json => {
+                    let record = Record::parse(&text).map_err(|reason| at_line(number, &reason))?;
+                    if schemas.lacks(&record) && !std::mem::replace(&mut has_all_schemas, true) {
+                        schemas.extend(reached.client.schemas(reached.topic.as_str()).await?);
+                    }
+                    schemas.publication(record)
+                }
+            };
+            let mut publication = publication.map_err(|reason| at_line(number, &reason))?;
+            publication.add_missing(arguments.key.as_deref(), &arguments.headers);
+            publication.message.tag = Some(number);
+            if publication.has_lost_amqp_types && !std::mem::replace(&mut has_warned_of_amqp, true) {
                 print_error(AMQP_WARNING);
             }
-            if !has_seen_key && Key::of_outgoing(&record.message).is_some() {
+            if !has_seen_key && Key::of_outgoing(&publication.message).is_some() {
                 has_seen_key = true;
                 let partitioner = match arguments.partitioner {
                     Some(given) => given,
@@ -209,37 +231,21 @@ async fn queue_lines(
                 };
                 producers.set_partitioner(partitioner).await;
             }
-            producers.queue(record).await.map_err(|failure| at_line(number, &failure.explain()))?;
+            producers.queue(publication).await.map_err(|failure| at_line(number, &failure.explain()))?;
         }
     }
     Ok(())
 }
 
 impl PublishArguments {
-    fn record(&self, input: Input, text: Bytes, payloads: &Payloads) -> Result<Record, String> {
-        let mut is_raw = false;
-        let mut message = match (input, &self.key_separator) {
-            (Input::Json, _) => {
-                let line = Line::parse(&text)?;
-                is_raw = line.raw;
-                line.into_message(payloads)?
-            }
-            (Input::Text, None) => payloads.of_text(text)?.into(),
-            (Input::Text, Some(separator)) => {
-                let at = text.windows(separator.len()).position(|part| part == separator.as_bytes());
-                let at = at.ok_or_else(|| format!("the separator {separator:?} is missing"))?;
-                let key = std::str::from_utf8(&text[..at]).map_err(|_| "the key is not UTF-8")?;
-                OutgoingMessage {
-                    key: (!key.is_empty()).then(|| key.to_owned()),
-                    ..payloads.of_text(text.slice(at + separator.len()..))?.into()
-                }
-            }
-        };
-        message.key = message.key.or_else(|| self.key.clone());
-        let is_new = |(name, _): &&(String, String)| message.properties.iter().all(|(own, _)| own != name);
-        let added: Vec<_> = self.headers.iter().filter(is_new).cloned().collect();
-        message.properties.extend(added);
-        Ok(Record { message, is_raw })
+    fn publication_of_text(&self, text: Bytes, schemas: &Schemas) -> Result<Publication, String> {
+        let Some(separator) = &self.key_separator else { return schemas.publication_of_text(text) };
+        let at = text.windows(separator.len()).position(|part| part == separator.as_bytes());
+        let at = at.ok_or_else(|| format!("the separator {separator:?} is missing"))?;
+        let key = std::str::from_utf8(&text[..at]).map_err(|_| "the key is not UTF-8")?;
+        let mut publication = schemas.publication_of_text(text.slice(at + separator.len()..))?;
+        publication.message.key = (!key.is_empty()).then(|| key.to_owned());
+        Ok(publication)
     }
 }
 
@@ -300,8 +306,15 @@ mod tests {
             ),
         ] {
             let arguments = Only::parse_from(["publish", "t"].into_iter().chain(options.split(' '))).arguments;
-            let shown = match arguments.record(input, Bytes::from(line), &Payloads::Plain) {
-                Ok(Record { message, .. }) => {
+            let mut schemas = Schemas::new(None, ProtobufUse::Json).unwrap();
+            let publication = match input {
+                Input::Text => arguments.publication_of_text(Bytes::from(line), &schemas),
+                Input::Json => schemas.publication(Record::parse(line.as_bytes()).unwrap()),
+            };
+            let shown = match publication {
+                Ok(mut publication) => {
+                    publication.add_missing(arguments.key.as_deref(), &arguments.headers);
+                    let message = publication.message;
                     format!("{:?} {:?} {:?}", message.key, message.properties, message.payload)
                 }
                 Err(reason) => reason,

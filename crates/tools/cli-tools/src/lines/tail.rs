@@ -6,27 +6,26 @@ use std::io::{ErrorKind, Write as _};
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use clap::Args;
-use client::schema::{SchemaError, auto_consume};
+use client::schema::auto_consume;
 use client::{
     Client, ConsumerOptions, Durability, InitialPosition, Message, OnEncrypted, ReceiveError, ScanOptions, SeekTarget,
     Topics,
 };
+use json_record::Record;
 use pulsar_proto::{MessageId, TopicName};
 
-use super::format::{DecodedBy, Headers, Line, Payloads, Scalar};
+use super::decoding::{Decoder, Naming};
 use super::offsets::{self, Offsets, Place};
 use super::originals::{Originals, Reading};
 use super::rest::{ConnectRest, Rest};
 use super::selection::{self, MAX_LAST, Selection};
 use super::stored::{self, position};
-use super::{Reached, Target, parts_of};
+use super::{Reached, Target, chosen_partition, parts_of};
 use crate::failure::Failure;
 use crate::runtime::wall_clock_ms;
 use crate::terminal::{ContentOutput, print_error};
-use crate::{chain, time};
+use crate::time;
 
 #[derive(Debug, Args)]
 #[command(after_help = r#"Each message is one line, which `hulse publish` accepts as input:
@@ -61,7 +60,8 @@ pub struct TailArguments {
     /// Stop after this many messages
     #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Print records of the schema registry and indented JSON as they are stored, so that `hulse publish` copies them exactly
+    /// Print records of the schema registry as they are stored, and the definition of each Pulsar schema, so that
+    /// `hulse publish` can copy them
     #[arg(long)]
     raw: bool,
     /// Start of the temporary subscription's name. A namespace may require it to be your role
@@ -81,11 +81,10 @@ const BUFFER_BYTES: usize = 8 << 20;
 const CREATION_INTERVAL: Duration = Duration::from_millis(500);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Prints messages, and decodes each with the version of the schema that it carries.
+/// Prints the messages that the options select.
 struct Printer {
-    client: Client,
     rest: Rest,
-    is_kafka: bool,
+    decoder: Decoder,
     /// They are found for a Kafka topic, and for `--last` and `--offset`.
     offsets: Option<Offsets>,
     /// The offsets that these two options have selected, by partition.
@@ -96,12 +95,9 @@ struct Printer {
     is_raw: bool,
     /// Messages that were published before this time, in Unix milliseconds, are left out.
     not_before_ms: u64,
-    /// The decoders of the payloads, keyed by the version of their schema.
-    payloads: BTreeMap<i64, Payloads>,
     /// The number of messages that are still wanted. It is 0 once standard output is closed.
     left: u64,
     unreadable: u64,
-    has_warned: bool,
 }
 
 /// Where the consumer begins.
@@ -149,19 +145,16 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
     };
     let is_kafka = rules.is_kafka == Some(true);
     let mut printer = Printer {
-        client: client.clone(),
         rest,
-        is_kafka,
+        decoder: Decoder::new(client.clone(), Naming { is_raw: arguments.raw, is_kafka }),
         offsets: (is_kafka || is_by_offset).then(|| Offsets::new(!read_compacted)),
         selected: BTreeMap::new(),
         last_stored: BTreeMap::new(),
         originals: Originals::new(client.clone(), reading),
         is_raw: arguments.raw,
         not_before_ms: from_ms.filter(|_| read_compacted).unwrap_or(0),
-        payloads: BTreeMap::new(),
         left: arguments.count.unwrap_or(u64::MAX),
         unreadable: 0,
-        has_warned: false,
     };
     if reads_stored {
         print_stored(arguments, &client, &parts, start, &mut printer).await?;
@@ -271,12 +264,7 @@ impl TailArguments {
             return Err(Failure::Usage(format!("{topic} is scalable, and has no partitions or offsets: use --from")));
         }
         if let Some(index) = self.partition {
-            parts.retain(|part| part.partition_index().unwrap_or(0) == index);
-            if parts.is_empty() {
-                return Err(Failure::Usage(format!(
-                    "{topic} has no partition {index}: it has {count}, counted from 0"
-                )));
-            }
+            parts = vec![chosen_partition(topic, parts, index)?];
         }
         if self.offset.is_some() && parts.len() > 1 {
             let reason = format!("each of the {count} partitions of {topic} has its own offsets: add --partition");
@@ -314,13 +302,13 @@ impl Printer {
             if self.left == 0 || !self.is_wanted(message, place)? {
                 continue;
             }
-            let mut line = self.line_as_wanted(message).await?;
+            let mut record = self.record(message).await?;
             if let Place::At(offset) = place {
                 let partition = TopicName::parse(message.topic()).ok().and_then(|topic| topic.partition_index());
-                line.partition = Some(partition.unwrap_or(0));
-                line.offset = Some(offset);
+                record.partition = Some(partition.unwrap_or(0));
+                record.offset = Some(offset);
             }
-            text.push_str(&serde_json::to_string(&line).expect("a line has only strings as keys"));
+            text.push_str(&serde_json::to_string(&record).expect("a record has only strings as keys"));
             text.push('\n');
             self.left -= 1;
         }
@@ -346,83 +334,16 @@ impl Printer {
         Ok(())
     }
 
-    /// Returns the line of a message, which is that of the stored one with `--raw`.
-    async fn line_as_wanted(&mut self, message: &Message) -> Result<Line, Failure> {
-        let is_translated = self.originals.is_translated(message).await;
-        if is_translated && !self.is_raw {
-            return Ok(Line { decoded_by: Some(DecodedBy::Registry), ..self.line(message).await? });
-        }
-        let stored = if is_translated { &self.originals.stored(message).await? } else { message };
-        Ok(Line { raw: self.is_raw && stored.schema_version.is_none(), ..self.line(stored).await? })
-    }
-
-    async fn line(&mut self, message: &Message) -> Result<Line, Failure> {
-        let mut line = Line {
-            topic: Some(message.topic().to_owned()),
-            id: Some(Scalar(message.id().to_string())),
-            time: Some(Scalar(time::text(message.publish_time_ms()))),
-            key: message.key.clone().filter(|_| !message.key_is_base64).map(Scalar),
-            key_base64: message.key.clone().filter(|_| message.key_is_base64),
-            ordering_key_base64: message.ordering_key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
-            headers: Headers(message.properties.clone()),
-            encrypted: message.encryption().is_some(),
-            ..Line::default()
-        };
-        line.set_event_time(message.event_time_ms);
-        if line.encrypted {
-            line.set_bytes(&message.payload);
-            return Ok(line);
-        }
-        match self.add_value(message, &mut line).await {
-            Ok(()) => {}
-            Err(SchemaError::Fetch(error)) => return Err(error.into()),
-            Err(error) => {
-                if !std::mem::replace(&mut self.has_warned, true) {
-                    let (id, reason) = (message.id(), chain(&error));
-                    print_error(&format!("warning: cannot decode message {id}: {reason}; such values are in Base64"));
-                }
-                line.set_bytes(&message.payload);
+    /// Returns the record of a message, which is that of the stored one with `--raw`.
+    async fn record(&mut self, message: &Message) -> Result<Record, Failure> {
+        match (self.originals.is_translated(message).await, self.is_raw) {
+            (false, _) => self.decoder.record(message).await,
+            (true, true) => self.decoder.record(&self.originals.stored(message).await?).await,
+            (true, false) => {
+                let mut record = self.decoder.record(message).await?;
+                record.set_decoded_by_registry();
+                Ok(record)
             }
         }
-        Ok(line)
-    }
-
-    async fn add_value(&mut self, message: &Message, line: &mut Line) -> Result<(), SchemaError> {
-        let payload = (!message.is_null).then_some(&message.payload[..]);
-        let (Some(version), Some(bytes)) = (message.schema_version, payload) else {
-            line.set_payload(payload, &Payloads::Plain);
-            return Ok(());
-        };
-        if !self.payloads.contains_key(&version) {
-            let schema = self.client.schema(message.topic(), Some(version)).await?;
-            self.payloads.insert(version, Payloads::of(schema.as_ref())?);
-        }
-        // On a topic with a subject, Kafka's consumers get a schema id before such a value, and a copy would lack it.
-        if self.is_kafka && matches!(self.payloads[&version], Payloads::Json | Payloads::Encoded(_)) {
-            line.decoded_by = Some(DecodedBy::Schema);
-        }
-        let codec = match &self.payloads[&version] {
-            Payloads::Encoded(codec) => codec,
-            unencoded => {
-                // JSON that has line breaks keeps them only as a string.
-                line.set_payload(payload, if self.is_raw { &Payloads::Plain } else { unencoded });
-                return Ok(());
-            }
-        };
-        let key = message.key.as_ref().and_then(|key| match message.key_is_base64 {
-            true => BASE64_STANDARD.decode(key).ok(),
-            false => Some(key.as_bytes().to_vec()),
-        });
-        let value = codec.decode(key.as_deref(), payload)?;
-        // JSON's null would be taken for a tombstone, and it also stands for a NaN.
-        if !value.is_null() {
-            line.set_value(&value);
-            line.decoded_by = Some(DecodedBy::Schema);
-        }
-        // JSON does not tell the branch of a union, or the order of a map.
-        if value.is_null() || !codec.encode(&value).is_ok_and(|encoded| encoded == bytes) {
-            line.set_bytes(bytes);
-        }
-        Ok(())
     }
 }
