@@ -436,3 +436,13 @@ fn an_unexpected_node_fails_the_listing() {
     let empty = client(&ScriptedStore::new(), &[], LedgersConfig::default(), 1);
     assert!(matches!(run(empty.list()), Err(LedgerError::NotInitialized)));
 }
+
+#[test]
+fn bookies_prove_no_absence_while_the_metadata_cannot_show_that_the_ledger_is_still_on_them() {
+    let cluster = cluster();
+    let ledger = cluster.write(&[b"a"]).writer.ledger();
+    let read = || run(cluster.ledgers.read(ledger, EntryId(1), EntryId(1), 1024)).unwrap_err();
+    cluster.store.fail_once("get", "/ledgers/", MetadataError::SessionLost);
+    assert!(matches!(read(), LedgerError::Metadata { .. }));
+    assert!(read().proves_absence());
+}
