@@ -125,6 +125,8 @@ pub(crate) struct Depth {
     pub(crate) has_chunks: bool,
     /// The size of the whole topic, which is at least that of the bodies as they were sent. [`Depth::of`] leaves it 0.
     pub(crate) topic_bytes: u64,
+    /// The messages that the topic has taken and the subscription has sent. [`Depth::of`] leaves out the former.
+    pub(crate) traffic: u64,
     /// The queue has just moved, and may have more consumers and unacknowledged messages.
     is_provisional: bool,
 }
@@ -229,6 +231,7 @@ impl Queue {
         Ok(Depth {
             has_chunks: depth.has_chunks || topic.msg_chunk_published || self.has_chunks.load(Relaxed),
             topic_bytes: topic.storage_size,
+            traffic: depth.traffic + topic.msg_in_counter,
             ..depth
         })
     }
@@ -448,6 +451,7 @@ impl Depth {
             has_exclusive_consumer: consumers.iter().any(|consumer| has_purpose(consumer, CONSUME_EXCLUSIVELY)),
             has_chunks: SubscriptionFlag::Chunks.is_in(&subscription.subscription_properties),
             topic_bytes: 0,
+            traffic: subscription.msg_out_counter,
             is_provisional: subscription.consumers_returning,
         }
     }

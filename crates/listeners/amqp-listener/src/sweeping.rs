@@ -2,7 +2,7 @@
 //!
 //! Only the broker that owns the topic sweeps. It peeks to see whether anything is due, and then takes the messages as
 //! a consumer of the highest priority. So no message is both delivered and dead-lettered, and what it has taken by
-//! mistake goes back when it leaves.
+//! mistake goes back when it leaves. It remembers the first message, so an idle queue is not read until that is due.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -85,6 +85,16 @@ pub(crate) struct Sweeper {
     /// The dead letters that failed rounds have stored, each as its message and the id of the queue that has it. Later
     /// rounds send only the others. A round forgets those up to its last message, so this stays about as large as one round.
     stored: Mutex<BTreeSet<(MessageId, u64)>>,
+    /// The times of the first ready message, with the [`activity`] of the queue before it was read.
+    head: parking_lot::Mutex<Option<([u64; 4], Times)>>,
+}
+
+/// What the expiry of a message follows from, whatever TTL its queue has. All are Unix milliseconds.
+#[derive(Clone, Copy)]
+struct Times {
+    published_ms: u64,
+    due_ms: Option<u64>,
+    own_expiry_ms: Option<u64>,
 }
 
 /// The body sizes of the newest entries, oldest first, as far as they fit into the queue's limits.
@@ -286,13 +296,23 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
         let spec = queue.current();
         let allowed = allowed_length(vhost, queue, &spec.arguments, depth, sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
+        let head = queue.sweeper.head.lock().filter(|(seen, _)| due == 0 && *seen == activity(depth));
+        if let Some(overdue_ms) = head.map(|(_, times)| times.overdue_ms(queue))
+            && overdue_ms.is_none_or(|overdue_ms| overdue_ms > now_ms())
+        {
+            return Ok(overdue_ms);
+        }
         let mut memory = spec.arguments.dead_letter_exchange.is_some().then(|| empty_charge(vhost));
         let max_bytes = memory.as_ref().map_or(MAX_TAKEN_BYTES, affordable_bytes);
         while bytes < max_bytes && due < depth.ready().min(WINDOW.into()) {
             let Some(next) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + due + 1).await? else {
                 break;
             };
-            next_ms = expiry_ms(queue, &next).map(|expiry| expiry.saturating_add(1));
+            let times = Times::of(&next);
+            if due == 0 {
+                *queue.sweeper.head.lock() = Some((activity(depth), times));
+            }
+            next_ms = times.overdue_ms(queue);
             if next_ms.is_none_or(|due_ms| due_ms > now_ms()) {
                 break;
             }
@@ -335,10 +355,25 @@ async fn reserve(vhost: &VirtualHost, queue: &Queue, depth: Depth, memory: &mut 
     (bytes / first.map_or(1, |first| first.stored_bytes.max(1))).max(1) as u64
 }
 
-fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> Option<u64> {
-    let own = metadata.properties.iter().find(|property| property.key == names::EXPIRES_AT);
-    let deliver_at_ms = metadata.deliver_at_time.and_then(|time| time.try_into().ok());
-    queue.expiry_ms(metadata.publish_time, deliver_at_ms, own.and_then(|property| property.value.parse().ok()))
+/// Returns figures of which one changes whenever another message becomes the first ready one.
+fn activity(depth: Depth) -> [u64; 4] {
+    [depth.backlog, depth.unacked, depth.topic_bytes, depth.traffic]
+}
+
+impl Times {
+    fn of(StoredMessage { metadata, .. }: &StoredMessage) -> Times {
+        let own = metadata.properties.iter().find(|property| property.key == names::EXPIRES_AT);
+        Times {
+            published_ms: metadata.publish_time,
+            due_ms: metadata.deliver_at_time.and_then(|time| time.try_into().ok()),
+            own_expiry_ms: own.and_then(|property| property.value.parse().ok()),
+        }
+    }
+
+    /// Returns the first moment at which the message has expired.
+    fn overdue_ms(self, queue: &Queue) -> Option<u64> {
+        queue.expiry_ms(self.published_ms, self.due_ms, self.own_expiry_ms).map(|expiry| expiry.saturating_add(1))
+    }
 }
 
 /// Returns how many of the newest entries the length limits let stay.

@@ -54,6 +54,42 @@ fn a_policy_applies_to_present_and_future_queues_until_it_is_deleted() {
 }
 
 #[test]
+fn an_idle_queue_is_not_read_until_its_first_message_is_due() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        for queue in ["dead", "jobs"] {
+            channel.declare(queue, NONE).await;
+        }
+        let mut definition = dead_letters();
+        definition["message-ttl"] = json!(120_000);
+        assert_eq!(set_policy(&server, "^jobs", definition).await, 201);
+        let short = Content { expiration: Some("1000".to_owned()), ..Content::new("short") };
+        channel.publish("jobs", ["first"]).await;
+        channel.try_publish("", "jobs", &short).await.unwrap();
+        channel.publish("jobs", ["last"]).await;
+        // Only then do the entries come from the bookie.
+        server.crash().await;
+        wait(10 * SECOND).await;
+        let reads = async || server.metric_sum("hulse_log_reads_total", &[]).await;
+        let before = reads().await;
+        wait(30 * SECOND).await;
+        assert_eq!(reads().await, before);
+
+        // The message behind the first one is overdue, and expires as soon as it is the first itself.
+        let mut channel = server.amqp().await;
+        let first = channel.get("jobs").await.unwrap();
+        channel.acknowledge(first.tag).await;
+        wait(2 * SECOND).await;
+        assert_eq!(channel.ready("dead").await, 1);
+        wait(70 * SECOND).await;
+        assert_eq!(channel.ready("dead").await, 1);
+        wait(10 * SECOND).await;
+        assert_eq!(channel.ready("dead").await, 2);
+    });
+}
+
+#[test]
 fn a_policy_is_in_effect_on_all_brokers_when_it_is_answered() {
     script(async || {
         // The nodes stop one after the other.
