@@ -13,12 +13,13 @@ use std::time::Duration;
 use bookie_server::identity::{Identity, ThisMachine};
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use futures_util::future::join_all;
+use futures_util::stream;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use runtime::net::BoundPort;
-use runtime::random;
+use runtime::{BackgroundJob, random};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::checks::{self, Expects, Failure, Member, Target};
@@ -32,7 +33,6 @@ pub(super) const NEW_NODES: &str = "/hulse/nodes-1/new";
 const TURN: &str = "/hulse/nodes-1/joining";
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node that has joined waits for those that have started with it.
 const OTHERS_WAIT: Duration = Duration::from_secs(5);
 
@@ -59,23 +59,21 @@ pub(super) async fn check(
 /// Ends the turn of a node that answers checks. Then waits a little for the other new nodes, so that the first ledgers
 /// of a cluster get all their replicas.
 pub(super) async fn finish(store: &dyn MetadataStore, id: &BookieId) {
-    while release(store, TURN, id).await.is_err() {
-        sleep(RETRY_DELAY).await;
-    }
-    let began = Instant::now();
-    while began.elapsed() < OTHERS_WAIT && is_any_joining(store).await.unwrap_or(false) {
-        sleep(POLL_INTERVAL).await;
-    }
+    BackgroundJob::new("end the turn of this new node").retry(|| release(store, TURN, id)).await;
+    // A node gets its cookie during its turn.
+    let changes = stream::select_all([NEW_NODES, TURN].map(|path| store.watch(path).into_stream()));
+    let joined = BackgroundJob::new("look for other new nodes").until(changes, || have_all_joined(store));
+    let _ = timeout(OTHERS_WAIT, joined).await;
 }
 
-async fn is_any_joining(store: &dyn MetadataStore) -> Result<bool, MetadataError> {
+async fn have_all_joined(store: &dyn MetadataStore) -> Result<bool, MetadataError> {
     let members = store.children(&LedgersRoot::default().cookies()).await?;
-    Ok(store.children(NEW_NODES).await?.iter().any(|new| !members.contains(new)) || store.exists(TURN).await?)
+    Ok(store.children(NEW_NODES).await?.iter().all(|new| members.contains(new)) && !store.exists(TURN).await?)
 }
 
 /// Creates an ephemeral node as soon as no other node has it. An earlier process of this node is not waited for.
 async fn hold(store: &dyn MetadataStore, path: &str, id: &BookieId) -> Result<(), MetadataError> {
-    let (began, mut is_logged) = (Instant::now(), false);
+    let (began, mut is_logged, mut changes) = (Instant::now(), false, store.watch(path));
     loop {
         match release(store, path, id).await? {
             None => match store.create(path, id.0.clone().into(), CreateMode::Ephemeral).await {
@@ -88,7 +86,8 @@ async fn hold(store: &dyn MetadataStore, path: &str, id: &BookieId) -> Result<()
             }
             Some(_) => {}
         }
-        sleep((began.elapsed() / 10).clamp(POLL_INTERVAL, RETRY_DELAY / 4)).await;
+        // A creation with an unknown outcome may cause no event.
+        let _ = timeout(RETRY_DELAY, changes.next()).await;
     }
 }
 

@@ -137,14 +137,10 @@ pub fn delete_nodes<'a>(store: &'a dyn MetadataStore, deleted: Deleted<'a>) -> D
 pub(crate) async fn follow(shared: &Arc<Shared>) {
     let store = &shared.rule_store;
     let watching = async {
-        let mut changes = store.store.watch(NODE);
-        let mut job = BackgroundJob::new("read the mapping rules of MQTT");
-        loop {
-            job.retry(|| reload(shared)).await;
-            if changes.next().await.is_none() {
-                return;
-            }
-        }
+        let changes = store.store.watch(NODE).into_stream();
+        BackgroundJob::new("read the mapping rules of MQTT")
+            .run(changes, || async { reload(shared).await.map(drop) })
+            .await;
     };
     // A broker that was cut off has taken no part in a change.
     let discovering = async {

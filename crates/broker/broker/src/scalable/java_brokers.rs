@@ -24,16 +24,13 @@ impl ScalableTopics {
 
     /// Keeps [`Self::is_beside_java`] current, until the metadata store is closed.
     pub(super) async fn follow_java_brokers(&self) {
-        let mut changes = self.storage.metadata.watch(REGISTRATIONS);
-        let mut job = BackgroundJob::new("look for Java brokers");
-        loop {
-            let found = job.retry(|| self.has_java_brokers()).await;
+        let look = || async {
+            let found = self.has_java_brokers().await?;
             self.shards.all().iter().for_each(|shard| shard.is_beside_java.store(found, Ordering::Relaxed));
-            if changes.next().await.is_none() {
-                return;
-            }
-            while changes.try_next().is_some() {}
-        }
+            Ok::<_, BrokerError>(())
+        };
+        let changes = self.storage.metadata.watch(REGISTRATIONS).into_stream();
+        BackgroundJob::new("look for Java brokers").run(changes, look).await;
     }
 
     async fn has_java_brokers(&self) -> Result<bool, BrokerError> {

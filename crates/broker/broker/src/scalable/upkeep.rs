@@ -80,19 +80,17 @@ impl ScalableTopics {
                 job.succeeded();
             }
         };
-        let electing = async {
-            let mut job = BackgroundJob::new("elect the controllers of scalable topics");
-            loop {
-                let topics = self.tenancy.all_scalable_names().await;
-                let mut result = topics.as_ref().map(|_| ()).map_err(ToString::to_string);
-                for topic in topics.unwrap_or_default() {
-                    if let Err(error) = Box::pin(self.resume_change(&topic)).await {
-                        result = Err(format!("{topic}: {error}"));
-                    }
+        let elect = || async {
+            let mut result = Ok(());
+            for topic in self.tenancy.all_scalable_names().await.map_err(|error| error.to_string())? {
+                if let Err(error) = Box::pin(self.resume_change(&topic)).await {
+                    result = Err(format!("{topic}: {error}"));
                 }
-                job.record(result);
-                job.wait(config.survey_interval).await;
             }
+            result
+        };
+        let electing = async {
+            BackgroundJob::new("elect the controllers of scalable topics").every(config.survey_interval, elect).await;
         };
         if config.enabled {
             let ((), (), ()) = tokio::join!(self.follow_java_brokers(), reporting, electing);

@@ -207,12 +207,9 @@ impl<T> Drop for Counting<T> {
 }
 
 async fn keep_counting_topics(catalog: Arc<Catalog>, tenant: String, figure: Arc<Mutex<Option<u64>>>) {
-    let mut job = BackgroundJob::new("count the topics of a tenant").about(&tenant);
-    loop {
-        // After a failure the last count stays.
-        if let Some(topics) = job.record(catalog.topics_of_tenant(&tenant).await) {
-            *figure.lock() = Some(topics.into_values().sum());
-        }
-        job.wait(TOPIC_COUNT_INTERVAL).await;
-    }
+    // After a failure the last count stays.
+    let count = || async {
+        catalog.topics_of_tenant(&tenant).await.map(|topics| *figure.lock() = Some(topics.into_values().sum()))
+    };
+    BackgroundJob::new("count the topics of a tenant").about(&tenant).every(TOPIC_COUNT_INTERVAL, count).await;
 }
