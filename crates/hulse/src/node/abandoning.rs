@@ -19,7 +19,7 @@ use futures_util::TryStreamExt as _;
 use hulse_config::Bookie as BookieKeys;
 use metadata::MetadataStore;
 use thiserror::Error;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{checks, removal};
 use crate::metadata_command::throttled;
@@ -99,15 +99,11 @@ async fn survivors(catalog: &Catalog, lost: &[BookieId]) -> Result<Registered, A
     if let Some(stranger) = lost.iter().find(|node| !members.contains(node)) {
         return Err(AbandonError::Unknown(stranger.clone()).into());
     }
-    let (began, mut registered, mut awaited) = (Instant::now(), catalog.registered().await?, None);
+    let (deadline, mut registered) = (Instant::now() + removal::PATIENCE, catalog.registered().await?);
     while let Some(node) = lost.iter().find(|node| registered.presence(node) != Presence::Gone) {
-        if began.elapsed() > removal::PATIENCE {
-            return Err(AbandonError::Running(node.clone()).into());
-        }
-        if awaited.replace(node) != Some(node) {
-            print_error(&format!("waiting until the session of {node} has expired"));
-        }
-        sleep(Duration::from_millis(500)).await;
+        print_error(&format!("waiting until the session of {node} has expired"));
+        let expiry = timeout_at(deadline, removal::until_registered_as(catalog, node, Presence::Gone)).await;
+        expiry.map_err(|_| AbandonError::Running(node.clone()))??;
         registered = catalog.registered().await?;
     }
     match members.into_iter().find(|node| !lost.contains(node) && registered.presence(node) == Presence::Gone) {

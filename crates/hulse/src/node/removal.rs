@@ -5,12 +5,13 @@
 //!
 //! **Invariant:** the cookie is deleted only while the node is down and no ledger names it.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{CONCURRENT_COPIES, Catalog, Decommission, Locks, RESTARTING, Repairer, UnderReplication};
+use auto_recovery::{
+    CONCURRENT_COPIES, Catalog, Decommission, LedgersOf, Locks, RESTARTING, Repairer, UnderReplication,
+};
 use bookie_server::cluster::{self, Cluster, LayoutMode};
 use bookie_server::continuity::{node_path, removal};
 use bookie_server::health::Health;
@@ -20,9 +21,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hulse_config::Bookie as BookieKeys;
 use ledger::directory::RETURNS;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
-use runtime::clock;
+use runtime::{BackgroundJob, Next, Work, clock};
 use thiserror::Error;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::metadata_command::throttled;
@@ -33,8 +34,6 @@ const REQUESTS: &str = "/hulse/nodes-1/requests";
 /// Exists while a removal runs. Two at once could each count on the other's node. Its end tells the other nodes that
 /// ledgers may have lost replicas.
 pub(super) const LOCK: &str = "/hulse/nodes-1/removal";
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a step may make no progress.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
@@ -61,28 +60,39 @@ enum RemovalError {
     Stuck { count: usize, ledger: i64, source: Box<auto_recovery::RepairError> },
 }
 
+/// What a node has made of the requests to it.
+struct Requests {
+    store: Arc<dyn MetadataStore>,
+    id: BookieId,
+    health: Arc<Health>,
+    is_draining: bool,
+}
+
 /// Carries out the requests to this node, until the store is closed.
 pub(super) async fn follow(store: Arc<dyn MetadataStore>, id: BookieId, health: Arc<Health>) {
-    let (mut changes, mut is_draining) = (store.watch(REQUESTS), false);
-    loop {
-        let Ok(requests) = store.children(REQUESTS).await else {
-            sleep(POLL_INTERVAL).await;
-            continue;
-        };
-        if requests.contains(&format!("drain-{id}")) != is_draining {
-            is_draining = !is_draining;
-            match health.request_read_only(is_draining) {
+    let changes = store.watch(REQUESTS).into_stream();
+    let requests = Requests { store, id, health, is_draining: false };
+    BackgroundJob::new("read the requests of `hulse node remove`").run(changes, requests).await;
+}
+
+impl Work for Requests {
+    type Error = MetadataError;
+
+    async fn run(&mut self) -> Result<Next, MetadataError> {
+        let requests = self.store.children(REQUESTS).await?;
+        let is_draining = requests.contains(&format!("drain-{}", self.id));
+        if std::mem::replace(&mut self.is_draining, is_draining) != is_draining {
+            match self.health.request_read_only(is_draining) {
                 Ok(()) => info!(is_draining, "the removal of this node has begun or was interrupted"),
                 Err(error) => warn!(%error, "cannot follow `hulse node remove`"),
             }
         }
-        if requests.contains(&format!("stop-{id}")) {
-            info!("this node is drained, and leaves the cluster");
-            return process::ask_to_stop();
+        if !requests.contains(&format!("stop-{}", self.id)) {
+            return Ok(Next::OnCause);
         }
-        if changes.next().await.is_none() {
-            return;
-        }
+        info!("this node is drained, and leaves the cluster");
+        process::ask_to_stop();
+        Ok(Next::Never)
     }
 }
 
@@ -91,8 +101,9 @@ pub(super) async fn wait_for_end(store: &dyn MetadataStore, id: &BookieId) -> Re
     let request = format!("{REQUESTS}/stop-{id}");
     if store.exists(&request).await? {
         info!("waiting until the removal of this node has ended");
+        let mut changes = store.watch(REQUESTS);
         while store.exists(&request).await? {
-            sleep(POLL_INTERVAL).await;
+            changes.next().await;
         }
     }
     Ok(())
@@ -107,30 +118,41 @@ pub(super) async fn remove(
     let catalog = super::catalog(store);
     let cluster = cluster::join(&**store, &catalog.root, LayoutMode::NotMaintained).await?;
     hold(&**store, LOCK).await?;
-    check(&catalog, id, accepts_fewer).await?;
+    let mut own = LedgersOf::new(id.clone());
+    check(&catalog, id, &mut own, accepts_fewer).await?;
     let (repairer, mut locks) = super::repair_tools(store, keys, id, Arc::default())?;
     let repairer = repairer.without(vec![id.clone()]);
     // The second round finds what a broker with an old list of bookies has placed there during the first.
     for (request, step, awaited) in [("drain", "draining", Presence::ReadOnly), ("stop", "stopping", Presence::Gone)] {
         cli_tools::print_error(&format!("{step} {id}"));
         hold(&**store, &format!("{REQUESTS}/{request}-{id}")).await?;
-        let began = clock::now();
-        while ![awaited, Presence::Gone].contains(&catalog.registered().await?.presence(id)) {
-            if clock::now() - began > PATIENCE {
-                return Err(RemovalError::NoReaction(id.clone()).into());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        move_ledgers(&catalog, id, &repairer, &mut locks).await?;
+        let reaction = timeout(PATIENCE, until_registered_as(&catalog, id, awaited)).await;
+        reaction.map_err(|_| RemovalError::NoReaction(id.clone()))??;
+        move_ledgers(&catalog, &mut own, &repairer, &mut locks).await?;
     }
     let nodes = UnderReplication::new(store.clone(), &catalog.root);
-    let survey = Decommission { catalog, nodes, bookie: id.clone(), poll_interval: POLL_INTERVAL }.survey().await?;
+    let decommission = Decommission { catalog, nodes, bookie: id.clone(), poll_interval: Duration::ZERO };
+    let mut survey = decommission.survey().await?;
+    if survey.ledgers_named > 0 {
+        // A ledger has gained the node after it was read.
+        move_ledgers(&decommission.catalog, &mut LedgersOf::new(id.clone()), &repairer, &mut locks).await?;
+        survey = decommission.survey().await?;
+    }
     if survey.is_running || survey.ledgers_named > 0 {
         return Err(RemovalError::StillNeeded(id.clone()).into());
     }
     removal::record(&**store, &cluster, id).await?;
     forget(&**store, &cluster, id).await?;
     cli_tools::print_line(&format!("removed {id}; its data directory may be deleted"));
+    Ok(())
+}
+
+/// Returns when the bookie is registered in the awaited way, or not at all.
+pub(super) async fn until_registered_as(catalog: &Catalog, id: &BookieId, awaited: Presence) -> Result<(), AnyError> {
+    let mut changes = catalog.store.watch(&catalog.root.available());
+    while ![awaited, Presence::Gone].contains(&catalog.registered().await?.presence(id)) {
+        changes.next().await;
+    }
     Ok(())
 }
 
@@ -158,15 +180,16 @@ pub(super) async fn hold(store: &dyn MetadataStore, path: &str) -> Result<(), Me
     if store.exists(path).await? {
         cli_tools::print_error("waiting for another removal to end");
     }
+    let mut changes = store.watch(path);
     loop {
         match store.create(path, Bytes::new(), CreateMode::Ephemeral).await {
-            Err(error) if error.is_bad_version() => sleep(POLL_INTERVAL).await,
+            Err(error) if error.is_bad_version() => _ = changes.next().await,
             result => return result.map(drop),
         }
     }
 }
 
-async fn check(catalog: &Catalog, id: &BookieId, accepts_fewer: bool) -> Result<(), AnyError> {
+async fn check(catalog: &Catalog, id: &BookieId, own: &mut LedgersOf, accepts_fewer: bool) -> Result<(), AnyError> {
     if !catalog.store.exists(&catalog.root.cookie(id)).await? {
         return Err(RemovalError::Unknown(id.clone()).into());
     }
@@ -179,33 +202,33 @@ async fn check(catalog: &Catalog, id: &BookieId, accepts_fewer: bool) -> Result<
     if accepts_fewer || registered.presence(id) == Presence::Gone {
         return Ok(());
     }
-    let mut ledgers = pin!(catalog.all().await?);
-    while let Some((_, metadata)) = ledgers.try_next().await? {
-        let replicas = ledger::wanted_replicas(&metadata);
-        if replicas > others {
-            return Err(RemovalError::FewerReplicas { replicas, others }.into());
-        }
+    match own.search(catalog).await?.into_iter().map(|(_, replicas)| replicas).max() {
+        Some(replicas) if replicas > others => Err(RemovalError::FewerReplicas { replicas, others }.into()),
+        Some(_) | None => Ok(()),
     }
-    Ok(())
 }
 
-/// Returns when no ledger names the bookie.
+/// Returns when a search finds no ledger that names the bookie.
 async fn move_ledgers(
     catalog: &Catalog,
-    id: &BookieId,
+    own: &mut LedgersOf,
     repairer: &Repairer,
     locks: &mut Locks,
 ) -> Result<(), AnyError> {
     let (progress, mut advanced) = (throttled(cli_tools::print_error), clock::now());
     let locks = &tokio::sync::Mutex::new(locks);
-    let resize = |ledger| async move {
+    let resize = |(ledger, _)| async move {
         // Auto-recovery may keep the lock of a ledger that it cannot repair, and that one is moved without.
         locks.lock().await.claim(ledger).await?;
         let resized = repairer.another().resize(ledger).await;
         locks.lock().await.release(ledger).await?;
         Ok::<_, AnyError>((ledger, resized))
     };
-    while let Some(ledgers) = catalog.index().await?.remove(id) {
+    loop {
+        let ledgers = own.search(catalog).await?;
+        if ledgers.is_empty() {
+            return Ok(());
+        }
         let (mut done, mut failed) = (0, None);
         let mut moves = stream::iter(ledgers.clone()).map(resize).buffer_unordered(CONCURRENT_COPIES);
         while let Some((ledger, resized)) = moves.try_next().await? {
@@ -219,9 +242,8 @@ async fn move_ledgers(
             Some((ledger, source)) if clock::now() - advanced > PATIENCE => {
                 return Err(RemovalError::Stuck { count: ledgers.len() - done, ledger, source }.into());
             }
-            Some(_) => sleep(5 * POLL_INTERVAL).await,
+            Some(_) => sleep(Duration::from_secs(1)).await,
             None => {}
         }
     }
-    Ok(())
 }

@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use bookkeeper_proto::ledger_metadata::LedgerMetadataError;
 use bookkeeper_proto::{
-    AcceptedPaths, BookieId, LedgerId, LedgerMetadata, LedgerTreeWalk, LedgersRoot, UnexpectedNode,
+    AcceptedPaths, BookieId, LedgerId, LedgerMetadata, LedgerState, LedgerTreeWalk, LedgersRoot, UnexpectedNode,
 };
+use bytes::Bytes;
+use cluster_version::Feature;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ledger::placement::{RACKS_PATH, RackMap};
 use metadata::{Expected, MetadataError, MetadataStore};
@@ -20,6 +22,9 @@ pub(crate) const CONCURRENT_READS: usize = 16;
 
 /// Number of concurrent reads of metadata alone. A remote store sends the first 16 singly, and only the rest in batches.
 pub(crate) const BATCHED_READS: usize = 256;
+
+/// An empty node that is rewritten whenever a ledger loses a replica on purpose.
+const NARROWINGS: &str = "/hulse/nodes-1/narrowings";
 
 /// The ledgers and bookies of one cluster. Cheap to clone.
 #[derive(Clone)]
@@ -78,6 +83,37 @@ impl Registered {
 /// Maps each bookie to the ledgers that use it.
 pub type BookieIndex = BTreeMap<BookieId, Vec<LedgerId>>;
 
+/// Finds the ledgers of a bookie that is leaving, again and again. Only the first search reads all ledgers.
+///
+/// It proves nothing: a ledger that did not name the bookie may have been given to it since.
+pub struct LedgersOf {
+    bookie: BookieId,
+    /// The ledgers that did not name the bookie, and were closed or found it not writable.
+    unrelated: BTreeSet<LedgerId>,
+}
+
+impl LedgersOf {
+    pub fn new(bookie: BookieId) -> LedgersOf {
+        LedgersOf { bookie, unrelated: BTreeSet::new() }
+    }
+
+    /// Returns each ledger that names the bookie, with its [wanted replicas](ledger::wanted_replicas).
+    pub async fn search(&mut self, catalog: &Catalog) -> Result<Vec<(LedgerId, usize)>, CatalogError> {
+        let is_writable = catalog.registered().await?.presence(&self.bookie) == Presence::Writable;
+        let mut unknown = catalog.ledgers().await?;
+        unknown.retain(|ledger| !self.unrelated.contains(ledger));
+        let (mut ledgers, mut own) = (pin!(catalog.read_each(unknown, BATCHED_READS)), Vec::new());
+        while let Some((ledger, metadata)) = ledgers.try_next().await? {
+            if metadata.segments.iter().any(|segment| segment.bookies.contains(&self.bookie)) {
+                own.push((ledger, ledger::wanted_replicas(&metadata)));
+            } else if !is_writable || matches!(metadata.state, LedgerState::Closed { .. }) {
+                self.unrelated.insert(ledger);
+            }
+        }
+        Ok(own)
+    }
+}
+
 impl Catalog {
     /// Lists all ledgers in ascending order.
     ///
@@ -117,12 +153,45 @@ impl Catalog {
     /// Replaces the metadata by compare-and-set. Returns `false` if it has changed or the outcome is unknown; the
     /// caller must then read it again.
     pub async fn replace(&self, found: &VersionedMetadata, metadata: &LedgerMetadata) -> Result<bool, CatalogError> {
-        match self.store.put(&found.path, metadata.encode_with(&found.unknown), Expected::Version(found.version)).await
-        {
+        // The first note is for a process that ends after the change, and the second for one that reads before it.
+        let narrows = metadata.write_quorum < found.metadata.write_quorum;
+        if narrows {
+            self.note_narrowing().await?;
+        }
+        let value = metadata.encode_with(&found.unknown);
+        let written = self.store.put(&found.path, value, Expected::Version(found.version)).await;
+        if narrows {
+            self.note_narrowing().await?;
+        }
+        match written {
             Ok(_) => Ok(true),
             Err(error) if error.is_bad_version() || error.is_not_found() || error.is_outcome_unknown() => Ok(false),
             Err(error) => Err(failed("replace", &found.path)(error)),
         }
+    }
+
+    async fn note_narrowing(&self) -> Result<(), CatalogError> {
+        if self.allows(Feature::CountedNarrowing).await? {
+            self.store.put(NARROWINGS, Bytes::new(), Expected::Any).await.map_err(failed("write", NARROWINGS))?;
+        }
+        Ok(())
+    }
+
+    /// Returns a number that changes whenever [`Self::replace`] takes a replica from a ledger. It is `None` while the
+    /// commands of an earlier release may do that unnoticed.
+    pub(crate) async fn narrowings(&self) -> Result<Option<i64>, CatalogError> {
+        if !self.allows(Feature::CountedNarrowing).await? {
+            return Ok(None);
+        }
+        let node = self.store.get(NARROWINGS).await.map_err(failed("read", NARROWINGS))?;
+        Ok(Some(node.map_or(0, |node| node.stat.version + 1)))
+    }
+
+    /// Whether the stored cluster version allows a feature. One that cannot be parsed allows none.
+    pub async fn allows(&self, feature: Feature) -> Result<bool, CatalogError> {
+        let node = self.store.get(cluster_version::NODE).await.map_err(failed("read", cluster_version::NODE))?;
+        let stored = cluster_version::decode(node.as_ref().map(|node| &node.value[..]));
+        Ok(stored.is_ok_and(|version| version.allows(feature)))
     }
 
     /// Lists the registered bookies.
@@ -161,13 +230,14 @@ impl Catalog {
     pub async fn all(
         &self,
     ) -> Result<impl Stream<Item = Result<(LedgerId, LedgerMetadata), CatalogError>> + Send, CatalogError> {
-        self.read_all(CONCURRENT_READS).await
+        Ok(self.read_each(self.ledgers().await?, CONCURRENT_READS))
     }
 
-    async fn read_all(
+    fn read_each(
         &self,
+        ledgers: Vec<LedgerId>,
         concurrency: usize,
-    ) -> Result<impl Stream<Item = Result<(LedgerId, LedgerMetadata), CatalogError>> + Send, CatalogError> {
+    ) -> impl Stream<Item = Result<(LedgerId, LedgerMetadata), CatalogError>> + Send {
         let read = move |ledger: LedgerId| async move {
             match self.find(ledger).await {
                 Ok(found) => Ok(found.map(|found| (ledger, found.metadata))),
@@ -178,8 +248,7 @@ impl Catalog {
                 Err(error) => Err(error),
             }
         };
-        let found = stream::iter(self.ledgers().await?).map(read).buffered(concurrency);
-        Ok(found.try_filter_map(|found| ready(Ok(found))))
+        stream::iter(ledgers).map(read).buffered(concurrency).try_filter_map(|found| ready(Ok(found)))
     }
 
     /// Builds the index from bookies to ledgers, over all ledgers except those that [`Catalog::all`] skips.
@@ -187,7 +256,7 @@ impl Catalog {
     /// # Errors
     /// Any failure that could make the index incomplete.
     pub async fn index(&self) -> Result<BookieIndex, CatalogError> {
-        let mut ledgers = pin!(self.read_all(BATCHED_READS).await?);
+        let mut ledgers = pin!(self.read_each(self.ledgers().await?, BATCHED_READS));
         let mut index = BookieIndex::new();
         while let Some((ledger, metadata)) = ledgers.try_next().await? {
             let bookies: BTreeSet<BookieId> =

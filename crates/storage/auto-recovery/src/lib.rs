@@ -53,7 +53,7 @@ pub mod worker;
 
 pub use auditor::{Auditor, AuditorConfig, AuditorDriver, Candidate, RESTARTING};
 pub use bookies::Bookies;
-pub use catalog::{Catalog, CatalogError};
+pub use catalog::{Catalog, CatalogError, LedgersOf};
 pub use comparison::{Absences, Comparison};
 pub use daemon::{Daemon, DaemonConfig};
 pub use decommission::{Decommission, DecommissionError, Survey};

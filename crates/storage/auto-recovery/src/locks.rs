@@ -36,18 +36,12 @@ impl Locks {
         Locks { nodes, host, token, held: BTreeMap::new(), in_doubt: BTreeSet::new() }
     }
 
-    /// Returns the marked ledgers that are not locked, in ascending order. It may include ledgers whose marker was just
-    /// removed.
-    pub async fn waiting(&self) -> Result<Vec<LedgerId>, NodeError> {
+    /// Returns the ledgers that this holder cannot lock now.
+    pub async fn unavailable(&self) -> Result<BTreeSet<LedgerId>, NodeError> {
         let locks = self.nodes.children(&self.nodes.paths().locks()).await?;
-        let mut locked: BTreeSet<LedgerId> =
-            locks.iter().filter_map(|name| UnderReplicationPaths::parse_name(name)).collect();
+        let locked = locks.iter().filter_map(|name| UnderReplicationPaths::parse_name(name));
         // If this holder has locked these, no other worker can take them, so they must be retried here.
-        locked.retain(|ledger| !self.in_doubt.contains(ledger));
-        let mut marked = self.nodes.marked().await?;
-        marked.retain(|ledger| !locked.contains(ledger));
-        marked.sort_unstable();
-        Ok(marked)
+        Ok(locked.filter(|ledger| !self.in_doubt.contains(ledger)).collect())
     }
 
     /// Locks a marked ledger. Returns `false` if it is already locked or no longer marked.

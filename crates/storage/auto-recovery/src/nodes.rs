@@ -15,6 +15,9 @@ use crate::auditor::Check;
 /// is plenty.
 const MAX_TRIES: usize = 32;
 
+/// Up to this many markers are counted exactly, which takes a request for each.
+const EXACTLY_COUNTED: usize = 100;
+
 /// Access to the auto-recovery nodes of one cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct UnderReplication {
@@ -88,9 +91,11 @@ impl UnderReplication {
         Ok(found)
     }
 
-    /// Returns the number of marked ledgers, without reading their markers.
+    /// Returns the number of marked ledgers, without reading their markers. A large one includes the empty directories
+    /// that a crash has left.
     pub async fn count(&self) -> Result<usize, NodeError> {
-        Ok(self.below(self.directories().await?).await?.len())
+        let directories = self.directories().await?;
+        Ok(if directories.len() > EXACTLY_COUNTED { directories.len() } else { self.below(directories).await?.len() })
     }
 
     /// Marks the ledger as under-replicated and adds `missing` to the bookies in its marker. Idempotent.

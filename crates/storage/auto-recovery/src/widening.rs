@@ -3,8 +3,8 @@
 //! Several processes may do this at once, and the ledgers' locks divide the work. An open ledger is left to its writer,
 //! which rolls it over, unless it has only one replica or [seems to have no writer](OpenLedgers).
 //!
-//! Only the removal of a node takes replicas from a ledger. So a ledger that has them all is read again after a removal,
-//! but not when a bookie merely comes or goes.
+//! Only the removal of a node takes replicas from a ledger. So a ledger that has them all is read again after a removal
+//! that has done so, but not when a bookie merely comes or goes.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -67,6 +67,8 @@ struct Progress {
     complete: Vec<LedgerId>,
     /// Whether a removal may have narrowed some of them since.
     is_outdated: bool,
+    /// The value of [`Catalog::narrowings`] before the first of them was read.
+    narrowings: Option<i64>,
     /// The number of other ledgers that could not gain a replica yet.
     waiting: usize,
     open: OpenLedgers,
@@ -107,7 +109,8 @@ impl Widener {
         // A removal that has lost its session goes on without the lock, and deletes the cookie at its end.
         let mut cookies = store.watch(&root.cookies());
         let (mut arrivals, mut returns) = (store.watch(&root.available()), store.watch(RETURNS));
-        let (mut first_pass, mut pause, mut progress) = (Some(first_pass), FIRST_PAUSE, Progress::default());
+        let (mut first_pass, mut pause) = (Some(first_pass), FIRST_PAUSE);
+        let mut progress = Progress { is_outdated: true, ..Progress::default() };
         // A lost connection reaches all watches. The other two also begin with this event on ZooKeeper.
         let has_missed_events = |event: Event| event == Event::Resync;
         let has_removed = |event: Event| matches!(event, Event::Deleted { .. });
@@ -217,13 +220,17 @@ impl Widener {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Forgets the complete ledgers once a removal has ended, so that each removal causes one scan of all ledgers.
+    /// Forgets the complete ledgers once a removal has ended, so that it causes at most one scan of all ledgers.
     async fn forget_after_removal(&self, progress: &mut Progress) -> Result<(), CatalogError> {
         let lock = self.removal_lock;
         if self.catalog.store.exists(lock).await.map_err(catalog::failed("read", lock))? {
             progress.is_outdated = true;
         } else if progress.is_outdated {
-            *progress = Progress::default();
+            let narrowings = self.catalog.narrowings().await?;
+            if narrowings.is_none() || narrowings != progress.narrowings {
+                *progress = Progress { narrowings, ..Progress::default() };
+            }
+            progress.is_outdated = false;
         }
         Ok(())
     }
@@ -307,10 +314,7 @@ pub fn is_narrow(metadata: &LedgerMetadata) -> bool {
 /// Whether all brokers roll their narrow ledgers over when a bookie is back. Those of 0.6 do not, so until the upgrade
 /// is finalized, an open ledger is neither waited for nor closed.
 pub async fn writers_roll_over(catalog: &Catalog) -> Result<bool, CatalogError> {
-    let node =
-        catalog.store.get(cluster_version::NODE).await.map_err(catalog::failed("read", cluster_version::NODE))?;
-    let stored = cluster_version::decode(node.as_ref().map(|node| &node.value[..]));
-    Ok(stored.is_ok_and(|version| version.allows(Feature::NarrowLedgerRollover)))
+    catalog.allows(Feature::NarrowLedgerRollover).await
 }
 
 #[cfg(test)]
@@ -399,6 +403,27 @@ pub(crate) mod tests {
             assert!(!has_asked_within(500).await);
             store.inner.put(&bookie, value, Expected::Any).await.unwrap();
             assert!(has_asked_within(1).await);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_removal_that_takes_no_replica_makes_no_node_read_all_ledgers() {
+        let (store, root) = (LossyStore::new(), LedgersRoot::default());
+        cluster_version::initialize(&*store).await.unwrap();
+        for ledger in (0..LEDGERS as i64).map(LedgerId) {
+            store.inner.put(&root.ledger(ledger), ledger_with(3), Expected::Any).await.unwrap();
+        }
+        let (catalog, narrow_ledgers) = (Catalog { store: store.clone(), root }, start(&store));
+        sleep(Duration::from_secs(2)).await;
+        for (replicas, expected) in [(3, (0, 0)), (2, (1, 1)), (2, (0, 1))] {
+            store.requests.store(0, Ordering::Relaxed);
+            store.inner.put(LOCK, Bytes::new(), Expected::Any).await.unwrap();
+            let found = catalog.find(LedgerId(0)).await.unwrap().unwrap();
+            assert!(catalog.replace(&found, &LedgerMetadata::decode(&ledger_with(replicas)).unwrap()).await.unwrap());
+            store.inner.delete(LOCK, Expected::Any).await.unwrap();
+            sleep(Duration::from_secs(2)).await;
+            let scans = store.requests.load(Ordering::Relaxed) / LEDGERS;
+            assert_eq!((scans, narrow_ledgers.load(Ordering::Relaxed)), expected);
         }
     }
 

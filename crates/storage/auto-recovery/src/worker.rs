@@ -47,8 +47,8 @@ pub const CONCURRENT_COPIES: usize = 4;
 /// Interval at which the markers are listed again, in case a watch event was missed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval at which the ledgers that wait for a bookie are tried anyway, which removes the markers of deleted ones.
-const RETRY_ALL_INTERVAL: Duration = Duration::from_secs(3600);
+/// At one rescan in this many, the ledgers that wait for a bookie are looked for, to remove the markers of deleted ones.
+const RESCANS_PER_REVIEW: u32 = 60;
 
 /// Settings of the replication worker.
 #[derive(Clone, Debug)]
@@ -86,6 +86,17 @@ pub struct Worker {
     began: Instant,
     /// Counts the changes of the bookies. An attempt that began before the last one proves nothing about them.
     bookie_changes: u64,
+    /// Counts the rescans since the last look for deleted ledgers.
+    rescans: u32,
+}
+
+/// A change after which a repair that has failed may succeed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BookieChange {
+    /// A bookie has registered, been removed or changed its rack, or events were missed.
+    Membership,
+    /// A registered bookie responds again, which makes no bookie free.
+    Return,
 }
 
 /// A finished attempt to repair a ledger.
@@ -129,6 +140,7 @@ impl Worker {
             busy: BTreeSet::new(),
             began: Instant::now(),
             bookie_changes: 0,
+            rescans: 0,
         }
     }
 
@@ -137,8 +149,6 @@ impl Worker {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut events = self.store.watch(self.nodes.paths().as_str());
         let (mut changes, mut finished) = (self.changes_of_bookies(), None);
-        let mut retry_all = tokio::time::interval_at(Instant::now() + RETRY_ALL_INTERVAL, RETRY_ALL_INTERVAL);
-        retry_all.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut job = BackgroundJob::new("look for ledgers to re-replicate").urgent();
@@ -160,14 +170,18 @@ impl Worker {
                     // The store is closed.
                     None => return,
                 },
-                Some(()) = changes.next() => {
-                    self.bookie_changes += 1;
+                Some(change) = changes.next() => {
                     self.deferrals.end_backoffs(self.began.elapsed());
-                    self.candidates.bookies_changed();
+                    if change == BookieChange::Membership {
+                        self.bookie_changes += 1;
+                        self.candidates.bookies_changed();
+                    }
                 }
-                _ = retry_all.tick() => self.candidates.bookies_changed(),
                 Some(attempt) = self.running.join_next() => finished = attempt.ok(),
-                _ = rescan.tick() => self.candidates.request_listing(),
+                _ = rescan.tick() => {
+                    self.rescans += u32::from(self.candidates.has_waiting());
+                    self.candidates.request_listing();
+                }
                 _ = job.wait_for(tokio::time::sleep(time)) => {}
             }
         }
@@ -177,20 +191,17 @@ impl Worker {
         }
     }
 
-    /// Yields when a repair that has failed may succeed: a bookie has registered, returned, been removed or changed its
-    /// rack, or events were missed.
-    fn changes_of_bookies(&self) -> impl Stream<Item = ()> + Unpin + use<> {
-        let of = |path: &str, counts: fn(&Event) -> bool| {
-            let mut watch = self.store.watch(path);
-            let events = stream::poll_fn(move |cx| watch.poll_next(cx));
-            events.filter(move |event| ready(*event == Event::Resync || counts(event))).map(drop)
+    fn changes_of_bookies(&self) -> impl Stream<Item = BookieChange> + Unpin + use<> {
+        let of = |path: &str, change: BookieChange, counts: fn(&Event) -> bool| {
+            let events = self.store.watch(path).into_stream();
+            events.filter(move |event| ready(*event == Event::Resync || counts(event))).map(move |_| change)
         };
         let root = &self.repairer.catalog.root;
         stream::select_all([
-            of(&root.available(), |event| matches!(event, Event::Created { .. })),
-            of(&root.cookies(), |event| matches!(event, Event::Deleted { .. })),
-            of(RETURNS, |_| true),
-            of(RACKS_PATH, |_| true),
+            of(&root.available(), BookieChange::Membership, |event| matches!(event, Event::Created { .. })),
+            of(&root.cookies(), BookieChange::Membership, |event| matches!(event, Event::Deleted { .. })),
+            of(RACKS_PATH, BookieChange::Membership, |_| true),
+            of(RETURNS, BookieChange::Return, |_| true),
         ])
     }
 
@@ -211,7 +222,15 @@ impl Worker {
             return Ok(Next::Sleep(RESCAN_INTERVAL));
         }
         if self.candidates.wants_list() {
-            self.candidates.listed(self.locks.waiting().await?);
+            let locked = self.locks.unavailable().await?;
+            self.candidates.listed(self.nodes.marked().await?, &locked);
+        }
+        if self.rescans >= RESCANS_PER_REVIEW {
+            self.rescans = 0;
+            // After a failure, the markers stay until the next review.
+            if let Ok(existing) = self.repairer.catalog.ledgers().await {
+                self.candidates.note_existing(&existing);
+            }
         }
         while let Some(ledger) = self.candidates.take() {
             if self.busy.contains(&ledger) {
@@ -466,12 +485,16 @@ pub(crate) mod tests {
         tokio::spawn(Worker::new(store.clone(), nodes.clone(), repairer, &config(), stats.clone()).run(stopped));
         let attempts = || stats.worker.rereplications.failed.load(Ordering::Relaxed);
 
-        tokio::time::sleep(RETRY_ALL_INTERVAL / 2).await;
+        tokio::time::sleep(RESCAN_INTERVAL / 2).await;
         assert_eq!(attempts(), LEDGERS);
         assert_eq!(store.children(&nodes.paths().locks()).await.unwrap(), [""; 0]);
+        store.put(&format!("{RETURNS}/b:0"), "".into(), Expected::Any).await.unwrap();
+        store.delete(&root.ledger(LedgerId(0)), Expected::Any).await.unwrap();
+        tokio::time::sleep(2 * RESCANS_PER_REVIEW * RESCAN_INTERVAL).await;
+        assert_eq!((attempts(), nodes.count().await.unwrap() as u64), (LEDGERS, LEDGERS - 1));
         register("spare:1").await;
         tokio::time::sleep(DEFERRAL / 2).await;
-        assert_eq!(attempts(), 2 * LEDGERS);
+        assert_eq!(attempts(), 2 * LEDGERS - 1);
     }
 
     /// With a hundred thousand markers, one request per marker before each ledger would take weeks.

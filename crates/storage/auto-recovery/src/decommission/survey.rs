@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ledger::Quorums;
 
 use super::{Decommission, DecommissionError};
-use crate::catalog::{CONCURRENT_READS, Registered};
+use crate::catalog::{BATCHED_READS, Registered};
 use crate::fragments::Presence;
 
 /// How far a bookie is from being decommissioned.
@@ -42,7 +42,7 @@ impl Decommission {
     pub async fn survey(&self) -> Result<Survey, DecommissionError> {
         let (bookie, registered) = (|| self.bookie.clone(), self.catalog.registered().await?);
         let reads = stream::iter(self.catalog.ledgers().await?).map(|ledger| self.catalog.find(ledger));
-        let mut ledgers = pin!(reads.buffered(CONCURRENT_READS));
+        let mut ledgers = pin!(reads.buffered(BATCHED_READS));
         let (mut named, mut without_spare, mut without_copy) = (0, 0, 0);
         while let Some(found) = ledgers.try_next().await? {
             let need = found.map_or(Need::Nothing, |found| need(&found.metadata, &self.bookie, &registered));

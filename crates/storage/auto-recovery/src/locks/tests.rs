@@ -88,15 +88,21 @@ fn locks(nodes: &UnderReplication, token: u64) -> Locks {
     Locks::new(nodes.clone(), "host".to_owned(), token)
 }
 
+/// Returns the marked ledgers that a holder could lock.
+async fn waiting(locks: &Locks) -> Vec<LedgerId> {
+    let unavailable = locks.unavailable().await.unwrap();
+    locks.nodes.marked().await.unwrap().into_iter().filter(|ledger| !unavailable.contains(ledger)).collect()
+}
+
 #[tokio::test]
 async fn one_holder_at_a_time() {
     let (_, nodes) = marked().await;
     // Both holders share one session, like a worker and an admin endpoint in the same process.
     let (mut one, mut other) = (locks(&nodes, 1), locks(&nodes, 2));
-    assert_eq!(one.waiting().await.unwrap(), [LEDGER]);
+    assert_eq!(waiting(&one).await, [LEDGER]);
     assert!(one.take(LEDGER).await.unwrap());
     assert_eq!(nodes.worker_of(LEDGER).await.unwrap().as_deref(), Some("host"));
-    assert_eq!(other.waiting().await.unwrap(), []);
+    assert_eq!(waiting(&other).await, []);
     assert!(!one.take(LEDGER).await.unwrap());
     assert!(!other.claim(LEDGER).await.unwrap());
     // Releasing another holder's lock has no effect.
@@ -106,7 +112,7 @@ async fn one_holder_at_a_time() {
     // The marker is updated during the repair, so the ledger must be tried again.
     nodes.mark(LEDGER, &["b:1".into()], None).await.unwrap();
     one.finish(LEDGER).await.unwrap();
-    assert_eq!(other.waiting().await.unwrap(), [LEDGER]);
+    assert_eq!(waiting(&other).await, [LEDGER]);
     assert!(other.take(LEDGER).await.unwrap());
     other.finish(LEDGER).await.unwrap();
     assert_eq!(nodes.worker_of(LEDGER).await.unwrap(), None);
@@ -126,7 +132,7 @@ async fn a_lock_that_was_made_without_an_answer_is_ours() {
     store.unanswered.store(2, Ordering::Relaxed);
     one.take(LEDGER).await.unwrap_err();
     assert!(!other.take(LEDGER).await.unwrap());
-    assert_eq!((other.waiting().await.unwrap(), one.waiting().await.unwrap()), (vec![], vec![LEDGER]));
+    assert_eq!((waiting(&other).await, waiting(&one).await), (vec![], vec![LEDGER]));
     assert!(one.take(LEDGER).await.unwrap());
     one.finish(LEDGER).await.unwrap();
     assert_eq!(nodes.worker_of(LEDGER).await.unwrap(), None);

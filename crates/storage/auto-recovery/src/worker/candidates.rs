@@ -19,6 +19,8 @@ pub struct Candidates {
     /// The candidates, each with its sort key in this worker's own order, so that workers do not all compete for the
     /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
+    /// The ledgers that are known to be marked. Many others are locked too, while they are widened or moved.
+    marked: BTreeSet<LedgerId>,
     /// The ledgers for which no bookie was free. They are no candidates until their marker or the bookies change.
     lacking_bookie: BTreeSet<LedgerId>,
     /// The odd multiplier that turns a ledger id into its sort key.
@@ -36,6 +38,7 @@ impl Candidates {
             markers_prefix,
             locks_prefix,
             untried: BTreeSet::new(),
+            marked: BTreeSet::new(),
             lacking_bookie: BTreeSet::new(),
             order: order | 1,
             may_be_incomplete: true,
@@ -58,6 +61,18 @@ impl Candidates {
         std::mem::take(&mut self.lacking_bookie).into_iter().for_each(|ledger| self.add(ledger));
     }
 
+    pub fn has_waiting(&self) -> bool {
+        !self.lacking_bookie.is_empty()
+    }
+
+    /// Makes candidates of the waiting ledgers that are not among the ascending `existing` ones. An attempt removes
+    /// their markers.
+    pub fn note_existing(&mut self, existing: &[LedgerId]) {
+        let deleted =
+            Vec::from_iter(self.lacking_bookie.extract_if(.., |ledger| existing.binary_search(ledger).is_err()));
+        deleted.into_iter().for_each(|ledger| self.add(ledger));
+    }
+
     /// Handles a watch event for the auto-recovery nodes.
     pub fn on_watch_event(&mut self, event: &Event) {
         let (path, is_deleted) = match event {
@@ -69,10 +84,15 @@ impl Candidates {
         let below = |prefix: &str| UnderReplicationPaths::parse_name(path.strip_prefix(prefix)?.rsplit('/').next()?);
         if let Some(ledger) = below(&self.markers_prefix) {
             self.lacking_bookie.remove(&ledger);
-            if !is_deleted {
+            if is_deleted {
+                self.marked.remove(&ledger);
+            } else {
+                self.marked.insert(ledger);
                 self.add(ledger);
             }
-        } else if let Some(ledger) = below(&self.locks_prefix).filter(|_| is_deleted) {
+        } else if let Some(ledger) =
+            below(&self.locks_prefix).filter(|ledger| is_deleted && self.marked.contains(ledger))
+        {
             // The lock's holder may have given up on the ledger.
             self.add(ledger);
         }
@@ -93,10 +113,11 @@ impl Candidates {
         !self.may_be_incomplete && self.untried.is_empty()
     }
 
-    /// Adds the ledgers from a complete listing of the markers.
-    pub fn listed(&mut self, ledgers: Vec<LedgerId>) {
+    /// Takes a complete listing of the markers. The `locked` ledgers become candidates when they are unlocked.
+    pub fn listed(&mut self, marked: Vec<LedgerId>, locked: &BTreeSet<LedgerId>) {
         self.may_be_incomplete = false;
-        ledgers.into_iter().for_each(|ledger| self.add(ledger));
+        marked.iter().filter(|ledger| !locked.contains(ledger)).for_each(|ledger| self.add(*ledger));
+        self.marked = marked.into_iter().collect();
     }
 
     /// Removes and returns the next ledger to try.
@@ -130,7 +151,9 @@ mod tests {
                 "resync" => candidates.on_watch_event(&Event::Resync),
                 "waits" => _ = candidates.wait_for_bookie(ledgers[0]),
                 "bookie" => candidates.bookies_changed(),
-                "listed" => candidates.listed(ledgers),
+                "existing" => candidates.note_existing(&ledgers),
+                "listed" => candidates.listed(ledgers, &BTreeSet::new()),
+                "listed-locked" => candidates.listed(ledgers.clone(), &ledgers.into_iter().collect()),
                 "try" if candidates.wants_list() => seen.push("list first".to_owned()),
                 "try" => seen.push(candidates.take().map_or("none".to_owned(), |ledger| format!("ledger {ledger}"))),
                 _ => panic!("unknown step `{step}`"),
@@ -143,10 +166,8 @@ mod tests {
     fn markers_are_listed_only_when_no_candidate_is_known() {
         check("try, listed 1 2 3, try, try, try, try", "list first, ledger 1, ledger 2, ledger 3, none");
         check("try, listed, marked 5, updated 5, marked 4, try, try, try", "list first, ledger 4, ledger 5, none");
-        check(
-            "try, listed 1, locked 1, unmarked 1, try, try, unlocked 1, try, try",
-            "list first, ledger 1, none, ledger 1, none",
-        );
+        check("listed 1, locked 1, try, try, unlocked 1, try, try", "ledger 1, none, ledger 1, none");
+        check("listed-locked 1, try, unlocked 1, try", "none, ledger 1");
         // After missed events, the markers are listed only once all known candidates have been tried.
         check(
             "try, listed 1 2, resync, try, resync, try, try, listed 3, try, try",
@@ -159,13 +180,21 @@ mod tests {
         check("listed, waits 1, unlocked 1, listed 1 2, try, try, bookie, try, try", "ledger 2, none, ledger 1, none");
         check("listed, waits 1, updated 1, try, unlocked 1, try", "ledger 1, ledger 1");
         check("listed, waits 1, unmarked 1, bookie, try", "none");
+        check("listed, waits 1, waits 2, existing 2 3, try, try", "ledger 1, none");
+    }
+
+    /// Otherwise each ledger that is moved would cost every worker of the cluster two reads.
+    #[test]
+    fn the_lock_of_a_ledger_that_is_not_marked_concerns_no_worker() {
+        check("listed, locked 1, unlocked 1, try", "none");
+        check("listed 1, try, locked 1, unmarked 1, unlocked 1, try", "ledger 1, none");
     }
 
     #[test]
     fn every_worker_has_an_order_of_its_own() {
         let orders = [7, 0x9e37_79b9_7f4a_7c15_u64, 0xc2b2_ae3d_27d4_eb4f].map(|order| {
             let mut candidates = Candidates::new(&UnderReplicationPaths::new(&LedgersRoot::default()), order);
-            candidates.listed((0..100).map(LedgerId).collect());
+            candidates.listed((0..100).map(LedgerId).collect(), &BTreeSet::new());
             std::iter::from_fn(|| candidates.take()).collect::<Vec<_>>()
         });
         assert!(orders.iter().all(|order| order.len() == 100));
