@@ -129,6 +129,8 @@ pub(crate) struct Running {
     pub(crate) id: BookieId,
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) storage: Arc<Storage>,
+    /// For single ledgers. The periodic passes have a collector of their own.
+    pub(crate) collector: Collector,
     pub(crate) health: Arc<Health>,
     pub(crate) recovery_stats: Arc<Stats>,
     pub(crate) disks: Arc<DiskForecast>,
@@ -347,7 +349,10 @@ pub(crate) async fn serve(
     }
     let mut states = health.watch();
     let registrar = Registrar::register(checked.clone(), registration, states.borrow_and_update().mode()).await?;
-    let garbage = collect_garbage(setup, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
+    let new_collector =
+        || collector(setup, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
+    let garbage = GarbageTask::start(new_collector(), garbage_intervals(keys));
+    let collector = new_collector();
     let lifecycle = Arc::new(Lifecycle::default());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let decommissioner = BookieDecommissioner {
@@ -407,6 +412,7 @@ pub(crate) async fn serve(
         id: identity.id.clone(),
         store,
         storage: storage.clone(),
+        collector,
         health,
         recovery_stats,
         disks,
@@ -535,25 +541,28 @@ async fn track_health(states: &mut tokio::sync::watch::Receiver<State>, registra
     }
 }
 
-fn collect_garbage(
+fn collector(
     &Setup { keys, node, .. }: &Setup<'_>,
     store: Arc<dyn MetadataStore>,
     cluster: Cluster,
     bookie: BookieId,
     storage: Arc<Storage>,
-) -> GarbageTask {
+) -> Collector {
     let config = GarbageConfig {
         passes: 2,
         max_share: keys.gc_max_share_of_ledgers_at_once.0,
         always_allowed: 100,
         reads_per_second: keys.gc_metadata_op_rate_limit.0,
     };
-    let intervals = Intervals {
+    let collector = Collector::new(store, cluster, bookie, storage, config).trusting_empty_listings();
+    collector.paced(node.is_some_and(|node| node.paces_garbage))
+}
+
+fn garbage_intervals(keys: &Keys) -> Intervals {
+    Intervals {
         deleted_ledgers: keys.gc_wait_time.0.map(Duration::from_millis),
         over_replicated: keys.gc_overreplicated_ledger_wait_time.0.map(Duration::from_millis),
-    };
-    let collector = Collector::new(store, cluster, bookie, storage, config).trusting_empty_listings();
-    GarbageTask::start(collector.paced(node.is_some_and(|node| node.paces_garbage)), intervals)
+    }
 }
 
 /// How long a new bookie waits for DNS to resolve its other possible ids.

@@ -115,6 +115,8 @@ pub(crate) struct InNode {
     pub(crate) bookie_metrics: BookieMetrics,
     pub(crate) bookie_settings: Vec<(&'static str, String)>,
     pub(crate) samples: Arc<dyn Fn() -> Vec<Sample> + Send + Sync>,
+    /// Gets the broker when it has started.
+    pub(crate) started: tokio::sync::watch::Sender<Option<broker::api::Broker>>,
 }
 
 impl Config {
@@ -292,6 +294,7 @@ pub(crate) async fn serve(
         if let Err(error) = stores.bookkeeper.put(&path, id.clone().into(), Expected::Any).await {
             info!(%error, "cannot record this node's broker; topics will not prefer it for having their data");
         }
+        node.started.send_replace(Some(running.broker.clone()));
     }
     drop(starting);
     let arrivals = start_lifecycle(&running, &stores, &bookies, node.map(|node| &node.bookie.id));

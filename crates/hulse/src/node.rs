@@ -4,6 +4,7 @@
 //! configuration, [`joining`] finds or initializes the cluster, [`growth`] turns a standalone server into the first node,
 //! [`removal`] drains a node, [`status`] reports on the replicas, and [`watchdog`] notices a disk that hangs.
 //! [`checks`] asks the running nodes on behalf of [`admission`] and [`diagnosis`], and [`abandoning`] gives up lost nodes.
+//! [`leveling`] moves ledgers to emptier nodes.
 
 mod abandoning;
 mod admission;
@@ -11,6 +12,7 @@ mod checks;
 mod diagnosis;
 mod growth;
 mod joining;
+mod leveling;
 mod removal;
 mod reset;
 mod settings;
@@ -24,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin::Sample;
-use auto_recovery::{Catalog, GapProgress, Locks, Repairer, Stats, UnderReplication, Widener};
+use auto_recovery::{Catalog, GapProgress, LevelingProgress, Locks, Repairer, Stats, UnderReplication, Widener};
 use bookie_server::identity::Identity;
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use clap::{Parser, Subcommand};
@@ -32,10 +34,11 @@ use conditions::{Findings, list};
 use hulse_config::{Bookie as BookieKeys, ProcessKind, Values};
 use ledger::directory::{LocalBookie, RemoteBookies};
 use metadata::{Expected, MetadataStore};
+use parking_lot::Mutex;
 use runtime::{TaskKind, random};
 use telemetry::Page;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use self::settings::Settings;
 pub(crate) use self::settings::check;
@@ -141,6 +144,16 @@ enum Command {
         #[command(flatten)]
         sources: Sources,
     },
+    /// Stop moving ledgers from the fullest nodes to the emptiest, until `resume-leveling`
+    PauseLeveling {
+        #[command(flatten)]
+        sources: Sources,
+    },
+    /// Move ledgers from the fullest nodes to the emptiest again
+    ResumeLeveling {
+        #[command(flatten)]
+        sources: Sources,
+    },
     /// Empty the directories of a removed node, so that it can join again; those of any other node stay as they are
     Reset {
         /// The data directory of the node
@@ -180,6 +193,8 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
         Command::Grow { sources, .. }
         | Command::Status { sources, .. }
         | Command::Remove { sources, .. }
+        | Command::PauseLeveling { sources }
+        | Command::ResumeLeveling { sources }
         | Command::Reset { sources, .. }
         | Command::Abandon { sources, .. } => sources,
     };
@@ -197,6 +212,8 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
             Command::Status { wait: false, .. } => status::print(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Status { wait: true, .. } => status::wait(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Abandon { nodes, yes, .. } => abandoning::abandon(&store, &keys, nodes, *yes).await,
+            Command::PauseLeveling { .. } => leveling::set_paused(&catalog(&store), true).await,
+            Command::ResumeLeveling { .. } => leveling::set_paused(&catalog(&store), false).await,
             Command::Reset { data_dir, .. } => reset::reset(&*store, &keys, data_dir).await,
             Command::Remove { node, accept_fewer_replicas, if_member, .. } => {
                 if *if_member && !store.exists(&LedgersRoot::default().cookie(node)).await? {
@@ -278,10 +295,13 @@ async fn serve(
 async fn serve_broker(
     settings: &Settings,
     (cluster, is_new): (String, bool),
-    bookie::Running { id, store, storage, health, recovery_stats, disks, etcd, monitor, metrics }: bookie::Running,
+    running: bookie::Running,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
+    let bookie::Running { id, store, storage, collector, health, recovery_stats, disks, etcd, monitor, metrics } =
+        running;
+    let progress = Arc::<Mutex<LevelingProgress>>::default();
     // A note that stays only delays the repair after this node's next failure.
     let _ = store.delete(&format!("{}/{id}", auto_recovery::RESTARTING), Expected::Any).await;
     let answerer = checks::Answerer {
@@ -290,6 +310,7 @@ async fn serve_broker(
         id: id.clone(),
         settings: diagnosis::shared_settings(settings.broker.runtime()),
         recovery_stats: recovery_stats.clone(),
+        leveling: progress.clone(),
         disks: disks.clone(),
         etcd: etcd.clone(),
         monitor: monitor.clone(),
@@ -329,6 +350,16 @@ async fn serve_broker(
     let watching = runtime::spawn(TaskKind::Critical("disk watchdog"), watching);
     let following = removal::follow(store.clone(), id.clone(), health);
     let draining = runtime::spawn(TaskKind::Critical("requests to leave"), following);
+    let (started, broker) = watch::channel(None);
+    let parts = leveling::Parts {
+        id: id.clone(),
+        store: store.clone(),
+        storage: storage.clone(),
+        collector,
+        broker,
+        progress: progress.clone(),
+    };
+    let moving = runtime::spawn(TaskKind::Critical("leveling the disks"), leveling::task(parts, &settings.bookie)?);
 
     let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
     let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
@@ -342,6 +373,9 @@ async fn serve_broker(
         all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
         all.push(Sample::gauge("hulse_missing_replica_bytes", gaps.missing_bytes.load(Ordering::Relaxed)));
         all.push(Sample::gauge("hulse_node_caught_up", caught_up.load(Ordering::Relaxed).into()));
+        let LevelingProgress { moved_bytes, left_bytes, .. } = *progress.lock();
+        all.push(Sample::counter("hulse_leveling_moved_bytes_total", moved_bytes));
+        all.push(Sample::gauge("hulse_leveling_left_bytes", left_bytes));
         all
     };
     let node = broker::InNode {
@@ -359,10 +393,11 @@ async fn serve_broker(
         narrowing: settings.narrowing,
         announces_restarts: !settings.has_own_recovery_delay,
         samples: Arc::new(samples),
+        started,
     };
     let result =
         broker::serve(&settings.broker, (settings.budget, settings.memory), Some(node), machine, shutdown).await;
-    for task in [widening, filling, catching_up, watching, draining, answering] {
+    for task in [widening, filling, catching_up, watching, draining, moving, answering] {
         task.abort();
     }
     result

@@ -23,3 +23,4 @@ def own_disk(folder: pathlib.Path, size_mb: int) -> Iterator[pathlib.Path | None
         yield disk
     finally:
         subprocess.run(["umount", disk], check=True)
+        image.unlink()

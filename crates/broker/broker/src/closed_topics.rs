@@ -1,13 +1,16 @@
 //! Answers questions about the closed topics of this broker from their [records](topics::evicted), and makes those records
 //! from what is stored. It opens no topic and writes nothing.
 
+mod endings;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerConfig, BrokerError, is_system};
 use ledger::ErrorChain;
 use managed_ledger::unloaded::UnloadedLog;
-use managed_ledger::{Context, OpenError};
+use managed_ledger::{Context, ManagedLedger, OpenError};
 use policies::Effective;
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
@@ -15,7 +18,7 @@ use runtime::clock::{since_start, unix_ms};
 use tenancy::{Owner, OwnershipDriver, metadata_error};
 use tokio::task::coop::consume_budget;
 use topics::closed::{ClosedBacklog, ClosedOffsets, LogEnds};
-use topics::evicted::{EvictedTopic, Figures};
+use topics::evicted::{EvictedTopic, Figures, chosen_retention};
 use topics::stats::TopicMetrics;
 use topics::{TopicMemory, is_reserved};
 use tracing::debug;
@@ -125,6 +128,18 @@ impl ClosedTopics {
         let mut log = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await.ok()??;
         log.measure(&self.storage).await.ok()?;
         Some(log.bytes())
+    }
+
+    /// Returns the ledgers of a topic that are expected to leave the bookies within hours, whichever broker owns it.
+    /// `None` means that this cannot be told now.
+    pub async fn ledgers_ending_soon(&self, topic: &TopicName) -> Option<Vec<LedgerId>> {
+        let namespace = self.catalog.namespace_of(topic).await.ok()?;
+        let all = self.followed.load_effective_policies(topic, &namespace).await;
+        self.log_records.refresh(topic).await.ok()?;
+        let stored = ManagedLedger::stored(&*self.storage.metadata, &topic.managed_ledger_name()).await.ok()??;
+        let policies = all.for_topic(topic);
+        let retention = chosen_retention(&policies, &self.storage.config).unwrap_or_default();
+        Some(endings::ending_soon(&stored.info.ledger_info, retention, policies.message_ttl, unix_ms()))
     }
 
     /// Returns the metrics of the closed topics with the largest backlogs. It reads only memory. A topic is left out from

@@ -10,18 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{Catalog, Stats};
+use auto_recovery::{Catalog, LevelingProgress, Stats};
 use bookkeeper_proto::BookieId;
 use conditions::{Findings, Monitor};
 use futures_util::future::join_all;
 use ledger::directory::RemoteBookies;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
+use parking_lot::Mutex;
 use runtime::net::{self, TcpStream};
 use runtime::{clock, random};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::leveling::Summary;
 use crate::capacity::DiskForecast;
 use crate::capacity::etcd::{EtcdForecast, Outlook};
 use crate::process::AnyError;
@@ -37,7 +39,6 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A bookie's handshake includes TLS, and several reads of the metadata store.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An answer lists this many subjects of a condition, because it must fit into one node of the store.
 const MAX_CASES: usize = 3;
@@ -100,6 +101,9 @@ pub(super) struct Report {
     /// How fast the node copies replicas. `None` if it does not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) copied_bytes_per_second: Option<u64>,
+    /// `None` unless the node stores more than its share.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) leveling: Option<Summary>,
     /// The settings that must be the same on all nodes.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) failures: Vec<(Target, Failure)>,
@@ -114,6 +118,7 @@ pub(super) struct Answerer {
     pub(super) id: BookieId,
     pub(super) settings: BTreeMap<String, String>,
     pub(super) recovery_stats: Arc<Stats>,
+    pub(super) leveling: Arc<Mutex<LevelingProgress>>,
     pub(super) disks: Arc<DiskForecast>,
     pub(super) etcd: Arc<EtcdForecast>,
     pub(super) monitor: Arc<Monitor>,
@@ -170,16 +175,17 @@ pub(super) async fn ask(
 ) -> Result<BTreeMap<BookieId, Report>, AnyError> {
     let (name, mut reports) = (random::uuid(), BTreeMap::new());
     let path = format!("{QUESTIONS}/{name}");
+    let mut answers = store.watch(ANSWERS);
     store.create(&path, serde_json::to_vec(targets)?.into(), CreateMode::Ephemeral).await?;
-    let began = Instant::now();
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     for Member { id, .. } in members.iter().filter(|member| member.is_running_node()) {
         loop {
             match store.get(&format!("{ANSWERS}/{name}-{id}")).await? {
                 Some(node) => {
                     break reports.extend(serde_json::from_slice(&node.value).ok().map(|it| (id.clone(), it)));
                 }
-                None if began.elapsed() > ANSWER_TIMEOUT => break,
-                None => sleep(POLL_INTERVAL).await,
+                None if Instant::now() >= deadline => break,
+                None => _ = timeout_at(deadline, answers.next()).await,
             }
         }
     }
@@ -207,6 +213,7 @@ impl Answerer {
         let (results, disk, mut conditions) =
             tokio::join!(reaching, disk_of(&self.bookies, &self.id), self.monitor.refresh());
         conditions.truncate(MAX_CASES);
+        let leveling = Summary::of(*self.leveling.lock());
         let report = Report {
             release: crate::release::name().to_owned(),
             clock_ms,
@@ -215,6 +222,7 @@ impl Answerer {
             etcd: self.etcd.outlook(),
             copied_bytes_per_second: Some(self.recovery_stats.worker.write_rate.bytes_per_second())
                 .filter(|rate| *rate > 0),
+            leveling,
             settings: self.settings.clone(),
             failures: targets
                 .into_iter()
@@ -225,8 +233,9 @@ impl Answerer {
         };
         let value = serde_json::to_vec(&report).expect("a struct of strings and numbers encodes");
         store.create(&answer, value.into(), CreateMode::Ephemeral).await?;
+        let mut questions = store.watch(QUESTIONS);
         while store.exists(&question).await? {
-            sleep(STEP_TIMEOUT).await;
+            questions.next().await;
         }
         store.delete(&answer, Expected::Any).await
     }
@@ -280,7 +289,8 @@ mod tests {
         let golden = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{"k":"v"},"failures":[[{"node":"a","address":"a:1","expects":{"greeting":9}},"unresolved"],[{"node":"b","address":"b:1","expects":"bookie"},{"stranger":"10.0.0.1:1"}],[{"node":"b","address":"b:2","expects":"nothing"},{"unconnected":["10.0.0.1:2","timed out"]}]]}"#;
         let with_forecasts = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"diskSecondsLeft":9,"etcd":{"usedBytes":1,"quotaBytes":2,"secondsLeft":3,"historyKept":"why"},"copiedBytesPerSecond":4,"settings":{},"failures":[]}"#;
         let with_conditions = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{},"failures":[],"conditions":{"HulseDiskFull":{"count":1,"worst":[{"severity":"critical","value":1.0,"cause":"a","cure":"b","bookie":"c"}]}}}"#;
-        for golden in [golden, with_forecasts, with_conditions] {
+        let with_leveling = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"leveling":{"movedBytes":1,"leftBytes":2,"hindrance":"why"},"settings":{},"failures":[]}"#;
+        for golden in [golden, with_forecasts, with_conditions, with_leveling] {
             assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
         }
     }

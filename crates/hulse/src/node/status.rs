@@ -14,6 +14,7 @@ use runtime::clock;
 
 use super::checks::{self, Expects, Member, Target};
 use super::diagnosis::{self, Reports};
+use super::leveling;
 use crate::process::AnyError;
 use crate::release;
 
@@ -201,6 +202,12 @@ impl Status {
             self.progress(reports.values().filter_map(|it| it.copied_bytes_per_second).sum::<u64>() as f64)
         {
             cli_tools::print_line(&line);
+        }
+        for line in leveling::describe(reports.values().filter_map(|report| report.leveling.as_ref())) {
+            cli_tools::print_line(&cli_tools::escape_value(&line));
+        }
+        if auto_recovery::is_leveling_paused(catalog).await? {
+            cli_tools::print_line("no ledger moves to an emptier node until `hulse node resume-leveling`");
         }
         for node in &self.unchecked {
             cli_tools::print_line(&format!(

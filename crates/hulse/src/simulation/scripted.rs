@@ -17,6 +17,7 @@ mod jobs;
 mod kafka;
 mod lag;
 mod late_steps;
+mod leveling;
 mod lifecycle;
 mod machines;
 mod mqtt;

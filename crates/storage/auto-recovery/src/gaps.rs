@@ -5,7 +5,7 @@
 //!
 //! The search also measures the narrow ledgers that were written without the bookie. `widening` copies those.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use ledger::directory::RETURNS;
 use ledger::placement::Groups;
-use ledger::{ErrorChain, wanted_replicas};
+use ledger::{ErrorChain, Quorums, wanted_replicas};
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, Backoff};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +27,7 @@ use crate::catalog::{BATCHED_READS, CONCURRENT_READS, VersionedMetadata};
 use crate::fragments::{Fragment, all_fragments, bookie_at, entries_at};
 use crate::inspect::ENTRY_BYTES;
 use crate::replica_placement::ReplicaPlacement;
+use crate::replicas::missing_replicas;
 use crate::widening::is_narrow;
 use crate::{CONCURRENT_COPIES, Catalog, CatalogError, RepairError, Repairer, UnderReplication};
 
@@ -168,7 +169,16 @@ impl<'a> GapSearch<'a> {
         Some((last, EntryHeader::decode(read.first()?).ok()?.length))
     }
 
-    async fn list(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {
+    /// Whether each bookie of a closed ledger lists all entries that it should hold. `None` if one does not tell.
+    pub(crate) async fn has_all_replicas(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Option<bool> {
+        let mut held = BTreeMap::new();
+        for bookie in BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies)) {
+            held.insert(bookie.clone(), self.list(bookie, ledger).await?);
+        }
+        Some(missing_replicas(Quorums::of(metadata)?, metadata, &held).is_none())
+    }
+
+    pub(crate) async fn list(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {
         if self.silent.lock().contains(bookie) {
             return None;
         }

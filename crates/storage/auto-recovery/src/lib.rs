@@ -25,6 +25,7 @@
 //! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
 //! - How a ledger gains or loses replicas when nodes join or leave: `widening` and `worker::resize`.
+//! - Which replicas move from a full node to an emptier one: `leveling`; how one moves: `worker::moving`.
 //! - What is left of a ledger when too many of its bookies are lost: `worker::salvage`.
 //! - How a node gets the entries that it missed while it was away: `gaps`.
 //! - When a bookie that may have lost entries is believed again: `comparison`.
@@ -43,6 +44,7 @@ mod decommission;
 pub mod fragments;
 mod gaps;
 mod inspect;
+mod leveling;
 pub mod locks;
 pub mod nodes;
 pub mod replica_placement;
@@ -59,6 +61,10 @@ pub use daemon::{Daemon, DaemonConfig};
 pub use decommission::{Decommission, DecommissionError, Survey};
 pub use gaps::{GapProgress, GapSearch, Gaps, fill_gaps};
 pub use inspect::inspect;
+pub use leveling::{
+    DiskReporter, Hindrance, Leveler, LevelingError, LevelingProgress, OwnDisk, Usage, is_leveling_paused,
+    set_leveling_paused,
+};
 pub use locks::Locks;
 pub use nodes::{NodeError, UnderReplication};
 pub use stats::Stats;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use bookkeeper_proto::{BookieId, LedgerMetadata, Segment};
+use bookkeeper_proto::{BookieId, EntryId, LedgerMetadata, Segment};
 use ledger::Quorums;
 use ledger::placement::{Adherence, Candidate, Groups, Location, Placement, Policy, RackMap};
 use rand::Rng;
@@ -78,6 +78,35 @@ impl ReplicaPlacement<'_> {
         moves
     }
 
+    /// Whether `to` may take the place of `from` in a ledger that does not name it yet.
+    ///
+    /// The replicas must stay in at least as many racks and regions, whatever the policy asks for: the ledger's writer
+    /// may have had a stricter one. For the same reason, a replica in a known rack does not move to an unknown one.
+    pub fn may_move(&self, metadata: &LedgerMetadata, from: &BookieId, to: &BookieId) -> bool {
+        let Some(quorums) = Quorums::of(metadata) else { return false };
+        let keeps_spread = |Segment { bookies, .. }: &Segment| {
+            let Some(position) = bookies.iter().position(|bookie| bookie == from) else { return true };
+            let before = Vec::from_iter(bookies.iter().map(|bookie| self.location_of(bookie)));
+            let mut after = before.clone();
+            after[position] = self.location_of(to);
+            // Counts the replicas of an entry that are in the rack, or the region, of the one that moves.
+            let crowd = |at: &[&Location], part: fn(&Location) -> &str, entry: usize| {
+                let holders = Vec::from_iter(quorums.write_set(EntryId(entry as i64)));
+                let shares = |other: &&usize| holders.contains(&position) && part(at[**other]) == part(at[position]);
+                holders.iter().filter(shares).count()
+            };
+            let is_no_closer =
+                |part| (0..bookies.len()).all(|entry| crowd(&after, part, entry) <= crowd(&before, part, entry));
+            is_no_closer(Location::rack)
+                && is_no_closer(Location::region)
+                && self.policy.adherence(quorums, &after) >= self.policy.adherence(quorums, &before)
+        };
+        let is_in_groups = |groups: Groups| self.racks.admits(to, &groups.primary);
+        metadata.segments.iter().all(|segment| !segment.bookies.contains(to) && keeps_spread(segment))
+            && (self.racks.of(to).is_some() || self.racks.of(from).is_none())
+            && Groups::of(&metadata.custom).is_none_or(is_in_groups)
+    }
+
     fn placement<'b>(&'b self, quorums: Quorums, candidates: &'b [Candidate<'b>]) -> Placement<'b> {
         static NONE_EXCLUDED: BTreeSet<BookieId> = BTreeSet::new();
         Placement { policy: self.policy, quorums, candidates, excluded: &NONE_EXCLUDED, writer_location: None }
@@ -125,6 +154,39 @@ mod tests {
         let sites = ReplicaPlacement { policy: &Policy::default(), racks: &racks };
         assert_eq!(sites.admitted(&metadata, &ids("p1 p2 s1 x1")), ids("p1 p2"));
         assert_eq!(sites.admitted(&metadata, &ids("p1 s1 x1")), ids("p1 s1"));
+    }
+
+    /// A bookie's letters are its region and its rack, and one that begins with `?` has none. The first one is replaced.
+    #[test]
+    fn a_replica_moves_only_where_it_is_no_closer_to_the_others() {
+        for (ensemble, write_quorum, target, expected) in [
+            ("?1 ?2 ?3", 3, "?4", true),
+            ("?1 ?2 ?3", 3, "?2", false),
+            ("wa1 wb1 wc1", 3, "wa2", true),
+            ("wa1 wb1 wc1", 3, "wd1", true),
+            // The default policy would be content with two racks.
+            ("wa1 wb1 wc1", 3, "wb2", false),
+            ("wa1 wa2 wb1", 3, "wb2", true),
+            ("ea1 wa1 wb1", 3, "wc1", false),
+            ("wa1 wb1 wc1", 3, "?1", false),
+            // The first and the third bookie hold no entry in common.
+            ("wa1 wb1 wc1 wd1", 2, "wc2", true),
+            ("wa1 wb1 wc1 wd1", 2, "wd2", false),
+        ] {
+            let bookies = Vec::from_iter(ensemble.split(' ').map(BookieId::from));
+            let placed = BTreeSet::from_iter(ensemble.split(' ').chain([target]).filter(|id| !id.starts_with('?')));
+            let racks = placed.iter().map(|id| format!(r#""{id}": {{"rack": "/{}/{}"}}"#, &id[..1], &id[1..2]));
+            let racks = format!(r#"{{"default": {{{}}}}}"#, Vec::from_iter(racks).join(","));
+            let metadata = LedgerMetadata {
+                ensemble_size: bookies.len() as u32,
+                write_quorum,
+                segments: vec![Segment { first_entry: EntryId(0), bookies: bookies.clone() }],
+                ..LedgerMetadata::decode(&crate::widening::tests::ledger_with(3)).unwrap()
+            };
+            let sites =
+                ReplicaPlacement { policy: &Policy::default(), racks: &RackMap::parse(racks.as_bytes()).unwrap() };
+            assert_eq!(sites.may_move(&metadata, &bookies[0], &target.into()), expected, "{ensemble} to {target}");
+        }
     }
 
     /// Bookies are named after their racks: `a1` and `a2` are in `/a`, and `rackless1` has no configured rack.

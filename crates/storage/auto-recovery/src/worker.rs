@@ -7,6 +7,7 @@
 mod candidates;
 mod copy;
 mod deferrals;
+mod moving;
 mod repair;
 mod resize;
 mod salvage;

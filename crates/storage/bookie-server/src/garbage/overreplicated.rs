@@ -1,4 +1,4 @@
-//! Deletes over-replicated ledgers, which auto-recovery moved to other bookies while this bookie was down.
+//! Deletes over-replicated ledgers, which were moved to other bookies by a repair or to level the disks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,6 +34,12 @@ impl Collector {
             info!(deleted, "deleted over-replicated ledgers that have moved to other bookies");
         }
         Ok(deleted)
+    }
+
+    /// Does for one ledger what [`Self::pass_over_replicated`] does for all, and returns whether it was deleted.
+    pub async fn delete_if_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
+        self.check_cluster().await?;
+        self.delete_under_lock(ledger).await
     }
 
     async fn delete_under_lock(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
