@@ -67,6 +67,8 @@ pub enum RepairError {
          not allow a replica"
     )]
     NoTarget { segment_at: i64 },
+    #[error("a running bookie cannot serve its replica of segment {segment_at}, and no other bookie is free")]
+    Unserved { segment_at: i64 },
     #[error("the ledger's metadata has invalid quorum sizes")]
     BadQuorums,
     #[error("cannot copy segment {segment_at} to bookie {target}")]
@@ -249,7 +251,12 @@ impl Repairer {
             }
             if !has_enough {
                 let segment_at = found.metadata.segments[segment].first_entry.0;
-                without_target.get_or_insert(RepairError::NoTarget { segment_at });
+                // A bookie that is in doubt after a crash completes its replica by itself, and no event tells that.
+                if positions.iter().any(|position| bookies.0.writable.contains(&ensemble[*position])) {
+                    failed.get_or_insert(RepairError::Unserved { segment_at });
+                } else {
+                    without_target.get_or_insert(RepairError::NoTarget { segment_at });
+                }
             }
         }
         // A failed copy is worth another attempt soon, so it is the one to report.
