@@ -4,8 +4,9 @@
 //! `plan` decides how much goes where, and `worker::moving` moves one replica. No plan is stored: after a crash, the
 //! next one starts from the disks as they are.
 //!
-//! **Invariants:** a ledger never has fewer replicas because of a move. A node deletes its copy only after each bookie
-//! that the metadata names instead has listed all its entries. No move begins while a ledger is marked for repair.
+//! **Invariants:** a ledger never has fewer replicas because of a move. Leveling deletes a copy only after each bookie
+//! that the metadata names instead has listed all its entries, and never one with a fence. No move begins while a ledger
+//! is marked for repair.
 
 mod disks;
 mod plan;
@@ -62,7 +63,8 @@ pub type LevelingError = Box<dyn Error + Send + Sync>;
 /// What leveling needs of the node in which it runs.
 #[async_trait]
 pub trait OwnDisk: Send + Sync {
-    /// Returns the stored ledgers in ascending order.
+    /// Returns the stored ledgers in ascending order, without the fenced ones. Their former writer may still run, and
+    /// would get its entries confirmed by bookies that have forgotten the ledger.
     fn ledgers(&self) -> Vec<LedgerId>;
 
     /// Returns how full the disks are, and how many of the used bytes a compaction would free.
@@ -74,7 +76,7 @@ pub trait OwnDisk: Send + Sync {
     /// Whether the ledger's owner is expected to delete it soon.
     async fn ends_soon(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> bool;
 
-    /// Deletes the stored copy of a ledger if, under its lock, the metadata names only other, registered bookies.
+    /// Deletes the copy of an unfenced ledger if, under its lock, the metadata names only other, registered bookies.
     async fn delete_surplus(&self, ledger: LedgerId) -> Result<bool, LevelingError>;
 }
 

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use bookkeeper_proto::LedgerId;
+
 use super::Storage;
 use crate::compaction::reclaimable_bytes;
 
@@ -31,6 +33,11 @@ impl Storage {
             sum.reclaimable_bytes += reclaimable.min(used_bytes);
         }
         Ok(sum)
+    }
+
+    /// Whether the ledger is fenced here. The fence of a deleted ledger ends when its space is freed.
+    pub fn is_fenced(&self, ledger: LedgerId) -> bool {
+        self.shared.folders.iter().any(|folder| folder.reader.is_fenced(ledger))
     }
 
     /// Starts a major compaction in each directory, unless the operator has suspended or limited it. Until it has ended,
