@@ -103,7 +103,9 @@ pub enum Hindrance {
     Repair,
     #[error("compaction has to free the space")]
     Compaction,
-    #[error("no ledger can move: each is open, ends soon, is there already, or would be in fewer racks")]
+    #[error(
+        "no ledger can move: each is open, ends soon, is there already, is on a node that is down, or would be in fewer racks"
+    )]
     NoLedger,
 }
 
@@ -131,8 +133,9 @@ struct Rounds {
     due: Duration,
     /// The number of nodes at the last round.
     cluster_size: usize,
-    /// The targets and racks with which the last round has run out of ledgers, and until when that is believed.
-    exhausted: Option<(BTreeSet<BookieId>, RackMap, Duration)>,
+    /// The targets, running bookies and racks with which the last round has run out of ledgers, and until when that is
+    /// believed.
+    exhausted: Option<([BTreeSet<BookieId>; 2], RackMap, Duration)>,
     rests: Backoff,
     /// Whether a copy has been deleted since the last compaction.
     has_freed: bool,
@@ -209,23 +212,24 @@ impl Rounds {
             self.show(&plan, Some(Hindrance::Compaction));
             return Ok(Next::OnCause);
         }
-        let (targets, racks) = (plan.targets(), self.catalog.racks().await?);
-        if let Some((old_targets, old_racks, until)) = &self.exhausted
-            && (old_targets, old_racks) == (&targets, &racks)
+        let running = self.catalog.registered().await?.all();
+        let (bookies, racks) = ([plan.targets(), running.clone()], self.catalog.racks().await?);
+        if let Some((old_bookies, old_racks, until)) = &self.exhausted
+            && (old_bookies, old_racks) == (&bookies, &racks)
             && *until > since_start()
         {
             self.show(&plan, Some(Hindrance::NoLedger));
             return Ok(Next::Within(until.saturating_sub(since_start())));
         }
         let left_before = plan.left_bytes();
-        let outcome = self.move_ledgers(&mut plan, &racks).await;
+        let outcome = self.move_ledgers(&mut plan, &running, &racks).await;
         let bytes = left_before - plan.left_bytes();
         if bytes > 0 {
             let error = outcome.as_ref().err().map(|error| ErrorChain(&**error).to_string());
             info!(bytes, error, "moved ledgers to emptier nodes");
         }
         match outcome {
-            Ok(true) => self.exhausted = Some((targets, racks, since_start() + self.rests.next_delay())),
+            Ok(true) => self.exhausted = Some((bookies, racks, since_start() + self.rests.next_delay())),
             Ok(false) if bytes == 0 => return Ok(Next::OnCause),
             Err(error) if bytes == 0 => return Err(error),
             Ok(false) | Err(_) => {}
@@ -277,18 +281,34 @@ impl Rounds {
         } else if self.catalog.store.exists(self.leveler.removal_lock).await? {
             Some(Hindrance::Removal)
         } else {
-            (self.nodes.count().await? > 0).then_some(Hindrance::Repair)
+            self.nodes.is_any_marked().await?.then_some(Hindrance::Repair)
         };
         self.show(plan, hindrance);
         Ok(hindrance.is_some())
     }
 
     /// Moves ledgers until the plan is done or something hinders it. Returns whether it has run out of ledgers instead.
-    async fn move_ledgers(&mut self, plan: &mut Plan, racks: &RackMap) -> Result<bool, LevelingError> {
+    async fn move_ledgers(
+        &mut self,
+        plan: &mut Plan,
+        running: &BTreeSet<BookieId>,
+        racks: &RackMap,
+    ) -> Result<bool, LevelingError> {
         let (catalog, bookies) = (self.catalog.clone(), self.leveler.repairer.bookies.clone());
         let lists = GapSearch::new(&*bookies);
         let mut ledgers = plan.in_order(self.leveler.disk.ledgers());
         ledgers.retain(|ledger| !self.failed.contains(ledger));
+        // Otherwise each ledger would be locked in vain for a target that is out of reach.
+        if let Some(&ledger) = ledgers.first() {
+            for target in plan.targets() {
+                if lists.list(&target, ledger).await.is_none() {
+                    plan.note_report(&target, None);
+                }
+            }
+            if plan.targets().is_empty() {
+                return Err("no emptier node responds".into());
+            }
+        }
         for batch in ledgers.chunks(BATCHED_READS) {
             let reads = Vec::from_iter(batch.iter().map(|ledger| catalog.find(*ledger)));
             for (&ledger, found) in batch.iter().zip(join_all(reads).await) {
@@ -302,6 +322,9 @@ impl Rounds {
                     Err(error) => return Err(error.into()),
                 };
                 let LedgerState::Closed { length, .. } = metadata.state else { continue };
+                if !all_fragments(&metadata).all(|fragment| running.contains(bookie_at(&metadata, fragment))) {
+                    continue;
+                }
                 let Some(bytes) = bytes_on(&metadata, &self.leveler.id) else {
                     // A crash or a failure has come between a move and its deletion.
                     if self.free(ledger, &lists).await? {
@@ -373,7 +396,12 @@ impl Rounds {
         match lists.has_all_replicas(ledger, &found.metadata).await {
             Some(true) => self.leveler.disk.delete_surplus(ledger).await.inspect(|is_gone| self.has_freed |= is_gone),
             // The target's garbage collection may have deleted the copy while this node was paused without its lock.
-            Some(false) => Ok(self.nodes.mark(ledger, &[], None).await.map(|()| false)?),
+            Some(false) => {
+                self.nodes.mark(ledger, &[], None).await?;
+                // A repair overlooks a gap in the middle, and marking that in each round would hinder all nodes.
+                self.failed.insert(ledger);
+                Ok(false)
+            }
             None => Ok(false),
         }
     }

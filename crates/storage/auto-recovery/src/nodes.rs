@@ -98,6 +98,15 @@ impl UnderReplication {
         Ok(if directories.len() > EXACTLY_COUNTED { directories.len() } else { self.below(directories).await?.len() })
     }
 
+    pub(crate) async fn is_any_marked(&self) -> Result<bool, NodeError> {
+        for directory in self.directories().await? {
+            if !self.children(&directory).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Marks the ledger as under-replicated and adds `missing` to the bookies in its marker. Idempotent.
     ///
     /// `now_ms` is the time in milliseconds since 1970. `None` omits it, for readers older than BookKeeper 4.10.
