@@ -151,7 +151,7 @@ def test_arguments_without_an_effect_read_back_or_are_refused(configured):
     connection.channel().exchange_declare("labelled", "topic", durable=True, arguments=labels)
     assert api(server, "queues/%2F/lazy", {"arguments": {"x-queue-mode": "lazy"}}, method="PUT") == 201
     with closed_with(406):
-        connection.channel().queue_declare("retried", durable=True, arguments=quorum | {"x-delayed-retry-min": 4000})
+        connection.channel().queue_declare("retried", durable=True, arguments=quorum | {"x-delayed-retry-min": "4s"})
     # Stored as the first name of its object, this one would make the record unreadable.
     reserved = "$serde_json::private::RawValue"
     arguments = {"a": {"b": 1, reserved: json.dumps({"b": 1, reserved: "{"})}}

@@ -142,15 +142,29 @@ def test_higher_priorities_overtake_the_backlog(channel):
 
 
 @pytest.mark.parametrize("read", [drain, lambda channel, name: Inbox(channel, name).wait(9)])
-def test_a_quorum_queue_delivers_two_urgent_messages_for_each_other(peer, channel, read):
+def test_a_quorum_queue_delivers_the_highest_of_32_priorities_first(peer, channel, read):
+    if not isinstance(peer, Server):
+        pytest.skip("RabbitMQ has strict priorities from 4.3 on")
     name = declare(channel, queue_type="quorum")
-    for number, priority in enumerate([None, 4, 0, 1, 5, 9, 200, 5, 7]):
+    for number, priority in enumerate([None, 4, 0, 1, 5, 31, 200, 5, 7]):
         publish(channel, name, b"%d" % number, priority=priority)
-    if isinstance(peer, Server):
-        stored = {"queue.declared": "1", "queue.two-priorities": "1"}
-        until(lambda: peer.get(f"{TOPICS}/{name}/subscription/defaultSubscription/properties") == stored)
+    stored = {"queue.declared": "1", "queue.strict-priorities": "1"}
+    until(lambda: peer.get(f"{TOPICS}/{name}/subscription/defaultSubscription/properties") == stored)
     unload(peer, name)
-    assert b"".join(read(channel, name)) == b"450671823"
+    assert b"".join(read(channel, name)) == b"568470132"
+
+
+def test_a_quorum_queue_reads_ahead_only_once_it_has_several_priorities(broker):
+    channel = confirming(connect(broker))
+    name = declare(channel, queue_type="quorum")
+    publish(channel, name, b"a", b"b", priority=0)
+    assert broker.get(f"{TOPICS}/{name}/subscription/defaultSubscription/properties") == {"queue.declared": "1"}
+    channel.basic_reject(channel.basic_get(name)[0].delivery_tag)
+    publish(channel, name, b"c", priority=1)
+    until(lambda: len(broker.get(f"{TOPICS}/{name}/subscription/defaultSubscription/properties")) == 2)
+    unload(broker, name)
+    assert drain(channel, name) == [b"a", b"c", b"b"]
+    channel.connection.close()
 
 
 def test_the_first_urgent_message_of_a_quorum_queue_overtakes_all_but_returned_ones(channel):
@@ -188,8 +202,8 @@ def test_a_single_active_consumer_is_replaced_only_when_it_leaves(peer, channel)
     assert third.wait(1) == [b"d"]
 
 
-@pytest.mark.parametrize("is_nacked", [True, False])
-def test_a_message_dies_at_its_delivery_limit(channel, is_nacked):
+@pytest.mark.parametrize("is_rejected", [True, False])
+def test_a_message_dies_at_its_delivery_limit(channel, is_rejected):
     dead, counts = declare(channel), []
     limited = dict(queue_type="quorum", delivery_limit=2, dead_letter_exchange="", dead_letter_routing_key=dead)
     name = declare(channel, **limited)
@@ -199,8 +213,8 @@ def test_a_message_dies_at_its_delivery_limit(channel, is_nacked):
         with channel.connection.channel() as worker:
             method, properties, _ = worker.basic_get(name)
             counts.append((properties.headers or {}).get("x-delivery-count"))
-            if is_nacked:
-                worker.basic_nack(method.delivery_tag)
+            if is_rejected:
+                worker.basic_reject(method.delivery_tag)
     inbox = Inbox(channel, dead)
     assert inbox.wait(1) == [b"poison"]
     assert inbox.got[0][1].headers["x-first-death-reason"] == "delivery_limit"
@@ -216,10 +230,10 @@ def test_a_quorum_queue_counts_deliveries_through_moves_up_to_its_default_limit(
         inbox.wait(tag)
         if tag % 6 == 0:
             unload(peer, name)
-        channel.basic_nack(tag)
+        channel.basic_reject(tag)
     inbox.wait(deliveries)
     assert [(one[1].headers or {}).get("x-delivery-count", 0) for one in inbox.got] == list(range(deliveries))
-    channel.basic_nack(deliveries)
+    channel.basic_reject(deliveries)
     publish(channel, name, b"next")
     assert inbox.wait(deliveries + 1)[deliveries] == (b"poison" if arguments else b"next")
 
@@ -246,8 +260,7 @@ def test_seeded_operations_agree_with_a_model_while_the_queue_moves(peer, channe
         elif step == "get" and waiting:
             (method, _, body), first = channel.basic_get(name), min(waiting)
             assert int(body) == first[1], number
-            # After a move, a message that others have overtaken may be flagged too.
-            assert method.redelivered == (first in seen) or (levels and method.redelivered), number
+            assert method.redelivered == (first in seen), number
             held[method.delivery_tag] = first
             waiting.remove(first)
             seen.add(first)

@@ -5,6 +5,7 @@ import socket
 import ssl
 import struct
 import tarfile
+import time
 
 import cluster
 import pika
@@ -51,11 +52,12 @@ def declare_and_publish(server):
     publish(channel, "transient", b"forgotten")
 
 
-def check_what_was_left(server):
+def check_what_was_left(server, is_redelivered=True):
+    """Release 0.3.0 did not store whether it had delivered a message."""
     with connect(server) as connection:
         channel = confirming(connection)
         method, properties, body = channel.basic_get("new")
-        assert (method.exchange, method.routing_key, method.redelivered) == ("orders", "eu.new", True)
+        assert (method.exchange, method.routing_key, method.redelivered) == ("orders", "eu.new", is_redelivered)
         assert (body, properties.headers, properties.priority) == (b"first", {"n": 1}, 4)
         channel.basic_reject(method.delivery_tag, requeue=False)
         publish(channel, "us.new", b"second", exchange="orders")
@@ -70,7 +72,7 @@ def test_what_is_durable_survives_a_kill_and_nothing_else(configured):
     server = configured(**listening())
     declare_and_publish(server)
     server.kill9()
-    check_what_was_left(server.start())
+    check_what_was_left(server.start(), is_redelivered=False)
 
 
 QUEUES = {
@@ -95,7 +97,7 @@ def fill_work_queues(server):
         publish(channel, "ranked", b"%d" % priority, priority=priority)
     publish(channel, "counted", b"poison")
     for _ in range(2):
-        channel.basic_nack(channel.basic_get("counted")[0].delivery_tag)
+        channel.basic_reject(channel.basic_get("counted")[0].delivery_tag)
     return channel
 
 
@@ -105,11 +107,28 @@ def check_work_queues(server):
     assert drain(channel, "ranked") == [b"4", b"1"]
     for count in (2, 3):
         method, properties, _ = channel.basic_get("counted")
-        assert properties.headers == {"x-delivery-count": count}
-        channel.basic_nack(method.delivery_tag)
+        assert properties.headers["x-delivery-count"] == count
+        channel.basic_reject(method.delivery_tag)
     assert drain(channel, "counted") == []
     with pytest.raises(pika.exceptions.NackError):
         publish(channel, "bounded", bytes(1001))
+
+
+def test_a_rejected_message_in_chunks_waits_through_a_restart(configured):
+    server, large = configured(**listening()), bytes(6 << 20)
+    channel = confirming(connect(server))
+    arguments = {"x-queue-type": "quorum", "x-delayed-retry-type": "failed", "x-delayed-retry-min": 2000}
+    channel.queue_declare("jobs", durable=True, arguments=arguments)
+    publish(channel, "jobs", large, b"never delivered")
+    tag, began = channel.basic_get("jobs")[0].delivery_tag, time.time()
+    channel.basic_reject(tag)
+    channel.connection.close()
+    server.stop()
+    inbox = Inbox(connect(server.start()).channel(), "jobs")
+    assert sorted(inbox.wait(2)) == [large, b"never delivered"]
+    assert time.time() - began >= 2
+    seen = {body == large: (method.redelivered, properties.headers) for method, properties, body in inbox.got}
+    assert seen == {True: (True, {"x-acquired-count": 1, "x-delivery-count": 1}), False: (False, None)}
 
 
 def test_delivery_counts_survive_kills(configured):
@@ -118,9 +137,9 @@ def test_delivery_counts_survive_kills(configured):
 
     def stored_counts():
         properties = server.get(f"{TOPICS}/counted/internalStats")["cursors"]["defaultSubscription"]["properties"]
-        return [count for name, count in properties.items() if ".returns." in name]
+        return [name.split(",")[3] for name in properties if name.startswith("hulse.attempts-1.")]
 
-    until(lambda: stored_counts() == [2])
+    until(lambda: stored_counts() == ["2"])
     for _ in range(2):
         # The commit of an acknowledgement waits until the cursor is on disk.
         publish(channel, "counted", b"other")

@@ -113,6 +113,32 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
     assert (ask("delete workers"), ask("type workers"), subscription()) == ("ok", "none", None)
 
 
+def test_the_delivery_count_of_each_record_survives_moves_and_restarts(kafka):  # noqa: F811
+    server, path = kafka(), "/admin/v2/persistent/public/default/jobs-partition-0"
+    server.create_topic("jobs")
+    session = ShareSession(server, "workers", "jobs")
+    until(lambda: session.fetch(1, []) and "workers" in server.get(f"{path}/subscriptions"), what="the subscription")
+    Wire(server.kafka_port).produce("jobs", keyed((b"", b"a"), (b"", b"b"), (b"", b"c")))
+
+    def counts():
+        return [(offset, count) for offset, _, count in session.poll()]
+
+    assert counts() == [(0, 1), (1, 1), (2, 1)]
+    assert (session.accept(1), session.release(0, 0)) == (0, 0)
+    # As in Kafka, a delivery that a move interrupts does not count.
+    assert server.call("PUT", f"{path}/unload")[0] == 204
+    session = ShareSession(server, "workers", "jobs")
+    assert counts() == [(0, 2), (2, 1)]
+    assert (session.release(0, 0), session.release(2, 2)) == (0, 0)
+    server.stop()
+    session = ShareSession(server.start(), "workers", "jobs")
+    assert counts() == [(0, 3), (2, 2)]
+
+    assert server.call("POST", f"{path}/subscription/workers/resetcursor/0")[0] == 204
+    session = ShareSession(server, "workers", "jobs")
+    assert counts() == [(0, 1), (1, 1), (2, 1)]
+
+
 def test_a_new_group_gets_the_compacted_records(kafka):  # noqa: F811
     server, path = kafka(), "/admin/v2/persistent/public/default/jobs-partition-0"
     server.create_topic("jobs", config={"cleanup.policy": "compact"})

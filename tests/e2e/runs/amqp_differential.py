@@ -2,7 +2,7 @@
 
 Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more messages as redelivered; those are counted.
 RabbitMQ needs its plug-in for delayed exchanges; see `support/rabbitmq.py`.
-With `--policies`, any RabbitMQ will do, and by default it is fetched from conda-forge.
+With `--policies` or `--attempts`, any RabbitMQ will do, and by default it is fetched from conda-forge.
 """
 
 import collections
@@ -13,6 +13,7 @@ import tempfile
 import time
 from typing import Any
 
+import amqp_attempt_histories
 import amqp_policy_histories
 import pika
 import rabbitmq
@@ -90,6 +91,9 @@ class Side:
         headers = properties.headers or {}
         for death in headers.get("x-death", []):
             del death["time"]
+        # RabbitMQ 4.2 counts all returns under the older name.
+        if "x-acquired-count" in headers:
+            headers["x-delivery-count"] = headers.pop("x-acquired-count")
         tag = getattr(method, "consumer_tag", None)
         self.got[queue].append((body, tag, method.exchange, method.routing_key, properties.priority, headers))
         self.flags[queue].append(method.redelivered)
@@ -182,8 +186,8 @@ class Side:
         self.count += 1
         kind = self.random.choice(["", "", "", *EXCHANGES])
         route = (self.prefix + kind, self.random.choice(KEYS)) if kind else ("", self.prefix + queue)
-        # Above 4, quorum queues have a second priority, whose turns start again with each move.
-        priority = self.random.choice([None, 1, 2, 4])
+        # The quorum queues of RabbitMQ 4.2 have no strict priorities.
+        priority = self.random.choice([None, 4] if any(map(self.is_quorum, QUEUES)) else [None, 1, 2, 4])
         properties = pika.BasicProperties(delivery_mode=2, priority=priority, headers=self.headers())
         self.channel("publisher").basic_publish(*route, b"%d" % self.count, properties, mandatory=True)
         return self.count, route
@@ -220,6 +224,9 @@ class Side:
             fate = "ack"
         if fate.startswith("ack"):
             channel.basic_ack(tag, multiple=fate == "ack all")
+        elif self.is_quorum(queue):
+            # Only RabbitMQ 4.2 would count a nack as a failure too.
+            channel.basic_reject(tag, requeue=fate == "requeue")
         else:
             channel.basic_nack(tag, requeue=fate == "requeue")
         self.held[queue] = [one for one in self.held[queue] if one > tag or (one < tag and fate != "ack all")]
@@ -256,7 +263,7 @@ class Side:
             if not self.may_return(queue, tag):
                 channel.basic_ack(tag)
             elif tag != tags[-1]:
-                channel.basic_nack(tag)
+                channel.basic_reject(tag)
         channel.close()
 
     def purge(self, queue: str) -> Any:
@@ -357,12 +364,14 @@ def main() -> None:
     parser.add("seeds", "0..8", "the range of seeds", nargs="?")
     parser.add("--steps", 120, "operations for each seed")
     parser.add("--policies", False, "draw policies, queue types and their changes instead, on a standalone")
+    parser.add("--attempts", False, "draw failures, delays and restarts instead, on a standalone")
     options = parser.parse_args()
-    if not rabbitmq.PROGRAM and not options.policies:
+    if not rabbitmq.PROGRAM and not options.policies and not options.attempts:
         parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")
     totals: collections.Counter[str] = collections.Counter()
     with tempfile.TemporaryDirectory(prefix="hulse-amqp-") as folder:
         run = amqp_policy_histories.compare if options.policies else compare
+        run = amqp_attempt_histories.compare if options.attempts else run
         run(pathlib.Path(folder), range(*map(int, options.seeds.split(".."))), options.steps, totals)
     print(", ".join(f"{count} {what}" for what, count in totals.items()))
     raise SystemExit(totals["seeds that differ"] > 0)

@@ -105,6 +105,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "small-collections",
             "pulsar-proto",
             "bookkeeper-proto",
+            "cluster-version",
             "ledger",
             "managed-ledger",
             "policies",

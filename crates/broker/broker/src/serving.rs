@@ -284,6 +284,7 @@ impl Broker {
                 migration_target: None,
                 remotes: remotes.clone(),
                 spare_disk_bytes: None,
+                compatibility: storage.ledgers.compatibility().clone(),
             };
             threads.push(start_shard(index, count, env, storage.clone())?);
         }

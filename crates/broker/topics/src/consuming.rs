@@ -15,7 +15,7 @@ use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::options::SubscribeOptions;
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::Peer;
-use crate::work_queue::Notice;
+use crate::work_queue::{FailedRecords, Notice};
 
 /// Pulsar's subscription types, which decide how messages are distributed among consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -297,6 +297,16 @@ impl ConsumerHandle {
     /// Requests redelivery. `epoch` is echoed in the messages dispatched from now on.
     pub fn redeliver(&self, what: Redeliver, epoch: Option<u64>) {
         self.post(ConsumerCommand::Redeliver(what, epoch));
+    }
+
+    /// Replaces what the subscription knows about the records of entries that this consumer holds.
+    pub fn set_failed_records(&self, entries: Vec<(Position, Vec<FailedRecords>)>) {
+        self.post(ConsumerCommand::SetFailedRecords(entries));
+    }
+
+    /// Returns what earlier consumers have [set](Self::set_failed_records) for the entries that are not acknowledged.
+    pub async fn failed_records(&self) -> Result<BTreeMap<Position, Vec<FailedRecords>>, BrokerError> {
+        self.ask(|reply| ConsumerCommand::FailedRecords { reply }).await
     }
 
     /// Deletes the subscription (and closes this consumer).

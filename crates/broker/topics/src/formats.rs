@@ -6,6 +6,7 @@
 //! store these forms, so none of them may change.
 
 pub(crate) mod aborted_index;
+pub(crate) mod attempts;
 pub(crate) mod cleaning;
 pub(crate) mod cursors;
 pub(crate) mod deduplication;

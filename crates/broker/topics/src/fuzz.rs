@@ -1,6 +1,6 @@
 //! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
 
-use crate::formats::deduplication;
+use crate::formats::{attempts, deduplication};
 use crate::topic::TrimmedBacklog;
 
 /// Reads the cursor properties that hold a compacted subscription's backlog. Each line is the name of a property with
@@ -17,4 +17,9 @@ pub fn trimmed_backlog(input: &[u8]) {
 pub fn sequence_snapshot(input: &[u8]) {
     let property = |line: &str| line.split_once(' ').and_then(|(value, name)| Some((name.into(), value.parse().ok()?)));
     deduplication::check_round_trip(String::from_utf8_lossy(input).lines().filter_map(property).collect());
+}
+
+/// Reads the attempts in a subscription's cursor.
+pub fn attempts(input: &[u8]) {
+    attempts::check_round_trip(&String::from_utf8_lossy(input));
 }

@@ -40,6 +40,7 @@
 //! | the active consumer of a Failover subscription | `subscription::failover` |
 //! | Key_Shared assignment and ordering | `subscription::{selector, key_shared_dispatch, key_shared_state, replay}` |
 //! | work queues: priorities, turns, purges, moves | [`work_queue`], `subscription::queueing`, `topic::work_queues` |
+//! | how often an entry has failed, and when it is due again | `subscription::attempts`, `formats::attempts` |
 //! | what is kept for readers without a durable subscription | `topic::resuming_readers`, `traffic` |
 //! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
 //! | reading by offset, long polls, the log start | `fetching`, `topic::fetching` |

@@ -37,6 +37,7 @@ use crate::stats::{
     BufferStats, LogStats, MessageState, PendingAckStats, ShardInspector, StatsDetail, TopicInternalStats, TopicStats,
 };
 use crate::traffic::TrafficWatch;
+use crate::work_queue::FailedRecords;
 
 /// The channel on which a request is answered.
 pub type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
@@ -560,6 +561,8 @@ pub enum ConsumerCommand {
     Seek { to: SeekTo, reply: Reply<()> },
     LastMessageId { reply: Reply<LastMessageId> },
     Stats { reply: Reply<ConsumerSnapshot> },
+    SetFailedRecords(Vec<(Position, Vec<FailedRecords>)>),
+    FailedRecords { reply: Reply<BTreeMap<Position, Vec<FailedRecords>>> },
     Close { reply: Option<oneshot::Sender<()>> },
 }
 

@@ -83,6 +83,9 @@ pub enum SubscriptionFlag {
     /// The work queue has two priorities without [`Worker::max_priority`]. Every third delivery is the oldest message,
     /// whatever its priority.
     TwoPriorities,
+    /// Without [`Worker::max_priority`], the work queue delivers returned messages first, and then the highest of 32
+    /// priorities. This takes precedence over [`Self::TwoPriorities`].
+    StrictPriorities,
     /// The work queue has had a chunked message, so its backlog may have more entries than messages.
     Chunks,
 }

@@ -13,7 +13,7 @@ use crate::exception::{Code, Exception};
 use crate::queue::topic_of;
 use crate::records::{ExchangeSpec, QueueArguments};
 use crate::routing::check_binding;
-use crate::unparsed;
+use crate::{retries, unparsed};
 
 pub use crate::definitions::{OPERATOR_POLICY, SECTIONS, SKIPPED};
 pub use crate::policies::MAX_POLICIES;
@@ -73,9 +73,13 @@ impl TrialImport {
             }
             "queues" => {
                 namespace_in(&self.tenant, vhost).map(|namespace| topic_of(&namespace, name)).transpose()?;
-                declared.queues.get(name).map_or(Ok(()), unparsed::check_queue)?;
+                let queue = declared.queues.get(name);
+                queue.map_or(Ok(()), unparsed::check_queue)?;
+                let is_quorum = queue.is_some_and(|spec| spec.arguments.quorum);
+                let is_retry =
+                    |name: &str| is_quorum && name.strip_prefix("x-").is_some_and(|key| retries::KEYS.contains(&key));
                 let arguments = item["arguments"].as_object().into_iter().flat_map(|arguments| arguments.keys());
-                arguments.filter(|argument| is_unknown(argument)).cloned().collect()
+                arguments.filter(|argument| is_unknown(argument) && !is_retry(argument)).cloned().collect()
             }
             "bindings" => check_last_binding(declared).map(|()| Vec::new())?,
             _ => Vec::new(),

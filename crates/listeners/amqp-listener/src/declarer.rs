@@ -322,7 +322,7 @@ pub(crate) async fn check_conditions(
         return Err(Code::PreconditionFailed.because(format!("{what} in use")));
     }
     // Delivered batches hide how many entries are ready.
-    if delete.if_empty && (ready > 0 || depth.is_some_and(|depth| depth.unacked > depth.backlog)) {
+    if delete.if_empty && (ready > 0 || depth.is_some_and(|depth| depth.delayed > 0 || depth.unacked > depth.backlog)) {
         return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
     }
     Ok(ready)

@@ -1,10 +1,12 @@
 //! Turns the entries that a subscription sends to one consumer into single messages, and the fate of those messages
 //! into acknowledgements and redeliveries of entries. No I/O.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::Peekable;
 
-use broker::api::{AckId, OutgoingMessage, Position, unpinned};
+use broker::api::work_queue::{Return, Returns};
+use broker::api::{AckId, OutgoingMessage, Position, Redeliver, unpinned};
 use gateway::{Message, Messages, Reassembly, Unpacked};
 use pulsar_proto::EntryFacts;
 
@@ -57,8 +59,7 @@ pub(crate) struct Item {
     /// Its index in the topic, if the owner has told it. A chunked message has that of its last chunk.
     pub(crate) offset: Option<u64>,
     pub(crate) is_redelivered: bool,
-    /// How often clients have returned it since its topic was opened.
-    pub(crate) returns: u32,
+    pub(crate) returns: Returns,
     /// Requeueing it takes the message.
     pub(crate) is_batched: bool,
     /// When the consumer was ready for it, unless it had to wait here. A message that was alive then has not expired
@@ -70,8 +71,8 @@ pub(crate) struct Item {
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) acks: Vec<AckId>,
-    pub(crate) returns: Vec<Position>,
-    /// Like `returns`, for entries that the client has not got.
+    pub(crate) returns: Vec<(Position, Return)>,
+    /// The returned entries that the client has not got.
     pub(crate) unseen: Vec<Position>,
     /// The outbox weight of the entries that no longer wait.
     pub(crate) released: usize,
@@ -86,9 +87,12 @@ struct Held {
     is_unpacked: bool,
     /// The other entries of a chunked message.
     chunks: Vec<Position>,
-    /// How often the entry had been returned when it came, and how often each message of a batch has been since.
-    returns: u32,
-    requeues: BTreeMap<u32, u32>,
+    /// The returns of the entry when it came, and those of each message of a batch that has been requeued here since.
+    returns: Returns,
+    requeues: BTreeMap<u32, Returns>,
+    /// Set if messages of the batch must wait. Only the subscription has timers, so the batch goes back to it when none of
+    /// its messages is open.
+    delayed: Option<Return>,
 }
 
 struct Waiting {
@@ -136,7 +140,7 @@ impl Feed {
         // The chunks come again, and must not be taken for repetitions, which are acknowledged.
         self.chunks = Reassembly::new();
         let held = self.held.iter().flat_map(|(position, held)| held.chunks.iter().chain([position]));
-        held.chain(&self.effects.returns).copied().collect()
+        held.chain(self.effects.returns.iter().map(|(position, _)| position)).copied().collect()
     }
 
     /// Like [`Self::on_subscribed`], for a reader, which continues after the last entry that it has got.
@@ -145,7 +149,7 @@ impl Feed {
     }
 
     /// Takes back the [`Effects::returns`] that cannot be sent while the topic moves, so that its next owner counts them.
-    pub(crate) fn postpone(&mut self, returns: Vec<Position>) {
+    pub(crate) fn postpone(&mut self, returns: Vec<(Position, Return)>) {
         self.effects.returns = returns;
     }
 
@@ -220,8 +224,7 @@ impl Feed {
     pub(crate) fn next(&mut self) -> Option<Item> {
         if let Some((id, message)) = self.requeued.pop_first() {
             self.out += 1;
-            let held = &self.held[&id.position];
-            let returns = held.returns + held.requeues[&id.index];
+            let returns = self.held[&id.position].requeues[&id.index];
             return Some(Item {
                 id,
                 message,
@@ -247,7 +250,7 @@ impl Feed {
             if current.messages.peek().is_none() {
                 held.is_unpacked = true;
                 self.current = None;
-                self.acknowledge_if_done(position);
+                self.finish_if_done(position);
             }
             if let Some((index, message)) = found {
                 self.out += 1;
@@ -267,18 +270,32 @@ impl Feed {
             *word &= !(1 << (id.index % 64));
             self.changed.insert(id.position);
         }
-        self.acknowledge_if_done(id.position);
+        self.finish_if_done(id.position);
     }
 
     /// Makes a message available again. `message` must be given if it [is batched](Item::is_batched).
-    pub(crate) fn requeue(&mut self, id: MessageId, message: Option<Message>) {
+    pub(crate) fn requeue(&mut self, id: MessageId, message: Option<Message>, how: Return) {
         self.out -= 1;
-        if let Some(held) = self.held.get_mut(&id.position).filter(|held| held.unsettled.is_some()) {
-            *held.requeues.entry(id.index).or_default() += 1;
-            self.requeued.insert(id, message.expect("the caller keeps batched messages"));
-        } else if let Some(held) = self.held.remove(&id.position) {
-            self.effects.returns.extend(held.chunks);
-            self.effects.returns.push(id.position);
+        match self.held.get_mut(&id.position).filter(|held| held.unsettled.is_some()) {
+            Some(batch) if how.delay_ms == 0 => {
+                let returns = batch.requeues.entry(id.index).or_insert(batch.returns);
+                *returns = returns.after(how);
+                self.requeued.insert(id, message.expect("the caller keeps batched messages"));
+            }
+            Some(batch) => {
+                // No message may come back earlier, or reach its delivery limit sooner, than it would alone.
+                let others = batch.delayed.unwrap_or(how);
+                let is_failure = how.is_failure && others.is_failure;
+                batch.delayed = Some(Return { is_failure, delay_ms: how.delay_ms.max(others.delay_ms) });
+                batch.open -= 1;
+                self.finish_if_done(id.position);
+            }
+            None => {
+                let Some(held) = self.held.remove(&id.position) else { return };
+                self.effects
+                    .returns
+                    .extend(held.chunks.into_iter().chain([id.position]).map(|position| (position, how)));
+            }
         }
     }
 
@@ -347,19 +364,35 @@ impl Feed {
         if messages.batch_size() > 1 {
             held.unsettled = Some(entry.ack_set.unwrap_or_else(|| all_bits(messages.batch_size())));
         }
-        held.returns = entry.redeliveries.count();
+        held.returns = entry.redeliveries.returns();
         self.held.insert(position, held);
         let (messages, is_redelivered) = (messages.peekable(), entry.redeliveries.are_possible());
         self.current =
             Some(Box::new(Current { position, messages, first_index: entry.first_index, is_redelivered, asked_at_ms }));
     }
 
-    fn acknowledge_if_done(&mut self, position: Position) {
-        if self.held.get(&position).is_some_and(|held| held.is_unpacked && held.open == 0) {
-            let chunks = self.held.remove(&position).into_iter().flat_map(|held| held.chunks);
-            self.effects.acks.extend(chunks.chain([position]).map(|position| AckId { position, ack_set: None }));
+    /// Acknowledges or returns an entry that has no open message.
+    fn finish_if_done(&mut self, position: Position) {
+        let Entry::Occupied(held) = self.held.entry(position) else { return };
+        if !held.get().is_unpacked || held.get().open > 0 {
+            return;
+        }
+        let Held { chunks, unsettled, delayed, .. } = held.remove();
+        let all = chunks.into_iter().chain([position]);
+        match delayed {
+            None => self.effects.acks.extend(all.map(|position| AckId { position, ack_set: None })),
+            Some(how) => {
+                self.effects.acks.push(AckId { position, ack_set: unsettled });
+                self.effects.returns.extend(all.map(|position| (position, how)));
+            }
         }
     }
+}
+
+/// Returns the requests for [`Effects::returns`]. The chunks of a message are in the same one.
+pub(crate) fn requests_for(returns: &[(Position, Return)]) -> impl Iterator<Item = Redeliver> {
+    let alike = returns.chunk_by(|(_, one), (_, next)| one == next);
+    alike.map(|alike| alike[0].1.of(alike.iter().map(|(position, _)| *position).collect()))
 }
 
 fn has_bit(words: &[i64], index: u32) -> bool {

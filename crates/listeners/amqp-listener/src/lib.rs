@@ -31,6 +31,7 @@
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
+//! | which returns are failures; delayed retries | `retries` |
 //! | what a connection does when memory is short | `connection::memory`, `connection::pacing` |
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
 //! | which queues the keys of a dead letter may name | `steering` |
@@ -64,6 +65,7 @@ mod policies;
 mod properties;
 mod queue;
 mod records;
+mod retries;
 mod routing;
 mod steering;
 mod streams;

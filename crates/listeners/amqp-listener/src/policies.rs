@@ -20,6 +20,7 @@ use serde_json::{Map, Value};
 use crate::exception::{Code, Exception};
 use crate::patterns::Pattern;
 use crate::records::{Overflow, QueueArguments, QueueSpec, interval_ms};
+use crate::retries::{self, DelayedRetry};
 use crate::ttl_history::TtlHistory;
 
 const VERSION: u32 = 1;
@@ -30,7 +31,7 @@ const DATED_VERSION: u32 = 2;
 /// The most policies of a virtual host, and the most retired ones. Each broker keeps their patterns compiled.
 pub const MAX_POLICIES: usize = 500;
 
-/// The keys of a definition that have an effect.
+/// The keys of a definition that have an effect, besides [`retries::KEYS`].
 const APPLIED: [&str; 12] = [
     "message-ttl",
     "expires",
@@ -49,7 +50,7 @@ const APPLIED: [&str; 12] = [
 /// The prefixes of the keys that tell RabbitMQ how to store and replicate a queue. No client can tell their effect.
 const HINTS: [&str; 5] = ["ha-", "queue-", "max-in-memory-", "target-group-size", "dead-letter-strategy"];
 
-/// The keys that an operator policy may have.
+/// The keys that an operator policy may have, besides [`retries::KEYS`].
 const OPERATOR_KEYS: [&str; 10] = [
     "message-ttl",
     "expires",
@@ -187,6 +188,8 @@ struct Effects {
     max_age: Option<String>,
     stream_max_segment_size_bytes: Option<u64>,
     alternate_exchange: Option<String>,
+    #[serde(skip)]
+    retry: DelayedRetry,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -344,7 +347,8 @@ impl Policy {
             let needed = Needed { feature: Feature::AmqpLookAround, attempt: "this pattern's look-around" };
             return Ok(has_look_around.then_some(needed));
         }
-        match self.definition.keys().find(|key| !OPERATOR_KEYS.contains(&key.as_str())) {
+        let is_allowed = |key: &str| OPERATOR_KEYS.contains(&key) || retries::KEYS.contains(&key);
+        match self.definition.keys().find(|key| !is_allowed(key)) {
             Some(key) => Err(invalid(format!("an operator policy cannot have the key '{key:.255}'"))),
             None => Ok(Some(Needed { feature: Feature::AmqpOperatorPolicies, attempt: "operator policies" })),
         }
@@ -362,7 +366,9 @@ impl Policy {
 
     /// Returns the keys of its definition that would change what clients see on RabbitMQ, and have no effect here.
     pub(crate) fn unsupported(&self) -> Vec<&str> {
-        let is_known = |key: &str| APPLIED.contains(&key) || HINTS.iter().any(|hint| key.starts_with(hint));
+        let is_known = |key: &str| {
+            APPLIED.contains(&key) || retries::KEYS.contains(&key) || HINTS.iter().any(|hint| key.starts_with(hint))
+        };
         self.definition.keys().map(String::as_str).filter(|key| !is_known(key)).collect()
     }
 }
@@ -493,7 +499,8 @@ impl Effects {
                 return Err(wrong("expected a number and one of the units Y, M, D, h, m and s"));
             }
         }
-        parse(definition.clone()).map_err(|why| invalid(why.to_string()))
+        let effects = parse(definition.clone()).map_err(|why| invalid(why.to_string()))?;
+        Ok(Effects { retry: DelayedRetry::of(definition, ""), ..effects })
     }
 
     /// Of two limits, the lower one holds. The operator's overflow takes precedence.
@@ -508,6 +515,7 @@ impl Effects {
             max_length_bytes: lower(own.max_length_bytes, operator.max_length_bytes),
             delivery_limit: delivery_limits.min_by_key(|limit| (limit.is_negative(), *limit)),
             overflow: operator.overflow.or(own.overflow),
+            retry: own.retry.under_operator(operator.retry),
             ..own
         }
     }
@@ -534,6 +542,9 @@ impl Effects {
         all.dead_letter_exchange = all.dead_letter_exchange.or_else(|| self.dead_letter_exchange.clone());
         if all.dead_letter_exchange.is_some() && all.dead_letter_routing_key.is_none() {
             all.dead_letter_routing_key.clone_from(&self.dead_letter_routing_key);
+        }
+        if all.quorum {
+            all.retry_by_policy = self.retry;
         }
         if let Some(limit) = self.delivery_limit.filter(|_| all.quorum) {
             (all.delivery_limit, all.has_default_limit) = (lower(all.delivery_limit, limit.try_into().ok()), false);

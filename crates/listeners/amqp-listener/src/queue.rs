@@ -4,12 +4,15 @@ use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
-use broker::api::work_queue::{HIGH_PRIORITY, PRIORITY, Worker};
+use amq_protocol::types::AMQPValue;
+use broker::api::work_queue::{
+    DEFAULT_STRICT_PRIORITY, HIGH_PRIORITY, MAX_STRICT_PRIORITY, PRIORITY, Return, Returns, Worker,
+};
 use broker::api::{
-    Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, Outbox, SubscribeOptions,
+    Broker, BrokerError, BrokerErrorKind, Domain, Feature, NamespaceName, NewConsumer, Outbox, SubscribeOptions,
     SubscriptionFlag, TopicName, is_system, wire,
 };
 use broker::stats::{ConsumerStats, StatsDetail, SubscriptionStats, TopicStats};
@@ -28,6 +31,7 @@ use crate::exception::{Code, Exception};
 use crate::policies::Applied;
 use crate::properties::Field;
 use crate::records::{Overflow, QueueSpec};
+use crate::retries::Cause;
 use crate::sweeping::Sweeper;
 use crate::{delaying, streams};
 
@@ -83,8 +87,11 @@ pub(crate) struct Queue {
     is_suspended: AtomicBool,
     /// Whether the subscription has [`SubscriptionFlag::TwoPriorities`], or is being given it.
     has_two_priorities: AtomicBool,
-    /// The same for [`SubscriptionFlag::Chunks`].
+    /// The same for [`SubscriptionFlag::StrictPriorities`] and [`SubscriptionFlag::Chunks`].
+    has_strict_priorities: AtomicBool,
     has_chunks: AtomicBool,
+    /// A bit for each strict priority that this broker has published.
+    published_priorities: AtomicU32,
     /// Whether an auto-delete queue has had a consumer.
     pub(crate) was_consumed: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
@@ -116,6 +123,8 @@ pub(crate) struct Room {
 pub(crate) struct Depth {
     /// The entries that are due and not acknowledged.
     pub(crate) backlog: u64,
+    /// The entries that wait for their first delivery time, or for a retry.
+    pub(crate) delayed: u64,
     pub(crate) unacked: u64,
     pub(crate) consumers: usize,
     /// How many messages those consumers are waiting for.
@@ -149,7 +158,9 @@ impl Queue {
             is_deleted: AtomicBool::new(false),
             is_suspended: AtomicBool::new(false),
             has_two_priorities: AtomicBool::new(false),
+            has_strict_priorities: AtomicBool::new(false),
             has_chunks: AtomicBool::new(false),
+            published_priorities: AtomicU32::new(0),
             was_consumed: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
@@ -316,7 +327,7 @@ impl Queue {
 
     /// Like [`Links::publish`], with a producer of [`Self::open_producer`].
     pub(crate) fn publish<T>(&self, links: &mut Links<T>, producer: ProducerId, message: &Message, token: T) -> usize {
-        let message = self.with_priority(message);
+        let message = self.with_priority(links.session().broker(), message);
         if may_need_chunks(links.session().broker(), &message) || self.name == delaying::TOPIC {
             links.publish_in_chunks(producer, &message, token)
         } else {
@@ -325,22 +336,20 @@ impl Queue {
     }
 
     /// Returns a message as this queue stores it.
-    fn with_priority<'a>(&self, message: &'a Message) -> Cow<'a, Message> {
+    fn with_priority<'a>(&self, broker: &Broker, message: &'a Message) -> Cow<'a, Message> {
         let mut message = Cow::Borrowed(message);
-        if let Some(priority) = self.priority_of(&message) {
+        if let Some(priority) = self.priority_of(broker, &message) {
             message.to_mut().properties.insert(0, Property::new(PRIORITY, priority.to_string()));
         }
         message
     }
 
     /// Starts storing the flags that a message is the first to need. Until then, a quorum queue is spared reading ahead
-    /// for its two priorities, and a length limit is spared counting chunks.
+    /// for its priorities, and a length limit is spared counting chunks.
     pub(crate) fn prepare_for(self: &Arc<Self>, broker: &Broker, message: &Message) -> Option<JoinHandle<()>> {
         let arguments = &self.current().arguments;
-        let is_first_urgent = arguments.max_priority.is_none()
-            && !self.has_two_priorities.load(Relaxed)
-            && self.priority_of(message).is_some()
-            && !self.has_two_priorities.swap(true, Relaxed);
+        let is_first_urgent =
+            arguments.quorum && arguments.max_priority.is_none() && self.begins_priorities(broker, message);
         let is_first_large = may_need_chunks(broker, message)
             && (self.is_stream() || arguments.max_length.or(arguments.max_length_bytes).is_some())
             && !self.has_chunks.swap(true, Relaxed);
@@ -357,11 +366,28 @@ impl Queue {
         })
     }
 
+    /// Whether a message is the first that needs the priorities of a quorum queue. Many clients give all their messages the
+    /// priority 0, so a low one matters only beside another.
+    fn begins_priorities(&self, broker: &Broker, message: &Message) -> bool {
+        let is_strict = broker.cluster_version().allows(Feature::AmqpStrictPriorities);
+        let flag = if is_strict { &self.has_strict_priorities } else { &self.has_two_priorities };
+        if flag.load(Relaxed) {
+            return false;
+        }
+        let priority = self.priority_of(broker, message).unwrap_or(DEFAULT_STRICT_PRIORITY);
+        let bit = 1 << priority.min(MAX_STRICT_PRIORITY);
+        let is_mixed = self.published_priorities.load(Relaxed) != bit
+            && self.published_priorities.fetch_or(bit, Relaxed) & !bit != 0;
+        (priority >= HIGH_PRIORITY || is_strict && is_mixed) && !flag.swap(true, Relaxed)
+    }
+
     async fn store_flags(&self, broker: &Broker) -> Result<(), BrokerError> {
         let mut properties = broker.subscription_properties(&self.topic, SUBSCRIPTION).await?;
-        for (is_set, flag) in
-            [(&self.has_two_priorities, SubscriptionFlag::TwoPriorities), (&self.has_chunks, SubscriptionFlag::Chunks)]
-        {
+        for (is_set, flag) in [
+            (&self.has_two_priorities, SubscriptionFlag::TwoPriorities),
+            (&self.has_strict_priorities, SubscriptionFlag::StrictPriorities),
+            (&self.has_chunks, SubscriptionFlag::Chunks),
+        ] {
             if is_set.load(Relaxed) {
                 properties.extend(flag.to_properties());
             }
@@ -370,11 +396,16 @@ impl Queue {
     }
 
     /// Returns the priority of a message if it matters in this queue.
-    fn priority_of(&self, message: &Message) -> Option<u8> {
+    fn priority_of(&self, broker: &Broker, message: &Message) -> Option<u8> {
         let arguments = &self.current().arguments;
-        let lowest = if arguments.max_priority.is_some() { 0 } else { arguments.quorum.then_some(HIGH_PRIORITY)? };
+        if arguments.max_priority.is_none() && !arguments.quorum {
+            return None;
+        }
         let priority = *Content::of(message, &self.name).properties().get(Field::Priority)?.first()?;
-        (priority >= lowest).then_some(priority)
+        let matters = arguments.max_priority.is_some()
+            || priority >= HIGH_PRIORITY
+            || priority != DEFAULT_STRICT_PRIORITY && broker.cluster_version().allows(Feature::AmqpStrictPriorities);
+        matters.then_some(priority)
     }
 
     /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.
@@ -391,10 +422,29 @@ impl Queue {
         expiry.is_some_and(|expiry| expiry < at_ms) && self.may_discard()
     }
 
-    /// Whether a message that clients have returned so many times is delivered no more.
-    pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
-        self.current().arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
+    /// Whether a message that has failed so many times is delivered no more.
+    pub(crate) fn exceeds_delivery_limit(&self, failures: u32) -> bool {
+        self.current().arguments.effective_delivery_limit().is_some_and(|limit| u64::from(failures) > limit)
             && self.may_discard()
+    }
+
+    /// Returns how a message goes back to this queue that has failed so many times before.
+    pub(crate) fn return_of(&self, broker: &Broker, cause: Cause, failures: u32) -> Return {
+        if self.has_retries(broker) { self.current().delayed_retry().decide(cause, failures) } else { Return::FAILURE }
+    }
+
+    /// Adds the headers in which a quorum queue tells how often a message has come back.
+    pub(crate) fn show_returns(&self, broker: &Broker, returns: Returns, content: &mut Content) {
+        if returns.all > 0 && self.has_retries(broker) {
+            content.set_header("x-acquired-count", AMQPValue::LongLongInt(returns.all.into()));
+        }
+        if returns.failures > 0 && self.spec.arguments.quorum {
+            content.set_header("x-delivery-count", AMQPValue::LongLongInt(returns.failures.into()));
+        }
+    }
+
+    fn has_retries(&self, broker: &Broker) -> bool {
+        self.spec.arguments.quorum && broker.cluster_version().allows(Feature::AmqpQuorumRetries)
     }
 
     pub(crate) fn note_cancelled(&self, consumer: &str) {
@@ -445,6 +495,7 @@ impl Depth {
         let consumers = &subscription.consumers;
         Depth {
             backlog: subscription.msg_backlog_no_delayed,
+            delayed: subscription.msg_delayed,
             unacked: subscription.unacked_messages,
             consumers: consumers.len(),
             permits: consumers.iter().map(permits_of).sum(),

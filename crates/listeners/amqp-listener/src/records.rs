@@ -16,6 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, as_integer, as_text};
 use crate::exception::{Code, Exception};
+use crate::retries::DelayedRetry;
 use crate::ttl_history::TtlHistory;
 use crate::unparsed;
 
@@ -141,6 +142,9 @@ pub(crate) struct QueueArguments {
     pub(crate) has_default_limit: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stream: Option<StreamLimits>,
+    /// See [`QueueSpec::delayed_retry`].
+    #[serde(skip)]
+    pub(crate) retry_by_policy: DelayedRetry,
 }
 
 /// How much a stream keeps.
@@ -390,7 +394,7 @@ impl QueueArguments {
     /// Returns them as the management API shows them.
     pub(crate) fn shown(&self) -> Map<String, Value> {
         let is_unlimited = self.quorum && self.effective_delivery_limit().is_none();
-        without_nulls(json!({
+        let mut all = without_nulls(json!({
             "x-queue-type": self.type_name(),
             "x-max-age": self.max_age(),
             "x-stream-max-segment-size-bytes": self.segment_bytes(),
@@ -405,7 +409,9 @@ impl QueueArguments {
             "x-delivery-limit": if is_unlimited { json!(-1) } else { json!(self.delivery_limit) },
             "x-consumer-timeout": self.consumer_timeout_ms,
             "x-single-active-consumer": self.single_active_consumer.then_some(true),
-        }))
+        }));
+        all.extend(self.retry_by_policy.shown());
+        all
     }
 
     pub(crate) fn max_age(&self) -> Option<&str> {
@@ -460,6 +466,13 @@ impl QueueSpec {
         let mut all = self.declared_arguments().shown();
         all.extend(self.unparsed.as_deref().cloned().unwrap_or_default());
         all
+    }
+
+    /// Returns the delayed retries of a quorum queue. Its own are among the `unparsed` arguments, which earlier releases
+    /// keep when they write the record.
+    pub(crate) fn delayed_retry(&self) -> DelayedRetry {
+        let own = self.unparsed.as_deref().map(|all| DelayedRetry::of(all, "x-"));
+        own.unwrap_or_default().under_policy(self.arguments.retry_by_policy)
     }
 
     /// Whether the two differ only in arguments that can change while the queue has messages and consumers.

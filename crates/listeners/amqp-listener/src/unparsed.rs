@@ -1,9 +1,10 @@
-//! The arguments and policy keys on which Hulse does not act. No I/O.
+//! The arguments that are stored as they were declared, and the policy keys on which Hulse does not act. No I/O.
 //!
-//! Most are harmless, such as RabbitMQ's storage hints and the labels of applications. They are stored and shown, because
-//! tools such as Terraform replace a queue whose arguments differ from those that they have set. Those whose neglect could
-//! lose messages are refused, but only for a new queue or policy, and only once [`Feature::AmqpRefusedArguments`] is in
-//! force. So an application that ran against an earlier release still starts.
+//! Only those of [delayed retries](crate::retries) have an effect. Most others are harmless, such as RabbitMQ's storage
+//! hints and the labels of applications. They are stored and shown, because tools such as Terraform replace a queue whose
+//! arguments differ from those that they have set. Those whose neglect could lose messages are refused, but only for a new
+//! queue or policy, and only once [`Feature::AmqpRefusedArguments`] is in force. So an application that ran against an
+//! earlier release still starts.
 
 use amq_protocol::types::FieldTable;
 use broker::api::{ClusterVersion, Feature};
@@ -13,6 +14,7 @@ use crate::content;
 use crate::definitions::checked_table;
 use crate::exception::{Code, Exception};
 use crate::records::{QueueSpec, invalid};
+use crate::retries::DelayedRetry;
 
 /// The most JSON that a client can have stored in this way for one queue or exchange. Every broker keeps it in memory.
 const MAX_BYTES: usize = 16 << 10;
@@ -20,8 +22,7 @@ const MAX_BYTES: usize = 16 << 10;
 /// The same in [names and values](lenient_json::count_values), each of which takes about a hundred bytes once it is parsed.
 const MAX_VALUES: usize = 256;
 
-const NO_DELAYED_RETRIES: &str = "Hulse has no delayed retries, so a failing message would use up its delivery limit at \
-    once and be dropped; remove it, and retry through a queue with a TTL";
+const CONSEQUENCE: &str = "if it were ignored, a failing message could use up its delivery limit too soon";
 
 type Object = Map<String, Value>;
 
@@ -46,16 +47,21 @@ pub(crate) fn storable(rest: Option<Box<Object>>, version: ClusterVersion) -> Re
 
 /// Fails if a queue could lose messages because one of its arguments is ignored.
 pub(crate) fn check_queue(spec: &QueueSpec) -> Result<(), Exception> {
+    let Some(rest) = spec.unparsed.as_deref() else { return Ok(()) };
     // A policy can give a limit to a quorum queue that was declared without one.
-    let has_limit = spec.arguments.quorum || spec.arguments.delivery_limit.is_some();
-    let name = spec.unparsed.as_deref().filter(|_| has_limit).and_then(|rest| delayed_retry(rest, "x-"));
-    name.map_or(Ok(()), |name| Err(invalid(&format!("{name:.32}"), NO_DELAYED_RETRIES)))
+    let fault = if spec.arguments.quorum {
+        retry_fault(rest, "x-")
+    } else {
+        let name = DelayedRetry::names(rest, "x-").next().filter(|_| spec.arguments.delivery_limit.is_some());
+        name.map(|name| (name, "only quorum queues have it"))
+    };
+    fault.map_or(Ok(()), |(name, why)| Err(invalid(&format!("{name:.32}"), &format!("{why}; {CONSEQUENCE}"))))
 }
 
 /// Fails if the queues of a policy could lose messages because a key of its definition is ignored.
 pub(crate) fn check_policy(definition: &Object) -> Result<(), Exception> {
-    let Some(key) = delayed_retry(definition, "") else { return Ok(()) };
-    Err(Code::PreconditionFailed.because(format!("invalid key '{key:.32}': {NO_DELAYED_RETRIES}")))
+    let Some((key, why)) = retry_fault(definition, "") else { return Ok(()) };
+    Err(Code::PreconditionFailed.because(format!("invalid key '{key:.32}': {why}; {CONSEQUENCE}")))
 }
 
 fn check_limits(rest: &Object) -> Result<(), Exception> {
@@ -69,15 +75,12 @@ fn check_limits(rest: &Object) -> Result<(), Exception> {
     checked_table(Value::Object(rest.clone())).map(drop)
 }
 
-/// Returns a name that asks for RabbitMQ's delayed retries. An argument is the key of a policy with a `prefix`.
+/// Returns a name that asks for delayed retries in vain, and the reason. An argument is the key of a policy with a `prefix`.
 ///
 /// The whole family is matched, so that members which later releases of RabbitMQ add are refused too.
-fn delayed_retry<'a>(all: &'a Object, prefix: &str) -> Option<&'a str> {
-    let family = format!("{prefix}delayed-retry-");
-    if all.get(&format!("{family}type")).is_some_and(|kind| kind == "disabled") {
-        return None;
-    }
-    all.keys().map(String::as_str).find(|name| name.starts_with(&family))
+fn retry_fault<'a>(all: &'a Object, prefix: &str) -> Option<(&'a str, &'static str)> {
+    DelayedRetry::names(all, prefix)
+        .find_map(|name| Some((name, DelayedRetry::fault(&name[prefix.len()..], &all[name])?)))
 }
 
 #[cfg(test)]
@@ -98,10 +101,12 @@ mod tests {
     #[test]
     fn only_what_could_lose_messages_is_refused() {
         for (definition, is_refused) in [
-            (json!({"delayed-retry-min": 4000}), true),
-            (json!({"delayed-retry-type": "failed"}), true),
+            (json!({"delayed-retry-type": "failed", "delayed-retry-min": 4000, "delayed-retry-max": 9000}), false),
+            (json!({"delayed-retry-min": "4000"}), true),
+            (json!({"delayed-retry-max": 0}), true),
+            (json!({"delayed-retry-type": "always"}), true),
             (json!({format!("delayed-retry-{}", "x".repeat(200)): 1}), true),
-            (json!({"delayed-retry-type": "disabled", "delayed-retry-min": 4000}), false),
+            (json!({"delayed-retry-type": "disabled", "delayed-retry-multiplier": 2}), false),
             // Many applications declare the first of these, which RabbitMQ ignores too.
             (json!({"dead-letter-queue": "q", "dead-letter-strategy": "at-least-once"}), false),
             (json!({"consumer-disconnected-timeout": 1, "queue-version": 2, "unknown": 1}), false),
@@ -112,11 +117,11 @@ mod tests {
                 let all = keys.iter().map(|(key, value)| (format!("{prefix}{key}"), value.clone()));
                 check_queue(&queue(all.chain([(name.to_owned(), value)]).collect())).err()
             };
-            for limited in [refusal("x-", "x-queue-type", "quorum".into()), refusal("x-", "x-delivery-limit", 3.into())]
-            {
-                assert_eq!(limited.is_some(), is_refused, "{definition}");
-                assert!(limited.is_none_or(|refusal| refusal.to_string().len() <= 255), "a reply text would be cut");
-            }
+            let of_quorum = refusal("x-", "x-queue-type", "quorum".into());
+            assert_eq!(of_quorum.is_some(), is_refused, "{definition}");
+            assert!(of_quorum.is_none_or(|refusal| refusal.to_string().len() <= 255), "a reply text would be cut");
+            let is_valid_retry = definition["delayed-retry-type"] == "failed";
+            assert_eq!(refusal("x-", "x-delivery-limit", 3.into()).is_some(), is_refused || is_valid_retry);
             assert_eq!(refusal("x-", "x-queue-type", "classic".into()), None);
             // Without the prefix, they are an application's own.
             assert_eq!(refusal("", "x-queue-type", "quorum".into()), None);
@@ -125,12 +130,14 @@ mod tests {
 
     #[test]
     fn the_check_before_a_move_refuses_them_too() {
-        let queue = json!({"name": "q", "type": "quorum", "arguments": {"x-delayed-retry-min": 1}});
-        let policy = json!({"name": "p", "pattern": "", "definition": {"delayed-retry-min": 1}});
+        let queue = json!({"name": "q", "type": "quorum", "arguments": {"x-delayed-retry-multiplier": 2}});
+        let policy = json!({"name": "p", "pattern": "", "definition": {"delayed-retry-multiplier": 2}});
         for (section, item) in [("queues", queue), ("policies", policy)] {
             let why = TrialImport::new("public").add(section, "/", &item).unwrap_err();
-            assert!(why.ends_with(NO_DELAYED_RETRIES), "{why}");
+            assert!(why.ends_with(CONSEQUENCE), "{why}");
         }
+        let valid = json!({"name": "q", "type": "quorum", "arguments": {"x-delayed-retry-min": 1, "x-other": 1}});
+        assert_eq!(TrialImport::new("public").add("queues", "/", &valid).unwrap(), ["x-other"]);
     }
 
     #[test]

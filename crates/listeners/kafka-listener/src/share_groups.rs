@@ -1,7 +1,7 @@
 //! Share groups (KIP-932). A share group is the Shared subscription with the group's name on each partition.
 //!
-//! The subscription is the only durable state: it holds the acknowledgements. Members, locks and delivery counts are in
-//! memory, so after a partition has moved its unacknowledged records are delivered again with a count of 1.
+//! The subscription is the only durable state: it holds the acknowledgements, and how often each record has failed.
+//! Members and their locks are in memory, so after a partition has moved its unacknowledged records are available at once.
 //!
 //! | Module | Contents |
 //! |---|---|

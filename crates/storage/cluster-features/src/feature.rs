@@ -72,7 +72,12 @@ features! {
     KafkaShareGroupNodes: V0_8,
         "Kafka's share groups store their topics, so that admin clients find them after a restart, and can start `by_duration`.";
     AmqpRefusedArguments: V0_8,
-        "A new AMQP queue or policy with delayed retries is refused, and so are very large arguments without an effect.";
+        "A new AMQP queue or policy with invalid delayed retries is refused, and so are very large arguments without an effect.";
+    StoredAttempts: V0_8,
+        "The delivery counts of Kafka's share groups survive moves and restarts, and those of AMQP queues are stored in a new form.";
+    AmqpQuorumRetries: V0_8,
+        "Quorum queues get delayed retries, and basic.nack and basic.recover no longer count towards their delivery limit.";
+    AmqpStrictPriorities: V0_8, "Quorum queues have 32 strict priorities instead of two that take turns.";
     DiskLeveling: V0_8, "Closed ledgers move from the fullest nodes to the emptiest, unless diskLevelingMargin is 0.";
     CountedNarrowing: V0_8, "After a removal, nodes read all ledgers again only if one of them has lost a replica.";
     UserDeletion: V0_8,

@@ -156,6 +156,7 @@ pub fn targets() -> Vec<Target> {
             padded(b"\xde\x47\xde\x47\0\0\0\x36\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x80\0\0\0\x01\0\0\0\x02\x20\x05", 54)),
         target!(tls::client_certificate, certificate()),
         target!(tls::key_store, tls::fuzz::SAMPLE_STORES[0], tls::fuzz::SAMPLE_STORES[1]),
+        target!(topics::attempts, "3,0,5,2,1,0,1800000000;3,7,1,0,0,1;3,8,2,1,0,0,0,4,6"),
         target!(topics::sequence_snapshot, "1 p\n1 hulse.dedup.ids-1:2,2+3,:p\n7 hulse.dedup.end-1:3:4"),
         target!(topics::trimmed_backlog,
             "hulse.reads-compacted\nhulse.compacted-unacked.-1:-1..3:4\nhulse.compacted-unacked.3:6..7:0"),

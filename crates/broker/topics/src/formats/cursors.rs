@@ -6,10 +6,8 @@ use std::ops::Range;
 
 use managed_ledger::Position;
 
-use crate::subscription::Handover;
-
 /// The value of a property whose numbers are all in its name.
-const VERSION: i64 = 1;
+pub(super) const VERSION: i64 = 1;
 
 pub(crate) type Property = (String, i64);
 
@@ -22,58 +20,6 @@ pub(crate) trait CursorRecord: Sized {
     fn decode(properties: &[Property]) -> Option<Self>;
 
     fn encode(&self) -> Vec<Property>;
-}
-
-/// What the owner of a work queue leaves for the next one.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct QueueRecord {
-    pub handover: Handover,
-    /// The highest redelivery counts.
-    pub returns: Vec<(Position, u32)>,
-}
-
-/// The start of all its names, with their version. One of [`QUEUE_FIELDS`] follows, of which the last three may be missing.
-const QUEUE: &str = "hulse.queue-1.";
-const QUEUE_FIELDS: [&str; 6] = ["ledger", "entry", "awaited", "absent", "held", "level"];
-
-/// The start of the name of a redelivery count. `LEDGER.ENTRY` follows.
-const RETURNS: &str = "hulse.queue-1.returns.";
-
-impl CursorRecord for QueueRecord {
-    fn owns(name: &str) -> bool {
-        name.starts_with(QUEUE)
-    }
-
-    fn decode(properties: &[Property]) -> Option<Self> {
-        let [ledger, entry, awaited, absent, held, level] = QUEUE_FIELDS.map(|wanted| {
-            properties.iter().find(|(name, _)| name.strip_prefix(QUEUE) == Some(wanted)).map(|(_, number)| *number)
-        });
-        let handover = Handover {
-            delivered_through: Position::new(ledger?, entry?),
-            awaited: awaited?.try_into().ok()?,
-            absent: absent.and_then(|count| count.try_into().ok()),
-            held: held.unwrap_or(0).try_into().ok()?,
-            active_level: level.and_then(|level| level.try_into().ok()),
-        };
-        let count =
-            |(name, count): &Property| Some((position(name.strip_prefix(RETURNS)?, '.')?, u32::try_from(*count).ok()?));
-        Some(Self { handover, returns: properties.iter().filter_map(count).collect() })
-    }
-
-    fn encode(&self) -> Vec<Property> {
-        let Handover { delivered_through: last, awaited, absent, held, active_level } = self.handover;
-        let always = [last.ledger.0, last.entry.0, awaited as i64].map(Some);
-        let values = always.into_iter().chain([
-            absent.map(|count| count as i64),
-            (held > 0).then_some(held as i64),
-            active_level.map(i64::from),
-        ]);
-        let fields =
-            QUEUE_FIELDS.into_iter().zip(values).filter_map(|(name, value)| Some((format!("{QUEUE}{name}"), value?)));
-        let count =
-            |(at, count): &(Position, u32)| (format!("{RETURNS}{}.{}", at.ledger.0, at.entry.0), i64::from(*count));
-        fields.chain(self.returns.iter().map(count)).collect()
-    }
 }
 
 /// For how long a subscription has been unused.
@@ -224,21 +170,21 @@ fn value(properties: &[Property], wanted: &str) -> Option<i64> {
 }
 
 /// Returns the rest of each name that has this prefix and the known [`VERSION`].
-fn names_after<'a>(properties: &'a [Property], prefix: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn names_after<'a>(properties: &'a [Property], prefix: &'a str) -> impl Iterator<Item = &'a str> {
     properties.iter().filter(|(_, version)| *version == VERSION).filter_map(move |(name, _)| name.strip_prefix(prefix))
 }
 
-fn position(text: &str, separator: char) -> Option<Position> {
+pub(super) fn position(text: &str, separator: char) -> Option<Position> {
     let (ledger, entry) = text.split_once(separator)?;
     Some(Position::new(ledger.parse().ok()?, entry.parse().ok()?))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// The first property must be one without which there is no record.
-    fn check<R: CursorRecord + PartialEq + std::fmt::Debug>(golden: &[(&str, i64)], record: R) {
+    pub(in crate::formats) fn check<R: CursorRecord + PartialEq + std::fmt::Debug>(golden: &[(&str, i64)], record: R) {
         assert!(golden.iter().all(|(name, _)| R::owns(name)) && !R::owns("other"));
         let golden = Vec::from_iter(golden.iter().map(|(name, number)| (name.to_string(), *number)));
         assert_eq!(record.encode(), golden);
@@ -248,19 +194,6 @@ mod tests {
     #[test]
     fn applied_reports_of_version_1_are_read_and_written() {
         check(&[("hulse.reports-applied.3:4", 1)], ReportsApplied(Position::new(3, 4)));
-    }
-
-    #[test]
-    fn a_handover_of_version_1_is_read_and_written() {
-        let golden = [("hulse.queue-1.ledger", 3), ("hulse.queue-1.entry", 4), ("hulse.queue-1.awaited", 2)];
-        let handover = Handover { delivered_through: Position::new(3, 4), awaited: 2, ..Handover::UNKNOWN };
-        check(&golden, QueueRecord { handover, returns: Vec::new() });
-        let with_level = QueueRecord { handover: Handover { active_level: Some(-5), ..handover }, returns: Vec::new() };
-        check(&[&golden[..], &[("hulse.queue-1.level", -5)]].concat(), with_level);
-
-        let optional = [("hulse.queue-1.absent", 5), ("hulse.queue-1.held", 6), ("hulse.queue-1.returns.3.1", 7)];
-        let handover = Handover { absent: Some(5), held: 6, ..handover };
-        check(&[golden, optional].concat(), QueueRecord { handover, returns: vec![(Position::new(3, 1), 7)] });
     }
 
     #[test]

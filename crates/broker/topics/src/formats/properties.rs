@@ -44,6 +44,7 @@ impl SubscriptionFlag {
             SubscriptionFlag::Incidental => "hulse.incidental",
             SubscriptionFlag::WorkQueue => "queue.declared",
             SubscriptionFlag::TwoPriorities => "queue.two-priorities",
+            SubscriptionFlag::StrictPriorities => "queue.strict-priorities",
             SubscriptionFlag::Chunks => "queue.chunks",
         }
     }
@@ -94,6 +95,7 @@ mod tests {
             ("hulse.incidental", SubscriptionFlag::Incidental),
             ("queue.declared", SubscriptionFlag::WorkQueue),
             ("queue.two-priorities", SubscriptionFlag::TwoPriorities),
+            ("queue.strict-priorities", SubscriptionFlag::StrictPriorities),
             ("queue.chunks", SubscriptionFlag::Chunks),
         ] {
             let golden = Properties::from([(key.to_owned(), "1".to_owned())]);

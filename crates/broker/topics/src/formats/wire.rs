@@ -13,7 +13,7 @@ use pulsar_proto::{PayloadBlock, entry_metadata};
 use crate::consuming::{Ack, NewConsumer, Redeliver, SubscriptionType};
 use crate::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};
 use crate::producing::Peer;
-use crate::work_queue::{Notice, Worker};
+use crate::work_queue::{Notice, Return, Returns, Worker};
 
 /// The keys in the metadata of a consumer.
 const READS_TRIMMED: &str = "hulse.reads-trimmed";
@@ -52,8 +52,18 @@ const RANGES: &str = "hulse.ranges";
 /// The ledger id that marks the first position of a redelivery request as a [`Notice`].
 const NOTICE_LEDGER: i64 = -2;
 
+/// The same for [`Notice::Returned`], with and without a failure. The entry id is the delay.
+const FAILED_LEDGER: i64 = -3;
+const RELEASED_LEDGER: i64 = -4;
+
 /// The bit of a redelivery count that says that the count may be too low.
 const IN_DOUBT: u32 = 1 << 30;
+
+/// The bit that says that not all returns were failures. The count is then two numbers of [`HALF_BITS`] bits: the other
+/// returns, and the failures below them.
+const SPLIT: u32 = 1 << 31;
+const HALF_BITS: u32 = 15;
+const MAX_HALF: u32 = (1 << HALF_BITS) - 1;
 
 /// The fields `entry_hash_min` and `entry_hash_max` in the metadata of a segment's entry.
 pub const ENTRY_HASH_FIELDS: [u32; 2] = [33, 34];
@@ -65,8 +75,13 @@ type Metadata = BTreeMap<String, String>;
 pub struct Redeliveries(u32);
 
 impl Redeliveries {
-    /// With `is_in_doubt`, a client may have had the entry more often than `count` says. Only workers are told that.
-    pub(crate) fn new(count: u32, is_in_doubt: bool) -> Self {
+    /// With `is_in_doubt`, a client may have had the entry more often than `returns` says. Only workers are told that, and
+    /// which returns were failures.
+    pub(crate) fn for_worker(Returns { all, failures }: Returns, is_in_doubt: bool) -> Self {
+        let count = match all - failures {
+            0 => failures.min(IN_DOUBT - 1),
+            others => SPLIT | others.min(MAX_HALF) << HALF_BITS | failures.min(MAX_HALF),
+        };
         Self(if is_in_doubt { count | IN_DOUBT } else { count })
     }
 
@@ -78,9 +93,13 @@ impl Redeliveries {
         self.0
     }
 
-    /// Returns the number of redeliveries that are certain.
-    pub fn count(self) -> u32 {
-        self.0 & !IN_DOUBT
+    /// Returns the redeliveries that are certain.
+    pub fn returns(self) -> Returns {
+        if self.0 & SPLIT == 0 {
+            return Returns::failed(self.0 & !IN_DOUBT);
+        }
+        let failures = self.0 & MAX_HALF;
+        Returns { all: failures + (self.0 >> HALF_BITS & MAX_HALF), failures }
     }
 
     /// Whether a client may have had the entry before.
@@ -205,7 +224,7 @@ impl Redeliver {
     /// Reads the message ids of a redelivery command.
     pub fn from_wire(mut ids: Vec<Position>) -> Redeliver {
         let Some(&first) = ids.first() else { return Redeliver::All };
-        match [Notice::Holding, Notice::Unseen, Notice::Cancelled].into_iter().find(|one| one.to_wire() == first) {
+        match Notice::from_wire(first) {
             Some(notice) => notice.about(ids.drain(1..)),
             None => Redeliver::Some(ids),
         }
@@ -222,11 +241,20 @@ impl Redeliver {
 }
 
 impl Notice {
+    fn from_wire(mark: Position) -> Option<Notice> {
+        let how = Return { is_failure: mark.ledger.0 == FAILED_LEDGER, delay_ms: mark.entry.0.try_into().ok()? };
+        let all = [Notice::Holding, Notice::Unseen, Notice::Cancelled, Notice::Returned(how)];
+        all.into_iter().find(|one| one.to_wire() == mark)
+    }
+
     fn to_wire(self) -> Position {
         match self {
             Notice::Holding => Position::new(NOTICE_LEDGER, 0),
             Notice::Unseen => Position::new(NOTICE_LEDGER, 1),
             Notice::Cancelled => Position::new(NOTICE_LEDGER, 2),
+            Notice::Returned(Return { is_failure, delay_ms }) => {
+                Position::new(if is_failure { FAILED_LEDGER } else { RELEASED_LEDGER }, delay_ms.into())
+            }
         }
     }
 }
@@ -377,6 +405,9 @@ mod tests {
             (vec![mark(0), at], Notice::Holding.about([at])),
             (vec![mark(1), at], Notice::Unseen.about([at])),
             (vec![mark(2)], Notice::Cancelled.about([])),
+            (vec![at], Return::FAILURE.of(vec![at])),
+            (vec![Position::new(-3, 9), at], Return { is_failure: true, delay_ms: 9 }.of(vec![at])),
+            (vec![Position::new(-4, 0), at], Return { is_failure: false, delay_ms: 0 }.of(vec![at])),
             (vec![mark(3), at], Redeliver::Some(vec![mark(3), at])),
         ] {
             assert_eq!(Redeliver::from_wire(golden.clone()), request);
@@ -387,12 +418,20 @@ mod tests {
 
     #[test]
     fn redelivery_counts_are_stable() {
-        for (golden, count, is_in_doubt) in
-            [(0, 0, false), (2, 2, false), (0x4000_0000, 0, true), (0x4000_0002, 2, true)]
-        {
-            assert_eq!(Redeliveries::new(count, is_in_doubt).to_wire(), golden);
+        for (golden, all, failures, is_in_doubt) in [
+            (0, 0, 0, false),
+            (2, 2, 2, false),
+            (0x4000_0000, 0, 0, true),
+            (0x4000_0002, 2, 2, true),
+            (0x8000_8000, 1, 0, false),
+            (0xc001_8002, 5, 2, true),
+        ] {
+            let returns = Returns { all, failures };
+            assert_eq!(Redeliveries::for_worker(returns, is_in_doubt).to_wire(), golden);
             let read = Redeliveries::from_wire(golden);
-            assert_eq!((read.count(), read.are_possible()), (count, count > 0 || is_in_doubt));
+            assert_eq!((read.returns(), read.are_possible()), (returns, all > 0 || is_in_doubt));
         }
+        let many = Redeliveries::for_worker(Returns { all: 1 << 20, failures: 3 }, false);
+        assert_eq!(many.returns(), Returns { all: 32_770, failures: 3 });
     }
 }

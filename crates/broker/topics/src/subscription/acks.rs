@@ -5,6 +5,7 @@ use managed_ledger::Position;
 
 use super::Subscription;
 use super::consumer::Pending;
+use crate::work_queue::Return;
 
 impl Subscription {
     /// Records an acknowledgement that leaves `remaining` messages of the entry unacknowledged. Returns true if
@@ -14,7 +15,7 @@ impl Subscription {
         self.note_ack(key, now_ms);
         let was_waiting = remaining == 0 && self.replay.if_used().is_some_and(|replay| replay.remove(position));
         if remaining == 0 {
-            self.returns.forget(position);
+            self.forget_attempt(position);
         }
         if remaining > 0 {
             return self.reduce_unacked(position, remaining);
@@ -52,7 +53,9 @@ impl Subscription {
         while let Some(first) = self.replay.first().filter(|first| *first <= position) {
             self.replay.remove(first);
         }
-        self.returns.retain(|other| other > position);
+        if let Some(attempts) = self.attempts.if_used() {
+            attempts.forget_through(position, |_| false);
+        }
         let done: Vec<Position> = self.consumers.pending().filter(|other| *other <= position).collect();
         for position in done {
             if let Some(done) = self.consumers.take(position) {
@@ -71,14 +74,8 @@ impl Subscription {
             return;
         }
         if is_shared {
-            let whole = self.chunks.as_ref().zip(positions).map(|(chunks, positions)| chunks.with_siblings(positions));
-            // Positions that the consumer does not hold are acknowledged or belong to another consumer.
-            for (position, pending) in self.consumers.take_from(key, whole.as_deref().or(positions)) {
-                self.returns.count(position);
-                self.queue.iter_mut().for_each(|queue| queue.has_new_returns = true);
-                self.queue_for_replay(position, pending);
-            }
-            self.unblock(key);
+            // Without a delay, the time does not matter.
+            self.take_back(key, positions, Return::FAILURE, 0);
         } else if rewinds {
             self.rewind();
         }

@@ -60,16 +60,6 @@ impl Delayed {
         self.wake_ms = Some(0);
     }
 
-    /// When the subscription next needs a dispatch for delayed messages.
-    pub(crate) fn due_ms(&self) -> Option<u64> {
-        self.wake_ms
-    }
-
-    /// Returns true, and clears the wake-up time, if [`Self::due_ms`] has been reached.
-    pub(crate) fn wake(&mut self, now_ms: u64) -> bool {
-        self.wake_ms.take_if(|wake_ms| *wake_ms <= now_ms).is_some()
-    }
-
     /// Whether overdue entries, which leave the index in batches, may have a higher priority than those that are known.
     pub(super) fn is_catching_up(&mut self) -> bool {
         let since_ms = self.catching_up_ms.unwrap_or(self.dispatch_ms).min(self.dispatch_ms);
@@ -101,7 +91,19 @@ impl Subscription {
     /// The number of backlog entries whose delivery time has not come. It is capped at `backlog` because the index
     /// still counts some acknowledged entries.
     pub(crate) fn delayed_count(&self, backlog: u64, now_ms: u64) -> u64 {
-        self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
+        let indexed = self.delays.as_ref().map_or(0, |delayed| delayed.index.waiting(now_ms));
+        backlog.min((indexed + self.attempts.postponed()) as u64)
+    }
+
+    /// Returns the Unix time at which a delayed or a postponed entry next needs a dispatch.
+    pub(crate) fn next_release_ms(&self) -> Option<u64> {
+        self.delays.as_ref().and_then(|delayed| delayed.wake_ms).into_iter().chain(self.attempts.next_due_ms()).min()
+    }
+
+    /// Returns whether [`Self::next_release_ms`] has been reached. The caller must then dispatch.
+    pub(crate) fn take_release(&mut self, now_ms: u64) -> bool {
+        let wake_ms = self.delays.as_mut().and_then(|delayed| delayed.wake_ms.take_if(|wake_ms| *wake_ms <= now_ms));
+        wake_ms.is_some() || self.attempts.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
     }
 
     /// Whether delayed delivery is enabled.

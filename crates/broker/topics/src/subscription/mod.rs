@@ -9,6 +9,7 @@
 //! number of bytes it counts for in its connection's outbox.
 
 mod acks;
+mod attempts;
 mod buckets;
 mod chunks;
 mod consumer;
@@ -22,7 +23,6 @@ mod priorities;
 mod queueing;
 mod replay;
 mod retries;
-mod returns;
 mod ring;
 pub(crate) mod rotation;
 mod sealed;
@@ -45,19 +45,20 @@ use managed_ledger::{CursorId, Position};
 use pulsar_proto::entry_facts::Chunk;
 use small_collections::OnDemand;
 
+use self::attempts::Attempts;
 use self::chunks::Chunks;
 use self::consumers::{ConsumerOrder, Consumers};
 use self::failover::Failover;
 use self::key_shared_state::KeySharedState;
 use self::replay::Replay;
 use self::retries::ReadRetries;
-use self::returns::Returns;
 use self::sticky::Sticky;
 use self::throttle::Throttle;
 use crate::consuming::{KeySharedPolicy, SubscriptionType};
 use crate::outbound::{OutSlot, Outboxes, Outgoing};
 use crate::topic::{CompactedReader, DropRate, PendingAckState, Rates, TracedDeliveries, TrimmedBacklog, Usage};
 
+pub(crate) use self::attempts::{Attempt, AttemptRun};
 pub(crate) use self::consumer::Consumer;
 pub(crate) use self::delayed::Delayed;
 pub(crate) use self::key_shared_dispatch::KeyAssignment;
@@ -174,7 +175,7 @@ pub(crate) enum Expiring {
 /// The dispatch state of one subscription.
 ///
 /// Invariants: a position is in at most one of these places: unacknowledged at one consumer, in `replay`, set aside
-/// in `chunks`, or in `delays`.
+/// in `chunks`, or in `delays`. An entry that `attempts` has postponed is skipped wherever it is found.
 /// Consumers are ordered by priority. An Exclusive subscription has at most one consumer. Exclusive and
 /// Failover subscriptions do not track unacknowledged entries, and their `replay` contains only entries released by an
 /// aborted transaction.
@@ -246,7 +247,7 @@ pub(crate) struct Subscription {
     pub queue: Option<Box<WorkQueue>>,
     /// `None` until a Shared or Key_Shared subscription sends a chunk.
     chunks: Option<Box<Chunks>>,
-    pub returns: Returns,
+    pub attempts: OnDemand<Attempts>,
     /// The subscription has reached its limit of unacknowledged messages, and dispatches nothing until it is down to
     /// half of the limit.
     blocked: bool,
@@ -339,7 +340,7 @@ impl Subscription {
             delays: None,
             queue: None,
             chunks: None,
-            returns: Returns::default(),
+            attempts: OnDemand::default(),
             blocked: false,
             refused_weight: 0,
         }
@@ -502,9 +503,10 @@ impl Subscription {
 
     /// Removes all consumers. The next consumer starts at the mark-delete position.
     pub(crate) fn leave_all(&mut self) {
+        self.doubt_held_entries();
         self.consumers.clear();
-        if self.queue.is_none() {
-            self.returns = Returns::default();
+        if let (None, Some(attempts)) = (&self.queue, self.attempts.if_used()) {
+            attempts.keep_only_records();
         }
         self.blocked = false;
         match &mut self.mode {

@@ -10,12 +10,11 @@ use pulsar_proto::{PayloadBlock, entry_metadata};
 
 use super::consumer::Pending;
 use super::priorities::Priorities;
-use super::returns::Returns;
 use super::{Deliverable, Mode, ReadKind, ReadRequest, Subscription};
 use crate::formats::wire;
 use crate::mailbox::Reply;
-use crate::options::SubscriptionFlag::TwoPriorities;
-use crate::work_queue::{HIGH_PRIORITY, Notice, PRIORITY};
+use crate::options::SubscriptionFlag::{StrictPriorities, TwoPriorities};
+use crate::work_queue::{DEFAULT_STRICT_PRIORITY, HIGH_PRIORITY, MAX_STRICT_PRIORITY, Notice, PRIORITY};
 
 /// The state of a subscription that has had a [`Worker`](crate::work_queue::Worker).
 pub(crate) struct WorkQueue {
@@ -24,15 +23,11 @@ pub(crate) struct WorkQueue {
     pub deadline_ms: u64,
     /// Whether the cursor says that this owner delivers messages, which voids the handover that it has found there.
     pub is_recorded: bool,
-    /// Whether an entry has been returned since the redelivery counts were stored.
-    pub(super) has_new_returns: bool,
-    /// The number of redelivery counts that were stored.
-    stored_returns: usize,
     /// The purges that wait until it is known which entries are held.
     pub purges: Vec<Reply<()>>,
     max_priority: u8,
-    /// Whether [`TwoPriorities`] applies, and the number of entries that were chosen by it.
-    has_two_priorities: bool,
+    rule: PriorityRule,
+    /// The number of entries that [`PriorityRule::Two`] has chosen.
     fair_choices: u64,
     priorities: Priorities,
     /// The entries in the replay queue that come from `priorities`.
@@ -43,10 +38,22 @@ pub(crate) struct WorkQueue {
     pub(super) is_turn_open: bool,
 }
 
+/// How a work queue orders its entries if it has a `max_priority`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum PriorityRule {
+    /// The workers have set it. A returned entry waits for higher priorities again.
+    #[default]
+    OfWorkers,
+    /// See [`TwoPriorities`].
+    Two,
+    /// See [`StrictPriorities`].
+    Strict,
+}
+
 /// What the owner of a work queue tells the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handover {
-    /// A client may have had the entries up to this one, whatever their redelivery counts say.
+    /// A client may have had the entries up to this one, whatever their attempts say.
     pub delivered_through: Position,
     /// Nothing is sent until this many workers have said what they hold.
     pub awaited: usize,
@@ -74,11 +81,9 @@ impl WorkQueue {
             handover,
             deadline_ms,
             is_recorded: false,
-            has_new_returns: false,
-            stored_returns: 0,
             purges,
             max_priority: 0,
-            has_two_priorities: false,
+            rule: PriorityRule::default(),
             fair_choices: 0,
             priorities,
             chosen,
@@ -88,7 +93,7 @@ impl WorkQueue {
     }
 
     pub(super) fn rewind(&mut self) {
-        (self.max_priority, self.has_two_priorities, self.priorities, self.chosen) = Default::default();
+        (self.max_priority, self.rule, self.priorities, self.chosen) = Default::default();
     }
 
     /// An entry stays chosen until it is sent, or later ones would overtake it when a connection has been full.
@@ -96,17 +101,7 @@ impl WorkQueue {
         self.chosen.remove(&position);
     }
 
-    /// Returns the `most` highest redelivery counts, if the stored ones are out of date. The caller must store them.
-    pub(crate) fn returns_to_store(&mut self, returns: &Returns, most: usize) -> Option<Vec<(Position, u32)>> {
-        if !self.is_recorded {
-            return None;
-        }
-        let count = returns.len().min(most);
-        let before = std::mem::replace(&mut self.stored_returns, count);
-        (std::mem::take(&mut self.has_new_returns) || before != count).then(|| returns.highest(most))
-    }
-
-    /// Whether a client may have had an entry more often than its redelivery count says.
+    /// Whether a client may have had an entry more often than its attempt says.
     pub(super) fn is_in_doubt(&self, position: Position) -> bool {
         position <= self.handover.delivered_through
     }
@@ -133,14 +128,13 @@ impl Subscription {
         self.unacked().max(waiting.map_or(0, |queue| queue.handover.held))
     }
 
-    /// Returns what the next owner must know if the topic closes now.
+    /// Returns what the next owner must know if the topic closes now, besides the attempts.
     pub(crate) fn handover(&self) -> Option<Handover> {
         let Handover { delivered_through, awaited, absent, active_level, .. } = self.queue.as_ref()?.handover;
-        let delivered = self.consumers.pending().chain(self.returns.positions());
         let workers = || self.consumers.iter().filter(|one| one.worker.is_some_and(|worker| !worker.is_sweeper));
         let must_wait = awaited > 0 || workers().any(|one| one.pending_entries > 0 || one.is_standby);
         Some(Handover {
-            delivered_through: delivered.fold(delivered_through, Position::max),
+            delivered_through,
             awaited: if must_wait { awaited.max(absent.unwrap_or(0)) + workers().count() } else { 0 },
             absent: absent.map(|absent| absent + workers().count()),
             held: self.unacked_anywhere(),
@@ -148,12 +142,13 @@ impl Subscription {
         })
     }
 
-    /// Handles a worker's notice. `is_open` tells whether an entry exists and is not acknowledged.
+    /// Handles a worker's notice at the Unix time `now_ms`. `is_open` tells whether an entry exists and is not acknowledged.
     pub(crate) fn on_notice(
         &mut self,
         key: u64,
         notice: Notice,
         positions: &[Position],
+        now_ms: u64,
         is_open: impl Fn(Position) -> bool,
     ) {
         let (Some(queue), Some(Mode::Shared)) = (&mut self.queue, &self.mode) else { return };
@@ -178,6 +173,7 @@ impl Subscription {
                 }
                 self.unblock(key);
             }
+            Notice::Returned(how) => self.take_back(key, Some(positions), how, now_ms),
             Notice::Cancelled => {
                 self.consumers.change(key, |consumer| {
                     consumer.permits = 0;
@@ -191,7 +187,9 @@ impl Subscription {
     /// Forgets the entries that no consumer holds, because they are being acknowledged. Returns the others in order.
     pub(crate) fn forget_unheld(&mut self) -> Vec<Position> {
         self.forget_replay(Position::EARLIEST, Position::LATEST);
-        self.returns.retain(|position| self.consumers.holder(position).is_some());
+        if let Some(attempts) = self.attempts.if_used() {
+            attempts.forget_through(Position::LATEST, |position| self.consumers.holder(position).is_some());
+        }
         if let Some(queue) = &mut self.queue {
             (queue.priorities, queue.chosen) = Default::default();
         }
@@ -210,9 +208,9 @@ impl Subscription {
         }
         while queue.chosen.is_empty() {
             queue.chosen_priority = queue.priorities.priority_to_check();
-            let taken = match queue.has_two_priorities {
-                true => queue.priorities.take_fairly(most, &mut queue.fair_choices),
-                false => queue.priorities.take(most),
+            let taken = match queue.rule {
+                PriorityRule::Two => queue.priorities.take_fairly(most, &mut queue.fair_choices),
+                PriorityRule::OfWorkers | PriorityRule::Strict => queue.priorities.take(most),
             };
             if taken.is_empty() {
                 return false;
@@ -252,14 +250,25 @@ impl Subscription {
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
         let is_chosen = queue.chosen.contains(&entry.position);
-        // With two priorities, an entry that was returned comes first. One that has just become due does not.
-        let was_returned =
-            kind == ReadKind::Replay && (entry.deliver_at_ms.is_none() || self.returns.of(entry.position).is_some());
-        if is_chosen && queue.chosen_priority.is_none() || queue.has_two_priorities && was_returned {
+        let was_returned = match kind {
+            // An entry that has just become due for its first delivery is no return.
+            ReadKind::Replay => entry.deliver_at_ms.is_none() || self.attempts.of(entry.position).is_some(),
+            // Not all chunks of a message need have an attempt, and they must keep their order.
+            ReadKind::Next => {
+                queue.rule == PriorityRule::Strict
+                    && entry.chunk.is_none()
+                    && self.attempts.of(entry.position).is_some()
+            }
+        };
+        let comes_first = was_returned && !is_chosen && queue.rule != PriorityRule::OfWorkers;
+        if is_chosen && queue.chosen_priority.is_none() || comes_first {
             return false;
         }
-        let priority = priority_of(entry).unwrap_or(0);
-        let level = if queue.has_two_priorities { u8::from(priority >= HIGH_PRIORITY) } else { priority };
+        let level = match (queue.rule, priority_of(entry)) {
+            (PriorityRule::OfWorkers, priority) => priority.unwrap_or(0),
+            (PriorityRule::Two, priority) => u8::from(priority >= Some(HIGH_PRIORITY)),
+            (PriorityRule::Strict, priority) => priority.unwrap_or(DEFAULT_STRICT_PRIORITY),
+        };
         let level = level.min(queue.max_priority);
         if is_chosen && queue.chosen_priority == Some(level) {
             return false;
@@ -269,7 +278,7 @@ impl Subscription {
             queue.chosen.clear();
         }
         // A gap would upset the share of each priority, or contain an entry that is not due.
-        if queue.has_two_priorities || self.delays.is_some() {
+        if queue.rule == PriorityRule::Two || self.delays.is_some() {
             queue.priorities.insert(level, entry.position);
         } else {
             queue.priorities.insert_roughly(level, entry.position);
@@ -277,13 +286,17 @@ impl Subscription {
         true
     }
 
-    /// Applies [`TwoPriorities`]. A sweeper alone goes without, because each sweep would read the whole backlog.
+    /// Applies [`StrictPriorities`] or [`TwoPriorities`] until the last consumer leaves. A sweeper alone goes without,
+    /// because each sweep would read the whole backlog.
     pub(crate) fn follow_queue_properties(&mut self) {
-        if let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority == 0)
-            && TwoPriorities.is_in(&self.properties)
+        let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority == 0) else { return };
+        let rules =
+            [(StrictPriorities, PriorityRule::Strict, MAX_STRICT_PRIORITY), (TwoPriorities, PriorityRule::Two, 1)];
+        if let Some((_, rule, max_priority)) = rules.into_iter().find(|(flag, ..)| flag.is_in(&self.properties))
             && self.consumers.iter().any(|one| one.worker.is_some_and(|worker| !worker.is_sweeper))
         {
-            (queue.max_priority, queue.has_two_priorities) = (1, true);
+            queue.rule = rule;
+            queue.max_priority = max_priority;
         }
     }
 
@@ -299,12 +312,10 @@ impl Subscription {
 
     /// To be called before a consumer is removed. Its client may have had the entries that it holds.
     pub(super) fn worker_leaves(&mut self, key: u64) {
-        let (Some(queue), Some(consumer)) = (&mut self.queue, self.consumers.get(key)) else { return };
-        if !consumer.worker.is_some_and(|worker| worker.is_sweeper) {
-            let held = consumer.sent.iter().copied().filter(|position| self.consumers.holder(*position) == Some(key));
-            queue.handover.delivered_through = held.fold(queue.handover.delivered_through, Position::max);
+        self.doubt_entries_of(key);
+        if let Some(queue) = &mut self.queue {
+            queue.end_turn(key, &mut self.consumers, self.chunks.as_deref());
         }
-        queue.end_turn(key, &mut self.consumers, self.chunks.as_deref());
     }
 
     /// Passes on a turn that has waited for something. Returns true if dispatch may be possible again.

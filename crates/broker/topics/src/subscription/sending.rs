@@ -46,9 +46,12 @@ impl Subscription {
         // The refused message may be gone, and its consumers must not go on queueing for memory.
         self.refused_weight = 0;
         let entries = if batch > 1 { entries.div_ceil(batch) } else { entries };
-        let may_read_on =
-            !self.retries.is_backing_off(ReadKind::Next) && !self.waits_for_index() && !self.has_read_far_ahead();
-        if !may_read_on {
+        let takes_new = !self.attempts.has_too_many_postponed();
+        let may_read_on = takes_new
+            && !self.retries.is_backing_off(ReadKind::Next)
+            && !self.waits_for_index()
+            && !self.has_read_far_ahead();
+        if takes_new && !may_read_on {
             self.choose_by_priority(entries);
         }
         let first = self.replay.first().filter(|first| !(may_read_on && self.is_ahead_of_reader(*first)));
@@ -86,7 +89,7 @@ impl Subscription {
         let gone: Vec<Position> = waiting.take_while(|position| *position < below).collect();
         for position in gone {
             self.replay.remove(position);
-            self.returns.forget(position);
+            self.forget_attempt(position);
         }
     }
 
@@ -126,7 +129,7 @@ impl Subscription {
             }
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => {}
         }
-        if self.queue.is_some() && self.sets_aside(kind, &entry) {
+        if self.queue.is_some() && (self.is_postponed(entry.position) || self.sets_aside(kind, &entry)) {
             self.skip(kind, entry.position);
             return true;
         }
@@ -160,10 +163,10 @@ impl Subscription {
             self.prepare_entry_metadata(key, &mut entry.payload);
         }
         let is_shared = self.is_shared();
-        let redelivery_count = self.returns.of(entry.position).unwrap_or(0);
+        let attempt = self.attempts.of(entry.position).unwrap_or_default();
         let bytes = entry.payload.len() as u64;
         let messages = u64::from(entry.messages);
-        let redelivered = if redelivery_count > 0 { messages } else { 0 };
+        let redelivered = if attempt.returns.all > 0 { messages } else { 0 };
         self.counters.messages_out += messages;
         self.counters.bytes_out += bytes;
         self.counters.redelivered += redelivered;
@@ -188,14 +191,18 @@ impl Subscription {
             consumer.counters.entries_out += 1;
             consumer.counters.redelivered += redelivered;
             consumer.counters.last_consumed_ms = now_ms;
-            let is_in_doubt =
-                self.queue.as_ref().is_some_and(|queue| consumer.worker.is_some() && queue.is_in_doubt(entry.position));
+            let redeliveries = match (&self.queue, consumer.worker) {
+                (Some(queue), Some(_)) => {
+                    Redeliveries::for_worker(attempt.returns, attempt.is_in_doubt || queue.is_in_doubt(entry.position))
+                }
+                _ => Redeliveries::from_wire(attempt.returns.all),
+            };
             let message = OutgoingMessage {
                 consumer_id: consumer.consumer_id,
                 position: self.visible_position.unwrap_or(entry.position),
                 first_index: entry.first_index,
                 partition: self.partition,
-                redeliveries: Redeliveries::new(redelivery_count, is_in_doubt),
+                redeliveries,
                 ack_set: entry.ack_set,
                 consumer_epoch: if consumer.gets_indexes { entry.first_index } else { consumer.epoch },
                 entry: entry.payload,
@@ -224,7 +231,7 @@ impl Subscription {
     /// The consumer to which an entry has just been sent, and the redelivery count that it was sent with.
     pub(crate) fn receiver_of(&self, position: Position) -> Option<(&Consumer, u32)> {
         let key = self.active_key().or_else(|| self.consumers.holder(position))?;
-        Some((self.consumers.get(key)?, self.returns.of(position).unwrap_or(0)))
+        Some((self.consumers.get(key)?, self.attempts.of(position).map_or(0, |attempt| attempt.returns.all)))
     }
 
     /// Chooses the consumer for a message of this weight: round-robin within the highest priority level that has a

@@ -3,6 +3,7 @@
 mod by_key;
 mod many_consumers;
 mod mixed;
+mod postponed;
 mod takeover;
 
 use std::cell::Cell;

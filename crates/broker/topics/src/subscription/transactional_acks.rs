@@ -3,6 +3,7 @@
 use managed_ledger::Position;
 
 use super::{Mode, ReadKind, Subscription};
+use crate::work_queue::Return;
 
 impl Subscription {
     /// Records that only `remaining` messages of the entry are neither acknowledged nor pending in a transaction. The
@@ -24,7 +25,7 @@ impl Subscription {
     pub(crate) fn send_again(&mut self, position: Position) {
         let withheld = self.withheld.remove(&position);
         if let Some(pending) = self.consumers.take(position) {
-            self.returns.count(position);
+            self.attempts.count(position, Return::FAILURE, 0);
             self.queue_for_replay(position, pending);
             self.unblock(pending.consumer);
             return;

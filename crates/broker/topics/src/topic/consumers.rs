@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use cluster_version::Feature;
 use managed_ledger::discarding::Reason;
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 use pulsar_proto::TopicName;
@@ -416,10 +417,20 @@ impl Topic {
                 let (log, cursor) = (&self.ledger, subscription.cursor);
                 let is_open = |position| log.contains(position) && !log.is_acked(cursor, position);
                 match &what {
-                    Redeliver::Notice(notice, positions) => subscription.on_notice(key, *notice, positions, is_open),
+                    Redeliver::Notice(notice, positions) => {
+                        subscription.on_notice(key, *notice, positions, ctx.now.unix_ms, is_open)
+                    }
                     Redeliver::All | Redeliver::Some(_) => subscription.redeliver(key, positions, epoch),
                 }
                 self.dirty = true;
+            }
+            ConsumerCommand::SetFailedRecords(entries) => {
+                if ctx.env.compatibility.in_force().allows(Feature::StoredAttempts) {
+                    entries.into_iter().for_each(|(at, records)| subscription.set_failed_records(key, at, records));
+                }
+            }
+            ConsumerCommand::FailedRecords { reply } => {
+                drop(reply.send(Ok(subscription.attempts.failed_records().clone())))
             }
             ConsumerCommand::Unsubscribe { force, reply } => {
                 if !force && (subscription.consumers().len() > 1 || !subscription.may_control_subscription(key)) {
@@ -475,7 +486,9 @@ fn no_consumer(command: ConsumerCommand) {
         | ConsumerCommand::Ack(..)
         | ConsumerCommand::AckCorrupt(_)
         | ConsumerCommand::AckInTransaction(..)
-        | ConsumerCommand::Redeliver(..) => {}
+        | ConsumerCommand::Redeliver(..)
+        | ConsumerCommand::SetFailedRecords(_) => {}
+        ConsumerCommand::FailedRecords { reply } => drop(reply.send(Err(gone()))),
         ConsumerCommand::Unsubscribe { reply, .. } | ConsumerCommand::Seek { reply, .. } => {
             drop(reply.send(Err(gone())))
         }

@@ -28,6 +28,7 @@ impl Topic {
         let mut indexed = Vec::new();
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
+            subscription.release_postponed(ctx.now.unix_ms);
             if subscription.delays.is_some() {
                 subscription.discard_unwanted_delays();
                 step_over_delayed(subscription, &self.ledger);

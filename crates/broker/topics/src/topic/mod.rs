@@ -172,6 +172,8 @@ pub struct Env {
     pub remotes: Remotes,
     /// What the disk of this process's bookie could still take at the last tick. A broker without one does not know.
     pub spare_disk_bytes: Option<u64>,
+    /// Tells which formats may be written.
+    pub compatibility: Arc<cluster_version::Compatibility>,
 }
 
 /// An open topic.
@@ -775,7 +777,7 @@ impl Topic {
 
     /// Requests a timer for the next delayed message.
     fn request_delay_timer(&mut self, ctx: &ShardContext<'_>) {
-        let next = self.consuming.subscriptions.values().filter_map(|one| one.delays.as_ref()?.due_ms()).min();
+        let next = self.consuming.subscriptions.values().filter_map(|one| one.next_release_ms()).min();
         let wait_ms = next.map(|due_ms| due_ms.saturating_sub(ctx.now.unix_ms));
         // Timers cannot be cancelled and would pile up. Until the time is near, each tick leads here again.
         let near_ms = wait_ms.filter(|wait_ms| *wait_ms <= 2000 * MAX_TICKS_APART as u64);
@@ -791,7 +793,7 @@ impl Topic {
         let mut next: Option<u64> = None;
         for subscription in self.consuming.subscriptions.values_mut() {
             self.dirty |= subscription.on_timer(now_ms, ctx.out);
-            self.dirty |= subscription.delays.as_mut().is_some_and(|delayed| delayed.wake(ctx.now.unix_ms));
+            self.dirty |= subscription.take_release(ctx.now.unix_ms);
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
         self.request_timer(next);

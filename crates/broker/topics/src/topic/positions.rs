@@ -215,6 +215,9 @@ impl Topic {
             subscription.abandoned_ms = Some(ctx.now.monotonic_ms);
         }
         self.close_consumers(name, ReconnectHint::AtOnce, ctx);
+        if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
+            subscription.restart_attempts(&mut self.ledger, ctx);
+        }
         self.ledger.forget_reader(reader);
         forget_missed(&mut self.ledger, cursor, ctx);
         let mark_delete = match position {

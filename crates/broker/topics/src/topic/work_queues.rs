@@ -1,12 +1,14 @@
-//! Passes a [work queue](crate::work_queue) from one owner to the next, and purges it.
+//! Passes a [work queue](crate::work_queue), and the attempts of any subscription, from one owner to the next. It also
+//! purges a work queue.
 //!
-//! The [`Handover`] is stored in numeric properties of the cursor. Before its first delivery, an owner stores that
-//! every entry may have been delivered, and that is what the next owner finds after a crash, together with the
-//! redelivery counts of the last tick.
+//! The [`Handover`] and the attempts are stored in numeric properties of the cursor. Before its first delivery, an owner
+//! stores that every entry may have been delivered, and that is what the next owner finds after a crash, together with
+//! the attempts of the last tick.
 
 use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
+use cluster_version::Feature;
 use managed_ledger::discarding::{Permit, Unit};
 use managed_ledger::{Ack, Position};
 use rustc_hash::FxHashMap;
@@ -15,16 +17,20 @@ use small_collections::OnDemand;
 use super::subscriptions::{Consuming, PendingJoin, refused};
 use super::{ShardContext, TopicLog};
 use crate::consuming::{ConsumerHandle, NewConsumer, SubscriptionType};
-use crate::formats::cursors::QueueRecord;
+use crate::formats::attempts::AttemptsRecord;
 use crate::mailbox::Reply;
-use crate::subscription::{Handover, Subscription, WorkQueue};
+use crate::options::SubscriptionFlag;
+use crate::subscription::{Attempt, Handover, Subscription, WorkQueue};
 use crate::work_queue::Worker;
 
-/// The most redelivery counts that are passed on. Each takes about 40 bytes of the cursor's node.
-const MAX_RETURNS: usize = 1000;
+/// The most runs of attempts that are passed on. Each takes about 25 bytes of the cursor's node.
+const MAX_RUNS: usize = 2000;
 
 /// The most that survive a crash. They are fewer, because every write of the cursor repeats them.
-const MAX_RUNNING_RETURNS: usize = 100;
+const MAX_RUNNING_RUNS: usize = 200;
+
+/// Before [`Feature::StoredAttempts`], the count of one entry takes the room of this many runs.
+const RUNS_PER_COUNT: usize = 2;
 
 /// For how long a new owner waits for workers. They normally return within half a second.
 const RETURN_MS: u64 = 5000;
@@ -56,8 +62,7 @@ impl WorkQueues {
         ctx: &mut ShardContext<'_>,
     ) {
         self.joining.insert(token, JoiningWorker { deadline_ms: ctx.now.monotonic_ms + RECORD_MS, request, reply });
-        let record =
-            QueueRecord { handover: Handover::UNKNOWN, returns: subscription.returns.highest(MAX_RUNNING_RETURNS) };
+        let record = subscription.running_record(Some(Handover::UNKNOWN), ctx);
         log.set_record(ctx.now, subscription.cursor, Some(record), Some(token), ctx.effects);
     }
 
@@ -70,8 +75,15 @@ impl WorkQueues {
     ) -> Option<PendingJoin> {
         let JoiningWorker { request, reply, .. } = self.joining.if_used()?.remove(&token)?;
         self.joining.shrink();
+        let is_restored = consuming.is_held();
         if let Some(subscription) = consuming.subscriptions.get_mut(request.subscription.as_str()) {
-            subscription.queue.get_or_insert_with(|| WorkQueue::new(Handover::NOTHING, 0)).is_recorded = true;
+            // Only a work queue records its deliveries, and a restored cursor lacks those since its backup.
+            let was_queue = subscription.queue.is_some() || SubscriptionFlag::WorkQueue.is_in(&subscription.properties);
+            let queue = subscription.queue.get_or_insert_with(|| WorkQueue::new(Handover::NOTHING, 0));
+            queue.is_recorded = true;
+            if is_restored || !was_queue {
+                queue.handover.delivered_through = log.last_confirmed();
+            }
         }
         log.allow_gaps();
         Some(PendingJoin::Consumer { request, reply })
@@ -92,8 +104,13 @@ impl Consuming {
     pub(super) fn take_over_queues(&mut self, log: &mut TopicLog, now_ms: u64) {
         for subscription in self.subscriptions.values_mut() {
             let cursor = subscription.cursor;
-            let Some(QueueRecord { mut handover, returns }) = log.record(cursor) else { continue };
-            subscription.returns.restore(returns.into_iter().filter(|(position, _)| !log.is_acked(cursor, *position)));
+            let Some(record) = log.record::<AttemptsRecord>(cursor) else { continue };
+            let handover = record.handover;
+            let runs = record.into_runs();
+            if !runs.is_empty() {
+                subscription.attempts.restore(&runs, |position| !log.is_acked(cursor, position));
+            }
+            let Some(mut handover) = handover else { continue };
             handover.delivered_through = handover.delivered_through.min(log.last_confirmed());
             subscription.queue = Some(WorkQueue::new(handover, now_ms + RETURN_MS));
             log.allow_gaps();
@@ -103,8 +120,9 @@ impl Consuming {
     /// To be called before the consumers are disconnected from a topic that closes.
     pub(super) fn hand_over_queues(&mut self, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
         for subscription in self.subscriptions.values_mut() {
-            if let Some(handover) = subscription.handover() {
-                let record = QueueRecord { handover, returns: subscription.returns.highest(MAX_RETURNS) };
+            if subscription.queue.is_some() || subscription.attempts.concern_records() {
+                subscription.doubt_held_entries();
+                let record = subscription.record(subscription.handover(), MAX_RUNS, |_| true, ctx);
                 log.set_record(ctx.now, subscription.cursor, Some(record), None, ctx.effects);
             }
             for reply in subscription.queue.iter_mut().flat_map(|queue| queue.purges.drain(..)) {
@@ -113,8 +131,8 @@ impl Consuming {
         }
     }
 
-    /// Stores new redelivery counts, and ends overdue waits for workers, which sets `dirty`. Returns the purges to try
-    /// again. A topic that closes must not call this, because it has stored its handovers.
+    /// Stores new attempts, ends overdue waits for workers, and sets `dirty` if a dispatch is needed. Returns the purges to
+    /// try again. A topic that closes must not call this, because it has stored its handovers.
     pub(super) fn tick_queues(
         &mut self,
         log: &mut TopicLog,
@@ -123,17 +141,15 @@ impl Consuming {
     ) -> Vec<(Arc<str>, Reply<()>)> {
         let mut purges = Vec::new();
         for (name, subscription) in self.subscriptions.iter_mut() {
+            subscription.store_new_attempts(log, ctx);
             let Some(queue) = &mut subscription.queue else { continue };
             if queue.deadline_ms <= ctx.now.monotonic_ms {
                 *dirty |= std::mem::take(&mut queue.handover.awaited) > 0;
                 queue.handover.absent = Some(0);
             }
             purges.extend(queue.purges.drain(..).filter(|reply| !reply.is_closed()).map(|reply| (name.clone(), reply)));
-            if let Some(returns) = queue.returns_to_store(&subscription.returns, MAX_RUNNING_RETURNS) {
-                let record = QueueRecord { handover: Handover::UNKNOWN, returns };
-                log.set_record(ctx.now, subscription.cursor, Some(record), None, ctx.effects);
-            }
-            *dirty |= subscription.review_turn();
+            // A dispatch sets the timer for a postponed entry when its time is near.
+            *dirty |= subscription.review_turn() || subscription.attempts.postponed() > 0;
         }
         purges
     }
@@ -144,6 +160,52 @@ impl Subscription {
     pub(super) fn is_unrecorded_queue_of(&self, request: &NewConsumer) -> bool {
         let is_recorded = self.queue.as_ref().is_some_and(|queue| queue.is_recorded);
         self.durable && !is_recorded && worker_of(request).is_some_and(|worker| !worker.is_sweeper)
+    }
+
+    /// Forgets the attempts, also in the cursor. To be called before the cursor is reset.
+    pub(super) fn restart_attempts(&mut self, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
+        self.reset_attempts();
+        if let Some(stored) = log.record::<AttemptsRecord>(self.cursor) {
+            let record = self.running_record(stored.handover.map(|_| Handover::UNKNOWN), ctx);
+            log.set_record(ctx.now, self.cursor, Some(record), None, ctx.effects);
+        }
+    }
+
+    fn store_new_attempts(&mut self, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
+        let handover = match &self.queue {
+            // The record of the previous owner holds until a worker joins.
+            Some(queue) if !queue.is_recorded => return,
+            queue => queue.as_ref().map(|_| Handover::UNKNOWN),
+        };
+        if self.attempts.if_used().is_some_and(|attempts| attempts.take_changes(handover.is_some())) {
+            log.set_record(ctx.now, self.cursor, Some(self.running_record(handover, ctx)), None, ctx.effects);
+        }
+    }
+
+    /// Returns what the next owner finds after a crash. All entries are in doubt then, so only counts matter.
+    fn running_record(&self, handover: Option<Handover>, ctx: &ShardContext<'_>) -> AttemptsRecord {
+        self.record(handover, MAX_RUNNING_RUNS, |attempt| attempt.returns.all > 0, ctx)
+    }
+
+    /// The attempts of whole entries are stored only with a handover, which then covers those that find no room.
+    fn record(
+        &self,
+        mut handover: Option<Handover>,
+        max_runs: usize,
+        is_wanted: fn(&Attempt) -> bool,
+        ctx: &ShardContext<'_>,
+    ) -> AttemptsRecord {
+        let mut record = AttemptsRecord::default();
+        let mut last_omitted = self.attempts.last();
+        if ctx.env.compatibility.in_force().allows(Feature::StoredAttempts) {
+            (record.runs, last_omitted) = self.attempts.to_runs(max_runs, |one| handover.is_some() && is_wanted(one));
+        } else if handover.is_some() {
+            record.failures = self.attempts.highest_failures(max_runs / RUNS_PER_COUNT);
+        }
+        if let (Some(handover), Some(last)) = (&mut handover, last_omitted) {
+            handover.delivered_through = handover.delivered_through.max(last);
+        }
+        AttemptsRecord { handover, ..record }
     }
 
     /// Whether workers may hold entries, which [`Self::purge`] spares.

@@ -1,6 +1,7 @@
 //! The timers of AMQP: TTLs, delays, temporary queues and the retention of streams.
 
 mod arguments;
+mod attempts;
 mod busy_workers;
 mod dead_letters;
 mod management;

@@ -8,6 +8,7 @@ use crate::simulation::script::*;
 const NONE: Value = Value::Null;
 const ILLEGAL: u16 = 13;
 const NO_PERMISSION: u16 = 16;
+const SEND_BACK: u16 = 36;
 
 /// The topics that hold half messages, and the messages that have been given up.
 const HALF: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -165,6 +166,24 @@ fn delayed_messages_survive_a_crash_and_are_released_when_they_are_due() {
         assert!(released[0].properties.is_empty());
         until_equal(async || held(&server, COMMON_SCHEDULE).await, 0).await;
         assert_eq!(client.end_of("T").await, 20);
+    });
+}
+
+#[test]
+fn the_count_and_the_delay_of_a_retry_survive_a_crash() {
+    script(async || {
+        let server = standalone("--rocketmq").await;
+        let mut client = server.rocketmq().await;
+        client.send("T", "job", Value::Null).await;
+        let send_back =
+            |topic| json!({"group": "g", "offset": 0, "originTopic": topic, "delayLevel": 0, "maxReconsumeTimes": 1});
+        let failed_ms = unix_ms();
+        client.must(SEND_BACK, send_back("T"), b"").await;
+        server.crash().await;
+        let mut client = server.rocketmq().await;
+        assert!(client.receive("%RETRY%g", 0, 1).await[0].stored_ms >= failed_ms + 10_000);
+        client.must(SEND_BACK, send_back("%RETRY%g"), b"").await;
+        assert_eq!(client.bodies("%DLQ%g", 0, 1).await, ["job"]);
     });
 }
 

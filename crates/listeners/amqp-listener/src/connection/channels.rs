@@ -15,6 +15,7 @@ use crate::codec::{Frame, short};
 use crate::confirms::Confirms;
 use crate::exception::{Code, Exception};
 use crate::inspection::ChannelView;
+use crate::retries::Cause;
 
 #[derive(Default)]
 pub(super) struct Channel {
@@ -177,13 +178,17 @@ impl Connection {
             // Some clients answer a cancellation by the broker.
             Method::CancelOk(_) => {}
             Method::Get(get) => self.on_get(number, &get).await?,
-            Method::Nack(nack) => self.on_settle(number, nack.delivery_tag, nack.multiple, Fate::of(nack.requeue))?,
-            Method::Reject(reject) => self.on_settle(number, reject.delivery_tag, false, Fate::of(reject.requeue))?,
+            Method::Nack(nack) => {
+                self.on_settle(number, nack.delivery_tag, nack.multiple, Fate::of(nack.requeue, Cause::Release))?
+            }
+            Method::Reject(reject) => {
+                self.on_settle(number, reject.delivery_tag, false, Fate::of(reject.requeue, Cause::Failure))?
+            }
             Method::Recover(basic::Recover { requeue: true }) => {
-                self.requeue_all(number);
+                self.requeue_all(number, Cause::Release);
                 self.send_basic(number, Method::RecoverOk(basic::RecoverOk {}));
             }
-            Method::RecoverAsync(basic::RecoverAsync { requeue: true }) => self.requeue_all(number),
+            Method::RecoverAsync(basic::RecoverAsync { requeue: true }) => self.requeue_all(number, Cause::Release),
             Method::Recover(_) | Method::RecoverAsync(_) => {
                 return Err(Code::NotImplemented.because("requeue=false").into());
             }
@@ -317,7 +322,7 @@ impl Connection {
     /// Returns the channel's unacknowledged messages to their queues, and forgets it.
     pub(super) fn release_channel(&mut self, number: u16) {
         self.roll_back(number);
-        self.requeue_all(number);
+        self.requeue_all(number, Cause::Failure);
         self.take_failure(number);
         self.forget_slow_method_of(number);
         let Some(channel) = self.channels.remove(&number) else { return };

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, ShortString};
 use broker::api::discarding::{self, Unit};
-use broker::api::work_queue::Notice;
-use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
+use broker::api::work_queue::{Notice, Return};
+use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, unpinned};
 use bytes::Bytes;
 use gateway::{ConsumerId, Message, now_ms};
 use network::{OUTPUT_HIGH_WATERMARK, Transport};
@@ -20,9 +20,10 @@ use crate::codec::{Frames, short};
 use crate::content::Content;
 use crate::dead_letters::Reason;
 use crate::exception::{Code, Exception};
-use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
+use crate::feed::{Effects, Feed, Item, MessageId, WINDOW, requests_for};
 use crate::forwarding::size_of_message;
 use crate::queue::Queue;
+use crate::retries::Cause;
 use crate::streams::{self, Selection};
 
 /// One consumer of a queue's subscription, or one reader of a stream.
@@ -66,7 +67,8 @@ pub(super) struct Unacked {
     lacks_body: bool,
     /// Whether it counts against the channel's prefetch limit. What `basic.get` returns does not.
     is_prefetched: bool,
-    /// Whether one more return would exceed the queue's delivery limit.
+    /// How often it has failed before, and whether one more failure would exceed the queue's delivery limit.
+    failures: u32,
     is_last_attempt: bool,
     /// When the queue's consumer timeout ends.
     deadline_ms: Option<u64>,
@@ -90,14 +92,14 @@ impl Unwritten {
 #[derive(Clone, Copy)]
 pub(super) enum Fate {
     Acknowledged,
-    Requeued,
+    Requeued(Cause),
     Dead(Reason),
 }
 
 impl Fate {
     /// Returns the fate that a `basic.nack` or `basic.reject` asks for.
-    pub(super) fn of(requeue: bool) -> Fate {
-        if requeue { Fate::Requeued } else { Fate::Dead(Reason::Rejected) }
+    pub(super) fn of(requeue: bool, cause: Cause) -> Fate {
+        if requeue { Fate::Requeued(cause) } else { Fate::Dead(Reason::Rejected) }
     }
 }
 
@@ -248,7 +250,7 @@ impl Connection {
             let asked_at_ms = item.asked_at_ms.filter(|_| !item.is_redelivered);
             let reason = if consumer.queue.has_expired(&item.message, asked_at_ms.unwrap_or_else(now_ms)) {
                 Reason::Expired
-            } else if consumer.queue.exceeds_delivery_limit(item.returns) {
+            } else if consumer.queue.exceeds_delivery_limit(item.returns.failures) {
                 Reason::DeliveryLimit
             } else {
                 return Some(item);
@@ -281,20 +283,19 @@ impl Connection {
     ) {
         let (number, queue) = (consumer.channel, &consumer.queue);
         let mut content = Content::of(&item.message, &queue.name);
-        if item.returns > 0 && queue.spec.arguments.quorum {
-            content.set_header("x-delivery-count", AMQPValue::LongLongInt(item.returns.into()));
+        if item.returns.all > 0 {
+            queue.show_returns(self.vhost().broker(), item.returns, &mut content);
         }
         let is_stream = consumer.stream.is_some();
         if is_stream && let Some(offset) = item.offset {
             content.set_header(streams::OFFSET, AMQPValue::LongLongInt(offset as i64));
         }
         let Content { exchange, routing_key, properties, body } = content;
-        let is_redelivered = item.is_redelivered || item.message.publish_time_ms < self.shared.started_ms && !is_stream;
         self.channel(number).last_tag += 1;
         let tag = self.channel(number).last_tag;
         self.send_content(
             number,
-            method(tag, is_redelivered, short(&exchange), short(&routing_key)),
+            method(tag, item.is_redelivered, short(&exchange), short(&routing_key)),
             &properties,
             body,
         );
@@ -317,10 +318,19 @@ impl Connection {
         let is_prefetched = matches!(consumer.role, Role::Consuming { .. });
         let channel = self.channel(number);
         channel.prefetched += u32::from(is_prefetched);
-        let is_last_attempt = queue.exceeds_delivery_limit(item.returns + 1);
+        let failures = item.returns.failures;
+        let is_last_attempt = queue.exceeds_delivery_limit(failures + 1);
         let deadline_ms = queue.current().arguments.consumer_timeout_ms.map(|timeout| now_ms().saturating_add(timeout));
-        let unacked =
-            Unacked { consumer: id, id: item.id, kept, lacks_body, is_prefetched, is_last_attempt, deadline_ms };
+        let unacked = Unacked {
+            consumer: id,
+            id: item.id,
+            kept,
+            lacks_body,
+            is_prefetched,
+            failures,
+            is_last_attempt,
+            deadline_ms,
+        };
         channel.unacked.insert(tag, unacked);
         self.next_timeout_ms = self.next_timeout_ms.min(deadline_ms.unwrap_or(u64::MAX));
     }
@@ -354,6 +364,11 @@ impl Connection {
         for (number, _) in earliest.into_iter().filter(|(_, deadline)| *deadline <= now) {
             let text = format!("delivery acknowledgement on channel {number} timed out: see x-consumer-timeout");
             self.fail_channel(number, Code::PreconditionFailed.because(text));
+            let is_overdue =
+                |_: &u64, unacked: &mut Unacked| unacked.deadline_ms.is_some_and(|deadline| deadline <= now);
+            for (_, unacked) in Vec::from_iter(self.channel(number).unacked.extract_if(.., is_overdue)) {
+                self.settle(number, unacked, Fate::Requeued(Cause::Release));
+            }
         }
     }
 
@@ -373,7 +388,7 @@ impl Connection {
         if !returns.is_empty() {
             match self.links.is_opening(id) {
                 true => consumer.feed.postpone(returns),
-                false => self.links.redeliver(id, Redeliver::Some(returns)),
+                false => requests_for(&returns).for_each(|request| self.links.redeliver(id, request)),
             }
         }
         if !unseen.is_empty() {
@@ -397,13 +412,13 @@ impl Connection {
             (_, false) => tag..=tag,
         };
         loop {
-            let channel = self.channel(number);
-            let Some((tag, unacked)) = channel.unacked.extract_if(tags.clone(), |_, _| true).next() else {
+            let Some((tag, unacked)) = self.channel(number).unacked.extract_if(tags.clone(), |_, _| true).next() else {
                 return Ok(());
             };
-            let is_exhausted = matches!(fate, Fate::Requeued) && unacked.is_last_attempt;
+            let is_exhausted = unacked.is_last_attempt
+                && matches!(fate, Fate::Requeued(cause) if self.return_of(&unacked, cause).is_failure);
             let fate = if is_exhausted { Fate::Dead(Reason::DeliveryLimit) } else { fate };
-            match &mut channel.mode {
+            match &mut self.channel(number).mode {
                 Mode::Transactional(transaction) => transaction.settlements.push((tag, unacked, fate)),
                 Mode::Plain | Mode::Confirming => self.settle(number, unacked, fate),
             }
@@ -421,13 +436,19 @@ impl Connection {
         }
     }
 
-    pub(super) fn requeue_all(&mut self, number: u16) {
+    fn return_of(&self, unacked: &Unacked, cause: Cause) -> Return {
+        let Some(consumer) = self.consumers.get(&unacked.consumer) else { return Return::FAILURE };
+        consumer.queue.return_of(self.vhost().broker(), cause, unacked.failures)
+    }
+
+    pub(super) fn requeue_all(&mut self, number: u16, cause: Cause) {
         for unacked in std::mem::take(&mut self.channel(number).unacked).into_values() {
-            self.settle(number, unacked, Fate::Requeued);
+            self.settle(number, unacked, Fate::Requeued(cause));
         }
     }
 
     pub(super) fn settle(&mut self, number: u16, unacked: Unacked, fate: Fate) {
+        let how = if let Fate::Requeued(cause) = fate { self.return_of(&unacked, cause) } else { Return::FAILURE };
         let Unacked { consumer: id, id: message_id, kept, lacks_body, is_prefetched, .. } = unacked;
         self.memory.kept_bytes -= kept.as_deref().map_or(0, size_of_message);
         let channel = self.channel(number);
@@ -444,8 +465,8 @@ impl Connection {
         }
         let Some(consumer) = self.wake(id) else { return };
         match (fate, kept) {
-            (Fate::Requeued, kept) if consumer.stream.is_none() => {
-                consumer.feed.requeue(message_id, kept.map(|kept| *kept))
+            (Fate::Requeued(_), kept) if consumer.stream.is_none() => {
+                consumer.feed.requeue(message_id, kept.map(|kept| *kept), how)
             }
             (Fate::Dead(reason), Some(kept)) if !consumer.queue.is_deleted() => {
                 let queue = consumer.queue.clone();
@@ -461,9 +482,9 @@ impl Connection {
             }
             // The queue has got its dead letter exchange since the delivery. The next one keeps the message for it.
             (Fate::Dead(_), None) if consumer.queue.current().arguments.dead_letter_exchange.is_some() => {
-                consumer.feed.requeue(message_id, None)
+                consumer.feed.requeue(message_id, None, how)
             }
-            (Fate::Acknowledged | Fate::Requeued | Fate::Dead(_), _) => consumer.feed.settle(message_id),
+            (Fate::Acknowledged | Fate::Requeued(_) | Fate::Dead(_), _) => consumer.feed.settle(message_id),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
+use broker::api::work_queue::Return;
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
@@ -628,7 +629,7 @@ impl Connection {
         {
             match dying.failure {
                 None => consumer.feed.settle(message_id),
-                Some(_) => consumer.feed.requeue(message_id, Some(message)),
+                Some(_) => consumer.feed.requeue(message_id, Some(message), Return::FAILURE),
             }
         }
         if let Some(BrokerError { kind, message, .. }) = dying.failure {

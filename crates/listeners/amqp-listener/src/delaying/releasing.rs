@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::work_queue::Notice;
-use broker::api::{Ack, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Peer, Redeliver, Session};
+use broker::api::work_queue::{Notice, Return};
+use broker::api::{Ack, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Peer, Session};
 use gateway::{Due, DueOf, LinkEvent, Links, Message, Releaser, Schedule, Settlement, now_ms};
 use tracing::{debug, warn};
 
@@ -22,7 +22,7 @@ use crate::admission::stored_caller;
 use crate::content::Content;
 use crate::exception::{Code, Exception};
 use crate::exchange_rights::covering;
-use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
+use crate::feed::{Effects, Feed, Item, MessageId, WINDOW, requests_for};
 use crate::forwarding::{Forwarder, size_of_message};
 use crate::listener::max_unpacked_bytes;
 use crate::queue::{CONSUME, Queue};
@@ -80,7 +80,7 @@ pub(super) async fn run(vhost: Arc<VirtualHost>) {
         for (id, settlement) in settled {
             match (settlement, batched.remove(&id)) {
                 (Settlement::Acknowledge, _) => feed.settle(id),
-                (Settlement::Return, message) => feed.requeue(id, message),
+                (Settlement::Return, message) => feed.requeue(id, message, Return::FAILURE),
             }
         }
         while let Some(event) = first.take().or_else(|| links.next_event()) {
@@ -115,9 +115,7 @@ pub(super) async fn run(vhost: Arc<VirtualHost>) {
                 last_acks.extend(acks.iter().cloned());
                 links.ack(consumer, Ack::ByIndex(AckIds::Many(acks)), None);
             }
-            if !returns.is_empty() {
-                links.redeliver(consumer, Redeliver::Some(returns));
-            }
+            requests_for(&returns).for_each(|request| links.redeliver(consumer, request));
             let room = PREFETCH_BYTES.checked_div(feed.message_bytes()).unwrap_or(16).clamp(1, WINDOW as usize);
             if let Some(permits) = feed.permits_for(room as u32, 0) {
                 links.flow(consumer, permits);

@@ -56,7 +56,8 @@ impl Subscription {
             self.backlog.entry(position.entry.0).and_modify(|bits| *bits &= ack_set.map_or(0, |words| words[0]));
         }
         self.backlog.retain(|_, bits| *bits != 0);
-        effects.returns.iter().chain(&effects.unseen).for_each(|position| _ = self.sent.remove(&position.entry.0));
+        let returned = effects.returns.iter().map(|(position, _)| position);
+        returned.chain(&effects.unseen).for_each(|position| _ = self.sent.remove(&position.entry.0));
     }
 
     fn disconnect(&mut self) {
@@ -102,7 +103,8 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
                         feed.settle(item.id);
                     } else {
                         batched_requeues += usize::from(item.is_batched);
-                        feed.requeue(item.id, item.is_batched.then_some(item.message));
+                        let how = Return { is_failure: true, delay_ms: random.random_range(0..2) };
+                        feed.requeue(item.id, item.is_batched.then_some(item.message), how);
                     }
                 }
                 95 => {
@@ -147,6 +149,21 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
         }
     }
     assert!(moves > 0 && batched_requeues > 0 && sheds > 0);
+}
+
+#[test]
+fn a_batch_with_delayed_messages_returns_when_all_are_settled() {
+    let mut feed = Feed::new(1 << 20);
+    feed.on_entry(entry(2, 0b1111), 0);
+    let [first, second, third, last] = std::array::from_fn(|_| feed.next().unwrap());
+    feed.requeue(first.id, Some(first.message), Return { is_failure: true, delay_ms: 9 });
+    feed.settle(second.id);
+    feed.requeue(third.id, Some(third.message), Return { is_failure: false, delay_ms: 5 });
+    assert!(feed.next().is_none() && feed.take_effects().returns.is_empty());
+    feed.settle(last.id);
+    let Effects { acks, returns, .. } = feed.take_effects();
+    assert_eq!(Vec::from_iter(acks.iter().map(|id| id.ack_set.as_deref())), [Some(&[0b0101][..])]);
+    assert_eq!(returns, [(Position::new(1, 2), Return { is_failure: false, delay_ms: 9 })]);
 }
 
 #[test]

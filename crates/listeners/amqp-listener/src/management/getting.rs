@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use broker::api::discarding::{self, Unit};
 use broker::api::work_queue::Notice;
-use broker::api::{NewConsumer, Peer, Redeliver};
+use broker::api::{NewConsumer, Peer};
 use bytes::Bytes;
 use gateway::{LinkEvent, Links, now_ms};
 use serde::Deserialize;
@@ -21,11 +21,12 @@ use super::{Answer, Call, Rows, bad_request};
 use crate::content::{self, Content};
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::exception::{Code, Exception};
-use crate::feed::{Effects, Feed, Item};
+use crate::feed::{Effects, Feed, Item, requests_for};
 use crate::forwarding::{Forwarder, route_dead_letter};
 use crate::listener::max_unpacked_bytes;
 use crate::properties::Field;
 use crate::queue::{GET, Queue};
+use crate::retries::Cause;
 use crate::routing::Name;
 use crate::sweeping;
 use crate::vhost::VirtualHost;
@@ -45,7 +46,7 @@ struct Body {
 /// What becomes of the messages of the answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    Requeued,
+    Requeued(Cause),
     Acknowledged,
     Rejected,
 }
@@ -104,7 +105,7 @@ impl Call {
             let reason = if queue.has_expired(&item.message, now_ms()) {
                 Some(Reason::Expired)
             } else {
-                queue.exceeds_delivery_limit(item.returns).then_some(Reason::DeliveryLimit)
+                queue.exceeds_delivery_limit(item.returns.failures).then_some(Reason::DeliveryLimit)
             };
             if reason.is_some() {
                 overdue += 1;
@@ -115,8 +116,9 @@ impl Call {
                     ready = ready.min(queue.depth(broker).await?.ready());
                 }
                 rows.push(&self.view(queue, &item, body, ready).to_string())?;
-                if fate == Fate::Requeued {
-                    requeued.push((item.id, item.is_batched.then_some(item.message)));
+                if let Fate::Requeued(cause) = fate {
+                    let how = queue.return_of(broker, cause, item.returns.failures);
+                    requeued.push((item.id, item.is_batched.then_some(item.message), how));
                     continue;
                 }
             }
@@ -132,22 +134,18 @@ impl Call {
             return Err(error.into());
         }
         broker.discards().note(discarding::Reason::QueueLimit, Unit::Entries, overdue);
-        requeued.into_iter().for_each(|(id, message)| feed.requeue(id, message));
+        requeued.into_iter().for_each(|(id, message, how)| feed.requeue(id, message, how));
         let Effects { acks, returns, .. } = feed.take_effects();
         // A permit that is left must not bring back what is returned.
         links.redeliver(consumer, Notice::Cancelled.about([]));
-        if !returns.is_empty() {
-            links.redeliver(consumer, Redeliver::Some(returns));
-        }
+        requests_for(&returns).for_each(|request| links.redeliver(consumer, request));
         sweeping::acknowledge(vhost, queue, &mut links, consumer, acks).await;
         Ok(rows.finish())
     }
 
     fn view(&self, queue: &Queue, item: &Item, body: &Body, ready: u64) -> Value {
         let mut content = Content::of(&item.message, &queue.name);
-        if item.returns > 0 && queue.spec.arguments.quorum {
-            content.set_header("x-delivery-count", AMQPValue::LongLongInt(item.returns.into()));
-        }
+        queue.show_returns(self.session.broker(), item.returns, &mut content);
         let shown = &content.body[..content.body.len().min(body.truncate.unwrap_or(usize::MAX))];
         let (payload, encoding) = match str::from_utf8(shown) {
             Ok(text) if body.encoding == "auto" => (text.to_owned(), "string"),
@@ -156,7 +154,7 @@ impl Call {
         json!({
             "exchange": content.exchange,
             "routing_key": content.routing_key,
-            "redelivered": item.is_redelivered || item.message.publish_time_ms < self.shared.started_ms,
+            "redelivered": item.is_redelivered,
             "message_count": ready,
             "properties": properties_of(&content),
             "payload": payload,
@@ -169,7 +167,8 @@ impl Call {
 impl Body {
     fn check(&self) -> Result<Fate, Exception> {
         match (self.encoding.as_str(), self.ackmode.as_str()) {
-            ("auto" | "base64", "ack_requeue_true" | "reject_requeue_true") => Ok(Fate::Requeued),
+            ("auto" | "base64", "ack_requeue_true") => Ok(Fate::Requeued(Cause::Release)),
+            ("auto" | "base64", "reject_requeue_true") => Ok(Fate::Requeued(Cause::Failure)),
             ("auto" | "base64", "ack_requeue_false") => Ok(Fate::Acknowledged),
             ("auto" | "base64", "reject_requeue_false") => Ok(Fate::Rejected),
             ("auto" | "base64", _) => Err(bad_request(

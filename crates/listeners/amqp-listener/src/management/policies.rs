@@ -11,6 +11,8 @@ use crate::admission::{host_of, roles_of};
 use crate::definitions::policy_of;
 use crate::exception::{Code, Exception};
 use crate::policies::{Level, Policy};
+use crate::retries::DelayedRetry;
+use crate::unparsed;
 use crate::vhost::VirtualHost;
 
 impl Call {
@@ -60,6 +62,10 @@ impl Call {
             return Err(bad_request(format!(
                 "the key '{key:.255}' would have no effect here: remove it from the definition"
             )));
+        }
+        unparsed::check_policy(&policy.definition)?;
+        if DelayedRetry::names(&policy.definition, "").next().is_some() {
+            self.require(Feature::AmqpQuorumRetries, "delayed retries")?;
         }
         let policy = self.signed(policy);
         let existed =

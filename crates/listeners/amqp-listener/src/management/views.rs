@@ -131,7 +131,9 @@ pub(super) fn policy_definition(spec: &QueueSpec) -> Map<String, Value> {
 
 pub(super) fn with_stats(mut queue: Value, topic: &TopicStats, subscription: &SubscriptionStats) -> Value {
     let depth = Depth::of(subscription);
-    queue["messages"] = (depth.ready() + depth.unacked).into();
+    let delayed = if queue["type"] == "quorum" { depth.delayed } else { 0 };
+    queue["messages"] = (depth.ready() + depth.unacked + delayed).into();
+    queue["messages_delayed"] = depth.delayed.into();
     queue["messages_ready"] = depth.ready().into();
     queue["messages_unacknowledged"] = depth.unacked.into();
     queue["consumers"] = depth.consumers.into();

@@ -379,6 +379,8 @@ impl Relay {
             ConsumerCommand::LastMessageId { reply } => {
                 drop(reply.send(Err(refusal(topic, "each of its segments has a last message of its own"))));
             }
+            // Only share groups send these, and they read no topic through a relay.
+            ConsumerCommand::SetFailedRecords(_) | ConsumerCommand::FailedRecords { .. } => {}
             ConsumerCommand::Close { reply } => return Some(LastRequest::Close(reply)),
         }
         None

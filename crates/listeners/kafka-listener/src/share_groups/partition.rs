@@ -3,11 +3,12 @@
 //! One consumer serves all members on this broker. It keeps only the positions of the entries that it is sent: records
 //! are read by offset when a member acquires them, so waiting and locked records hold no memory.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::api::work_queue::FailedRecords;
 use broker::api::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, OutgoingMessage,
     Peer, Position, SubscribeOptions, SubscriptionType, TopicName,
@@ -36,7 +37,7 @@ pub(super) const CONSUMER_NAME: &str = "kafka-share-group";
 /// How often expired locks are released.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How long the consumer outlives the last share session. A member that restarts finds the delivery counts unchanged.
+/// How long the consumer outlives the last share session.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// The most chunked messages whose last chunk is awaited.
@@ -59,6 +60,8 @@ struct SharePartition {
 struct State {
     window: Window<EntryId>,
     phase: Phase,
+    /// What the subscription knew at the start about the entries that it has not sent yet.
+    failed: BTreeMap<Position, Vec<FailedRecords>>,
     /// The chunks of messages whose last chunk has not arrived, by the message's UUID, oldest first.
     incomplete: VecDeque<(String, Vec<Position>)>,
     /// The requests that wait for an acknowledgement to become durable.
@@ -105,6 +108,7 @@ impl SharePartitions {
         let state = State {
             window: Window::new(config.limits),
             phase: Phase::Opening,
+            failed: BTreeMap::new(),
             incomplete: VecDeque::new(),
             receipts: FxHashMap::default(),
             last_id: 0,
@@ -214,6 +218,10 @@ impl SharePartition {
 
     /// Takes what the subscription sends and releases expired locks, until the partition closes.
     async fn run(&self, consumer: ConsumerHandle) {
+        match consumer.failed_records().await {
+            Ok(failed) => self.state.lock().failed = failed,
+            Err(_) => return self.close(&mut self.state.lock(), closed()),
+        }
         match &mut self.state.lock().phase {
             phase @ Phase::Opening => *phase = Phase::Open(consumer),
             Phase::Open(_) | Phase::Closed(_) => return,
@@ -316,9 +324,14 @@ impl State {
                 .map_or_else(|| vec![offsets.clone()], |bits| runs_of(bits, &offsets)),
             offsets,
             // These were deliveries to Pulsar consumers, which have limits of their own. They alone never finish a record.
-            deliveries: message.redeliveries.count().min(u32::from(self.window.limits.deliveries).saturating_sub(1)),
+            deliveries: message
+                .redeliveries
+                .returns()
+                .all
+                .min(u32::from(self.window.limits.deliveries).saturating_sub(1)),
             bytes: message.entry.len(),
         });
+        self.window.restore(first, &self.failed.remove(&position).unwrap_or_default());
         Ok(())
     }
 
@@ -333,11 +346,15 @@ impl State {
         }
     }
 
-    /// Tells the subscription which records have finished, and asks for more. Returns whether any had.
+    /// Tells the subscription which records have failed or finished, and asks for more. Returns whether any have finished.
     fn report(&mut self, request_id: Option<u64>) -> bool {
         let Phase::Open(consumer) = &self.phase else { return false };
         if let Some(permits) = self.window.take_permits() {
             consumer.flow(permits);
+        }
+        let failures = self.window.take_failures();
+        if !failures.is_empty() {
+            consumer.set_failed_records(failures.into_iter().map(|(id, records)| (id.position, records)).collect());
         }
         let mut ids = Vec::new();
         for Progress { id, offsets, unfinished } in self.window.take_progress() {

@@ -22,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use broker::api::work_queue::FailedRecords;
+
 /// The unfinished records of a partition. `Id` identifies an entry to the subscription.
 pub(super) struct Window<Id> {
     /// They may change at any time. A waiting record that a lower limit has overtaken is delivered one last time.
@@ -32,6 +34,8 @@ pub(super) struct Window<Id> {
     runs: BTreeMap<u64, Run>,
     /// The first offsets of the entries of which records have finished since the last report.
     progressed: BTreeSet<u64>,
+    /// The same for the entries of which records have been released.
+    released: BTreeSet<u64>,
     unfinished: u64,
     locked: u64,
     /// The records that the subscription may still dispatch. It dispatches whole entries, so this may be negative.
@@ -161,6 +165,7 @@ impl<Id: Clone> Window<Id> {
             entries: BTreeMap::new(),
             runs: BTreeMap::new(),
             progressed: BTreeSet::new(),
+            released: BTreeSet::new(),
             unfinished: 0,
             locked: 0,
             permits: 0,
@@ -185,6 +190,39 @@ impl<Id: Clone> Window<Id> {
             }
             _ => _ = self.progressed.insert(offsets.start),
         }
+    }
+
+    /// Takes over the failures that the subscription has kept for the entry at `first`, which has just been added. They
+    /// always leave one delivery.
+    pub(super) fn restore(&mut self, first: u64, failed: &[FailedRecords]) {
+        let Some(end) = self.entries.get(&first).map(|entry| entry.end) else { return };
+        for FailedRecords { indexes, failures } in failed {
+            let [from, to] = [indexes.start, indexes.end].map(|index| end.min(first + u64::from(index)));
+            self.split_at(from);
+            self.split_at(to);
+            let deliveries = u16::try_from(*failures).unwrap_or(u16::MAX).min(self.limits.deliveries.saturating_sub(1));
+            self.runs.range_mut(from..to).for_each(|(_, run)| run.deliveries = run.deliveries.max(deliveries));
+        }
+    }
+
+    /// Returns the failures in the entries of which records have been released since the last call.
+    pub(super) fn take_failures(&mut self) -> Vec<(Id, Vec<FailedRecords>)> {
+        let report = |first: u64| {
+            let Entry { id, end, .. } = self.entries.get(&first)?;
+            let mut all: Vec<FailedRecords> = Vec::new();
+            for (start, run) in self.runs.range(first..*end) {
+                let indexes = (start - first) as u32..(run.end - first) as u32;
+                let failures = u32::from(run.deliveries - u16::from(run.lock.is_some()));
+                match all.last_mut() {
+                    // The records between the two have finished, so their count does not matter.
+                    Some(last) if last.failures == failures => last.indexes.end = indexes.end,
+                    _ => all.push(FailedRecords { indexes, failures }),
+                }
+            }
+            all.retain(|records| records.failures > 0);
+            Some((id.clone(), all))
+        };
+        std::mem::take(&mut self.released).into_iter().filter_map(report).collect()
     }
 
     /// Accounts for a dispatched message that is not a record of its own.
@@ -363,7 +401,10 @@ impl<Id: Clone> Window<Id> {
                 self.locked += records;
             }
             Verdict::Unsent => run.deliveries -= 1,
-            Verdict::Release if run.deliveries < self.limits.deliveries => {}
+            Verdict::Release if run.deliveries < self.limits.deliveries => {
+                let (first, _) = self.entry_of(start);
+                self.released.insert(first);
+            }
             Verdict::Release | Verdict::Finish => {
                 self.runs.remove(&start);
                 self.unfinished -= records;

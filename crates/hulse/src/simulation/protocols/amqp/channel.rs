@@ -232,6 +232,12 @@ impl Channel {
         self.socket.write_all(&method(1, [60, 90], &[&tag.to_be_bytes()[..], &[0]].concat())).await.unwrap();
     }
 
+    /// Returns a message with `basic.reject`.
+    pub(crate) async fn fail(&mut self, tag: u64) {
+        self.socket.write_all(&method(1, [60, 90], &[&tag.to_be_bytes()[..], &[1]].concat())).await.unwrap();
+    }
+
+    /// Returns a message with `basic.nack`.
     pub(crate) async fn requeue(&mut self, tag: u64) {
         self.socket.write_all(&method(1, [60, 120], &[&tag.to_be_bytes()[..], &[2]].concat())).await.unwrap();
     }

@@ -12,11 +12,11 @@ fn with_type(mut arguments: Value, kind: &str) -> Value {
 }
 
 fn retrying() -> Value {
-    json!({"x-queue-type": "quorum", "x-delayed-retry-min": 4000})
+    json!({"x-queue-type": "quorum", "x-delayed-retry-multiplier": 2})
 }
 
 fn retrying_policy() -> Value {
-    json!({"name": "p", "pattern": "", "definition": {"delayed-retry-min": 4000}})
+    json!({"name": "p", "pattern": "", "definition": {"delayed-retry-multiplier": 2}})
 }
 
 fn large() -> Value {
@@ -107,7 +107,7 @@ fn an_argument_whose_neglect_could_lose_messages_is_refused_for_what_is_new() {
             ("PUT", "operator-policies/%2F/p", retrying_policy()),
         ] {
             let (status, text) = server.call(method, &format!("/api/{path}"), body).await;
-            assert!(status == 400 && text.contains("delayed-retry-min'"), "{path}: {text}");
+            assert!(status == 400 && text.contains("delayed-retry-multiplier'"), "{path}: {text}");
         }
         for refused in [retrying(), large()] {
             assert_eq!(server.amqp().await.try_declare("q", DURABLE, refused).await.err(), Some(406));

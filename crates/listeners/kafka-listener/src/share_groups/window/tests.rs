@@ -113,6 +113,28 @@ fn what_the_subscription_remembers_of_an_entry_counts() {
 }
 
 #[test]
+fn the_next_window_continues_the_count_of_each_record() {
+    let mut window = Window::new(LIMITS);
+    window.add(entry(10..16));
+    acquire(&mut window, 1, PLENTY);
+    window.settle(1, &[(10..11, Verdict::Release), (11..12, Verdict::Finish), (12..14, Verdict::Release)]).unwrap();
+    assert_eq!(acquire(&mut window, 2, PLENTY), "10..11#2 12..14#2");
+    window.settle(2, &[(13..14, Verdict::Release)]).unwrap();
+    let [(10, failed)] = &window.take_failures()[..] else { panic!("one entry has failed records") };
+    assert_eq!(*failed, [(0..3, 1), (3..4, 2)].map(|(indexes, failures)| FailedRecords { indexes, failures }));
+    assert!(window.take_failures().is_empty());
+
+    for (deliveries, expected) in
+        [(5, "10..11#2 12..13#2 13..14#3 14..16#1"), (2, "10..11#2 12..13#2 13..14#2 14..16#1")]
+    {
+        let mut next = Window::new(Limits { deliveries, ..LIMITS });
+        next.add(Dispatched { unfinished: vec![10..11, 12..16], ..entry(10..16) });
+        next.restore(10, failed);
+        assert_eq!(acquire(&mut next, 1, PLENTY), expected);
+    }
+}
+
+#[test]
 fn a_record_limit_ends_within_an_entry() {
     let mut window = Window::new(LIMITS);
     [0..5, 5..10].into_iter().for_each(|offsets| window.add(entry(offsets)));
