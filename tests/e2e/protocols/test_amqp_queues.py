@@ -238,6 +238,22 @@ def test_a_quorum_queue_counts_deliveries_through_moves_up_to_its_default_limit(
     assert inbox.wait(deliveries + 1)[deliveries] == (b"poison" if arguments else b"next")
 
 
+def test_waiting_retries_neither_displace_ready_messages_nor_keep_them_from_expiring(broker):
+    with connect(broker) as connection:
+        channel = confirming(connection)
+        dead = declare(channel)
+        limits = dict(max_length_bytes=1000, dead_letter_exchange="", dead_letter_routing_key=dead)
+        name = declare(channel, queue_type="quorum", delayed_retry_min=600_000, **limits)
+        for _ in range(2):
+            publish(channel, name, bytes(900))
+            channel.basic_reject(channel.basic_get(name)[0].delivery_tag)
+        publish(channel, name, b"expiring", expiration="200")
+        publish(channel, name, b"a", b"b", b"c")
+        until(lambda: ready(channel, dead) > 0)
+        assert (drain(channel, name), drain(channel, dead)) == ([b"a", b"b", b"c"], [b"expiring"])
+        assert channel.queue_purge(name).method.message_count == 2
+
+
 def test_an_auto_delete_queue_stays_for_a_consumer_that_is_rejoining_it(peer, channel):
     name = channel.queue_declare("", durable=True, auto_delete=True).method.queue
     leaving, staying = Inbox(channel, name), Inbox(channel, name)

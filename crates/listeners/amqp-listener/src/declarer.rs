@@ -298,8 +298,8 @@ pub(crate) async fn purge(vhost: &Arc<VirtualHost>, caller: &Caller, queue: &Que
         sweeping::bring_up_to_date(vhost, queue).await;
     }
     let purged = patiently(|| async {
-        let ready = queue.settled_depth(vhost.broker()).await?.ready();
-        vhost.broker().skip_all(&subscription).await.map(|()| ready)
+        let depth = queue.settled_depth(vhost.broker()).await?;
+        vhost.broker().skip_all(&subscription).await.map(|()| depth.ready() + depth.delayed)
     });
     Ok(purged.await?)
 }
@@ -316,16 +316,16 @@ pub(crate) async fn check_conditions(
         false => queue.depth(vhost.broker()).await,
     };
     let depth = unless_missing(depth.map_err(Exception::from))?;
-    let (ready, consumers) = depth.map_or((0, 0), |depth| (depth.ready(), depth.consumers));
+    let (waiting, consumers) = depth.map_or((0, 0), |depth| (depth.ready() + depth.delayed, depth.consumers));
     let what = vhost.describe(&Name::Queue(queue.name.clone()));
     if delete.if_unused && consumers > 0 {
         return Err(Code::PreconditionFailed.because(format!("{what} in use")));
     }
     // Delivered batches hide how many entries are ready.
-    if delete.if_empty && (ready > 0 || depth.is_some_and(|depth| depth.delayed > 0 || depth.unacked > depth.backlog)) {
+    if delete.if_empty && (waiting > 0 || depth.is_some_and(|depth| depth.unacked > depth.backlog)) {
         return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
     }
-    Ok(ready)
+    Ok(waiting)
 }
 
 pub(crate) fn binding(source: ShortString, key: ShortString, arguments: FieldTable) -> Result<Binding, Exception> {

@@ -125,6 +125,8 @@ pub(crate) struct Depth {
     pub(crate) backlog: u64,
     /// The entries that wait for their first delivery time, or for a retry.
     pub(crate) delayed: u64,
+    /// Whether too many messages are unacknowledged or wait for a retry, so that no new one is sent.
+    pub(crate) is_blocked: bool,
     pub(crate) unacked: u64,
     pub(crate) consumers: usize,
     /// How many messages those consumers are waiting for.
@@ -496,6 +498,7 @@ impl Depth {
         Depth {
             backlog: subscription.msg_backlog_no_delayed,
             delayed: subscription.msg_delayed,
+            is_blocked: subscription.blocked_subscription_on_unacked_msgs,
             unacked: subscription.unacked_messages,
             consumers: consumers.len(),
             permits: consumers.iter().map(permits_of).sum(),

@@ -81,6 +81,16 @@ impl Attempts {
         self.postponed.len()
     }
 
+    pub(crate) fn is_postponed(&self, position: Position) -> bool {
+        self.of(position).is_some_and(|attempt| attempt.due_ms.is_some())
+    }
+
+    /// Returns the postponed entries in the order of the log.
+    pub(crate) fn postponed_positions(&self) -> impl Iterator<Item = Position> {
+        let postponed = self.entries.iter().filter(|(_, attempt)| attempt.due_ms.is_some());
+        postponed.map(|(position, _)| *position).take(self.postponed.len())
+    }
+
     pub(super) fn has_too_many_postponed(&self) -> bool {
         self.postponed.len() >= MAX_POSTPONED
     }
@@ -287,7 +297,7 @@ impl Subscription {
 
     /// Whether an entry must wait for [`Self::release_postponed`]. Subscriptions of other types keep their order.
     pub(super) fn is_postponed(&self, position: Position) -> bool {
-        matches!(self.mode, Some(Mode::Shared)) && self.attempts.of(position).is_some_and(|one| one.due_ms.is_some())
+        matches!(self.mode, Some(Mode::Shared)) && self.attempts.is_postponed(position)
     }
 
     /// Queues the postponed entries that are due at the Unix time `now_ms`.

@@ -395,7 +395,7 @@ impl Subscription {
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
-        self.blocked
+        self.blocked || self.attempts.has_too_many_postponed()
     }
 
     /// Whether the consumers may still have to receive messages that exist only in the compacted ledger.

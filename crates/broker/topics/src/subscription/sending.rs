@@ -46,7 +46,9 @@ impl Subscription {
         // The refused message may be gone, and its consumers must not go on queueing for memory.
         self.refused_weight = 0;
         let entries = if batch > 1 { entries.div_ceil(batch) } else { entries };
-        let takes_new = !self.attempts.has_too_many_postponed();
+        // A sweeper postpones nothing, and must still enforce the limits of its queue.
+        let takes_new = !self.attempts.has_too_many_postponed()
+            || self.consumers.iter().any(|one| one.worker.is_some_and(|worker| worker.is_sweeper));
         let may_read_on = takes_new
             && !self.retries.is_backing_off(ReadKind::Next)
             && !self.waits_for_index()

@@ -117,14 +117,22 @@ impl Topic {
         self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
     }
 
-    /// The `n`th entry that the subscription has not acknowledged, counted from 1.
+    /// The `n`th entry that the subscription has neither acknowledged nor postponed, counted from 1.
     pub(super) fn peek(&mut self, name: &Arc<str>, n: u64, reply: Reply<Option<Entry>>, ctx: &mut ShardContext<'_>) {
-        let cursor = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor);
-        let position = cursor.and_then(|cursor| self.ledger.nth_unacked(cursor, n));
+        let position = self.consuming.subscriptions.get(name).and_then(|subscription| {
+            let mut position = self.ledger.nth_unacked(subscription.cursor, n)?;
+            for postponed in subscription.attempts.postponed_positions() {
+                if postponed > position {
+                    break;
+                }
+                position = self.ledger.next_unacked(subscription.cursor, position.next_entry());
+            }
+            Some(position)
+        });
         self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
     }
 
-    /// Replies with the next unacknowledged entries at or after `from`; empty at the end of the topic.
+    /// Replies with the next unacknowledged entries at or after `from` that are not postponed; empty at the end of the topic.
     pub(super) fn unacked(
         &mut self,
         name: &str,
@@ -211,13 +219,17 @@ impl Topic {
             }
             Peek::Unacked { cursor, reply } => {
                 let next = entries.as_slice().last().map(|last| last.position.next_entry());
-                let unacked = entries.filter(|entry| !self.ledger.is_acked(cursor, entry.position));
+                let subscription = self.consuming.subscriptions.values().find(|one| one.cursor == cursor);
+                let unacked = entries.filter(|entry| {
+                    !self.ledger.is_acked(cursor, entry.position)
+                        && !subscription.is_some_and(|one| one.attempts.is_postponed(entry.position))
+                });
                 let with_bits = |entry: Entry| Unacked {
                     remaining: self.ledger.ack_set(cursor, entry.position).map(<[i64]>::to_vec),
                     entry,
                 };
                 match (unacked.map(with_bits).collect::<Vec<_>>(), next) {
-                    // All were acknowledged during the read. An empty reply would signal the end, so read on.
+                    // All are acknowledged or postponed. An empty reply would signal the end, so read on.
                     (none, Some(next)) if none.is_empty() => {
                         self.start_peek(self.ledger.next_unacked(cursor, next), Peek::Unacked { cursor, reply }, ctx);
                     }

@@ -273,7 +273,7 @@ impl Connection {
                 return Ok(true);
             } else if has_got {
                 length = None;
-            } else if depth.ready() == 0 && !(has_asked && self.is_on_its_way(id).await?) {
+            } else if (depth.ready() == 0 || depth.is_blocked) && !(has_asked && self.is_on_its_way(id).await?) {
                 break;
             }
         }
