@@ -45,9 +45,11 @@ fn injected_bugs_are_found() {
 #[ignore = "long"]
 fn a_hundred_brokers_stay_balanced_for_a_week_with_few_rounds_of_moves() {
     let [small, large] = [10, 100].map(|brokers| {
-        let summary = week::play(week::Plan { seed: 0, brokers, days: 7, calm_step: Duration::from_secs(600) });
+        let summary = week::play(week::Plan { seed: 0, brokers, days: 8, calm_step: Duration::from_secs(600) });
         println!("{brokers} brokers: {summary}");
-        assert!(summary.deviation <= 0.2 && summary.rounds.iter().all(|rounds| (1..=10).contains(rounds)));
+        assert!(summary.deviation <= 0.2);
+        // The cluster starts with two bundles on each broker, and needs its first day to mix the namespaces.
+        assert!(summary.rounds[1..].iter().all(|rounds| (1..=10).contains(rounds)));
         summary
     });
     assert!(large.partitions >= 200_000);

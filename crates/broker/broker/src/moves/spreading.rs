@@ -25,8 +25,8 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_DIVISIONS: usize = 4;
 
 impl BundleMoves {
-    /// Spreads the partitions with these indexes over the brokers. Keep the result until they are stored: the namespace's next topic
-    /// waits for that, because it would otherwise take their bundles for empty.
+    /// Spreads the partitions with these indexes over the brokers. Keep the result until they are stored: the
+    /// namespace's next topic waits for that, because it would otherwise take their bundles for empty.
     pub(crate) fn spread_partitions<'a>(
         self: &'a Arc<Self>,
         topic: &'a TopicName,

@@ -22,6 +22,10 @@ const MAX_SHARE_OF_GAP: f64 = 0.8;
 /// How much a gap between two brokers in the traffic of one namespace counts, compared with one in all their traffic.
 const MIX_WEIGHT: f64 = 2.0;
 
+/// A broker gives up a bundle for the mix alone if the rest of the namespace there is this many times the tolerance. With
+/// less, the rounds become a little fewer, but load that shifts quickly causes twice the moves.
+const MIN_CONCENTRATION: f64 = 2.0;
+
 /// A bundle moves for the mix alone if the gap that remains is still this many times the tolerance.
 const MIN_MIX_GAP: f64 = 1.3;
 
@@ -148,7 +152,7 @@ impl Round<'_> {
         let traffic = bundle.stats.traffic();
         if !self.config.placement.distributes_evenly
             || from.traffic < self.config.shedding.min_traffic
-            || from.traffic_like(bundle) - traffic < target.aim()
+            || from.traffic_like(bundle) - traffic < MIN_CONCENTRATION * target.tolerance
             || target.side(from.traffic - traffic) == Side::Below
         {
             return None;
