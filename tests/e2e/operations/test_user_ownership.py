@@ -51,7 +51,7 @@ class Team:
         return self.run(f"users create {name} --namespace {self.name}/n").strip()
 
     def audit(self, kind):
-        return self.boss.get(f"/admin/v2/audit{kind}?tenant={self.name}&limit=1000")["lines"]
+        return self.boss.get(f"/admin/v2/tenants/{self.name}/audit{kind}?limit=1000")["lines"]
 
 
 def whoami(reference, name, password):
@@ -212,8 +212,9 @@ def test_a_team_reads_its_own_audit_trail(reference):
         assert [line["message"] for line in lines if line["fields"].get("role") == "red5-app"] == expected
         assert not any(line["broker"] for line in lines)
     assert "/admin/v2/tenants/red5/limits" in red.run("audit changes --tenant red5")
-    for query in ("", "?tenant=blue5", "/access?tenant=blue5", "/messages", "?tenant="):
-        assert red.boss.call("GET", f"/admin/v2/audit{query}")[0] == 401, query
+    for path in ("audit", "audit/messages?tenant=red5", "tenants/blue5/audit", "tenants/blue5/audit/access"):
+        assert red.boss.call("GET", f"/admin/v2/{path}")[0] == 401, path
+    assert red.boss.get("/admin/v2/tenants/red5/audit?tenant=blue5")["lines"] == red.audit("")
 
 
 def test_a_tenants_administrator_works_in_a_browser(reference, browse):

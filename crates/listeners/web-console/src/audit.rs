@@ -12,10 +12,9 @@ use admin::{Admin, Routes, get};
 use audit_trail::{Found, Query, Record};
 use authorization::{Caller, Permission};
 use axum::Extension;
-use axum::extract::{self, State};
+use axum::extract::{self, Path, State};
 use axum::http::StatusCode;
 use broker::BrokerError;
-use broker::api::Resource;
 use network::{Answers, Question};
 use serde_json::json;
 use telemetry::AuditKind;
@@ -27,25 +26,31 @@ pub(crate) const VERB: &str = "audit";
 const PATIENCE: Duration = Duration::from_secs(3);
 
 const LISTS: [List; 3] = [
-    List { kind: AuditKind::Change, path: "/admin/v2/audit", target: "audit" },
-    List { kind: AuditKind::View, path: "/admin/v2/audit/messages", target: admin::VIEWS_TARGET },
-    List { kind: AuditKind::Access, path: "/admin/v2/audit/access", target: "audit::access" },
+    List { kind: AuditKind::Change, path: "audit", target: "audit" },
+    List { kind: AuditKind::View, path: "audit/messages", target: admin::VIEWS_TARGET },
+    List { kind: AuditKind::Access, path: "audit/access", target: "audit::access" },
 ];
 
 /// The records of one kind.
 #[derive(Clone, Copy)]
 struct List {
     kind: AuditKind,
+    /// It follows `/admin/v2/`, and the path of each tenant.
     path: &'static str,
     /// The target of their lines in the log.
     target: &'static str,
 }
 
-/// The permission depends on the parameter `tenant`, so the handler checks it.
 pub(crate) fn routes() -> Routes {
     LISTS.into_iter().fold(Routes::new(), |routes, list| {
-        let handler = move |State(admin), Extension(caller), extract::Query(query)| read(admin, caller, list, query);
-        routes.route(list.path, get(Permission::Open, handler))
+        let of_all = move |State(admin), Extension(caller), extract::Query(query)| read(admin, caller, list, query);
+        let of_tenant =
+            move |State(admin), Extension(caller), Path(tenant): Path<String>, query: extract::Query<Query>| {
+                read(admin, caller, list, Query { tenant: Some(tenant), ..query.0 })
+            };
+        routes
+            .route(&format!("/admin/v2/{}", list.path), get(Permission::SuperUser, of_all))
+            .route(&format!("/admin/v2/tenants/{{tenant}}/{}", list.path), get(Permission::TenantAdmin, of_tenant))
     })
 }
 
@@ -58,14 +63,7 @@ pub(crate) fn in_memory(console: &Console, question: &Question) -> Result<Found,
 
 /// Answers with what can be read, and names what cannot.
 async fn read(admin: Admin, caller: Caller, list: List, mut query: Query) -> Answer {
-    query.tenant.take_if(|tenant| tenant.is_empty());
     let session = admin.broker.session(caller.clone());
-    match &query.tenant {
-        Some(tenant) => {
-            session.check(Permission::TenantAdmin, Resource::Tenant(tenant), "read its audit trail").await?
-        }
-        None => session.check(Permission::SuperUser, Resource::Cluster, "read the audit trail of all tenants").await?,
-    }
     if let Some(tenant) = &query.tenant {
         query.since = query.since.max(admin.broker.roles().audit_start_ms(tenant).await?);
     }

@@ -1,6 +1,6 @@
 // The audit trail of all brokers or of one tenant, and the newest log lines of one.
 
-import { get, getIfAvailable, me, request, server } from "../api.js";
+import { get, getIfAvailable, me, request, segment, server } from "../api.js";
 import { ask } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
 import { announce, badge, button, card, changeButton, empty, h, heading, input, linkForm, muted, notice, reasonOf, saveFile, select, table, tabs, text } from "../ui.js";
@@ -60,18 +60,19 @@ export async function logs(view) {
   const { path, columns, whenEmpty } = LISTS[Object.hasOwn(LISTS, view.param("tab")) ? view.param("tab") : ""];
   const [noun, filters] = isLog ? ["line", ["filter", "level"]] : ["record", ["filter", "result", "role"]];
   const tenant = isLog ? "" : view.param("tenant", me.tenants[0] ?? "");
-  const chosen = Object.fromEntries([...[...filters, "broker"].map((name) => [name, view.param(name)]), ["tenant", tenant]].filter(([, value]) => value));
+  const chosen = Object.fromEntries([...filters, "broker"].map((name) => [name, view.param(name)]).filter(([, value]) => value));
+  const source = tenant ? `tenants/${segment(tenant)}/${path}` : path;
   const broker = view.param("broker") || (isLog ? server.broker : "");
   /** @type {string[]} */
   const brokers = (me.tenants.length === 0 ? await getIfAvailable("brokers") : null) ?? [];
   const before = view.param("before");
-  const download = () => get(`${path}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
+  const download = () => get(`${source}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
     const rows = lines.reverse().map((/** @type {Json} */ line) => `${JSON.stringify({ ...line, time: new Date(line.time) })}\n`);
     saveFile(`hulse-${path.replace("/", "-")}.jsonl`, new Blob(rows, { type: "application/octet-stream" }));
   }, (error) => announce(reasonOf(error)));
 
   const list = await view.live(async () => {
-    const [page, levels] = await Promise.all([get(`${path}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && broker === server.broker && get("log-filter")]);
+    const [page, levels] = await Promise.all([get(`${source}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && broker === server.broker && get("log-filter")]);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
     const nothing = page.kept > 0
       ? empty(`No ${noun} matches`, `The ${isLog ? "broker" : "audit trail"} keeps ${plural(page.kept, noun)}.`)
