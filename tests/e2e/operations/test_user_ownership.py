@@ -82,7 +82,8 @@ def test_what_others_grant_keeps_no_team_from_managing_its_users(reference):
     # What a name has before its user exists was meant for somebody else.
     blue.run("rights grant blue1/n --role red1-cross")
     path = f"{USERS}/red1-cross?tenant=red1"
-    assert [server.call("PUT", path)[0] for server in (red.boss, reference.all[0])] == [401, 409]
+    answers = [server.call("PUT", path) for server in (red.boss, reference.all[0])]
+    assert [(status, "blue1" in text) for status, text in answers] == [(401, False), (409, True)]
     # A home in another tenant does not hand the user over.
     reference.admin(*"roles set-home red1-other --namespace blue1/n".split())
     assert blue.boss.call("PUT", "/admin/v2/roles/red1-other/home", {"namespace": "blue1/n"})[0] == 403
@@ -98,10 +99,13 @@ def test_the_next_user_of_a_name_has_nothing_of_the_old_one(reference, deleted):
         f"topics grant-permission {orders} --role {name} --actions produce,consume",
         f"namespaces grant-permission {blue.name}/n --role {name} --actions sinks",
         f"namespaces grant-subscription-permission {blue.name}/n --subscription billing --roles {name},other",
+        f"namespaces grant-subscription-permission {blue.name}/n --subscription own --roles {name}",
         f"rights grant {blue.name}/n --role {name} --topic mail- --prefix",
         f"rights grant {blue.name}/n --role other --exchange events",
     ):
         blue.run(line)
+    group = f"resource=Group&name=mailers&isPrefix=false&role={name}&host=*&operation=Read&allows=true"
+    assert blue.boss.call("PUT", f"/admin/v2/kafka/acls?namespace={blue.name}/n&{group}")[0] == 200
     reference.admin("tenants", "update", blue.name, "--admin-roles", f"{blue.role},{name}")
 
     def connect(password):
@@ -134,8 +138,12 @@ def test_the_next_user_of_a_name_has_nothing_of_the_old_one(reference, deleted):
     assert acting(reference.all[0], basic(name, new)).call("GET", f"/admin/v2/persistent/{orders}/stats")[0] == 401
     assert not connect(new)[1]
     until(lambda: not subscriptions())
-    assert [acl["role"] for acl in blue.boss.get(f"/admin/v2/rights/{blue.name}/n")] == ["other"]
-    assert blue.boss.get(f"/admin/v2/namespaces/{blue.name}/n/permissions/subscription") == {"billing": ["other"]}
+    # What was reserved for the user alone is not open to others now.
+    nobody = f"hulse-internal:deleted-user-1:{name}"
+    left = {(acl["name"], acl["role"]) for acl in blue.boss.get(f"/admin/v2/rights/{blue.name}/n")}
+    assert left == {("events", "other"), ("mailers", nobody)}
+    reserved = blue.boss.get(f"/admin/v2/namespaces/{blue.name}/n/permissions/subscription")
+    assert reserved == {"billing": ["other"], "own": [nobody]}
     creations = [line for line in red.audit("") if line["fields"]["path"].startswith(f"{USERS}/{name}?")]
     assert len(creations) == (2 if deleted == "user" else 1)
 
@@ -308,6 +316,8 @@ def test_provisioning_through_rabbitmqs_api_reads_back_and_holds(reference):
     # A change in another way is a difference, and a deletion takes the permissions along.
     reference.admin(*"rights revoke public/shop --role web --exchange orders".split())
     assert set(differences(first)) == {"permissions/shop/web"}
+    assert api(first, "users/deploy", {"password": "of the pipeline"}) == 204
+    assert deploy.call("GET", "/admin/v2/tenants/public")[0] == 200
     assert api(first, "users/deploy", api(first, "users/deploy") | {"tags": ""}) == 204
     assert deploy.call("GET", "/admin/v2/tenants/public")[0] == 401 and admits(first, deploy.headers["Authorization"])
     assert api(first, "users/web", method="DELETE") == 204
@@ -335,7 +345,7 @@ def test_what_rabbitmqs_api_cannot_express_is_refused_with_the_reason(reference)
         ("users/blue7-app", password, 403, "only superusers and"),
         ("permissions/blue7%2Fn/red7-app", everything, 403, "not authorized"),
         ("permissions/red7%2Fn/red7-app", everything | {"read": ".*-dlq$"}, 400, "names and prefixes"),
-        ("permissions/red7%2Fn/red7-app", everything | {"write": r"^amq\.default$"}, 400, "name the queues"),
+        ("permissions/red7%2Fn/red7-app", everything | {"write": r"^amq\..*"}, 400, "name the queues"),
         ("topic-permissions/red7%2Fn/red7-app", {"exchange": "amq.topic"}, 400, "routing keys"),
         ("vhost-limits/red7%2Fn/max-connections", {"value": 5}, 400, "set-limits"),
         ("user-limits/red7-app/max-channels", {"value": 5}, 400, "amqpMaxNoOfChannels"),

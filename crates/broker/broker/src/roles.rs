@@ -155,24 +155,27 @@ impl Roles {
         self.is_reserved(role) || self.authorization().read_only.contains(role)
     }
 
-    /// Returns whether a role has rights of its own or a home outside a tenant.
-    pub async fn is_in_use_outside(&self, role: &str, tenant: &str) -> Result<bool, BrokerError> {
-        if self.home(role).await?.is_some_and(|home| home.tenant() != tenant) {
-            return Ok(true);
+    /// Returns a tenant or a namespace outside this tenant in which a role has rights of its own, or its home.
+    pub async fn use_outside(&self, role: &str, tenant: &str) -> Result<Option<String>, BrokerError> {
+        if let Some(home) = self.home(role).await?.filter(|home| home.tenant() != tenant) {
+            return Ok(Some(home.to_string()));
         }
         let authorization = self.authorization();
         for (other, info) in self.current_tenants().await? {
             if other == tenant {
                 continue;
             }
-            let namespaces = self.tenancy.known_namespaces(&other).await?;
-            // Grants that cannot be read give nothing. A tenant can store such, and must not block the others with them.
-            let mut grants = namespaces.iter().filter_map(|(_, namespace)| namespace.grants());
-            if admins(&info).any(|admin| admin == role) || grants.any(|one| authorization.has_grants(one, role)) {
-                return Ok(true);
+            if admins(&info).any(|admin| admin == role) {
+                return Ok(Some(other));
+            }
+            for (name, namespace) in self.tenancy.known_namespaces(&other).await? {
+                // Grants that cannot be read give nothing. A tenant can store such, and must not block the others with them.
+                if namespace.grants().is_some_and(|grants| authorization.has_grants(grants, role)) {
+                    return Ok(Some(name.to_string()));
+                }
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Returns what all tenants have given a client, from this broker's copy of them.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use authorization::stored_acls::DELETED_USER;
 use authorization::{Caller, FunctionScope};
 use function_model::proto::FunctionAuthenticationSpec;
 use http_client::StatusCode;
@@ -17,9 +18,6 @@ use crate::{Rights, Worker};
 
 /// Marks a [`Creator`] in the stored function. Another format would get another name.
 const PROVIDER: &str = "hulse-role-1";
-
-/// Precedes the name of a deleted user in the role of a [`Creator`]. No client can authenticate with such a role.
-const DELETED_USER: &str = "hulse-internal:deleted-user-1:";
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -77,7 +77,7 @@ impl From<UserError> for Refusal {
         let status = match &error {
             UserError::Invalid(_) => StatusCode::BAD_REQUEST,
             UserError::NotFound(_) => StatusCode::NOT_FOUND,
-            UserError::Conflict(_) => StatusCode::CONFLICT,
+            UserError::Conflict(_) | UserError::InUse(_) => StatusCode::CONFLICT,
             UserError::Denied(_) => StatusCode::UNAUTHORIZED,
             UserError::NotInForce(_) => StatusCode::PRECONDITION_FAILED,
             UserError::Store(error) if error.is_invalid_path() => StatusCode::BAD_REQUEST,

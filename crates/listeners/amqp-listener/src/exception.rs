@@ -81,7 +81,9 @@ impl AuditedError for Exception {
 impl From<UserError> for Exception {
     fn from(error: UserError) -> Exception {
         let code = match error {
-            UserError::Invalid(_) | UserError::Conflict(_) | UserError::NotInForce(_) => Code::PreconditionFailed,
+            UserError::Invalid(_) | UserError::Conflict(_) | UserError::InUse(_) | UserError::NotInForce(_) => {
+                Code::PreconditionFailed
+            }
             UserError::NotFound(_) => Code::NotFound,
             UserError::Denied(_) => Code::AccessRefused,
             UserError::Unavailable(_) | UserError::Store(_) => Code::InternalError,

@@ -111,7 +111,7 @@ pub(crate) fn acls_of(role: &str, permissions: &Permissions) -> Result<BTreeSet<
     };
     parse("configure", &permissions.configure)?;
     let write = parse("write", &permissions.write)?;
-    if write.0.iter().any(|name| name.text == DEFAULT_EXCHANGE) {
+    if !write.contains_all() && write.contains(DEFAULT_EXCHANGE) {
         return Err(Code::PreconditionFailed.because(format!(
             "cannot express write on {DEFAULT_EXCHANGE}: name the queues that it may reach instead, or allow .*"
         )));
@@ -127,6 +127,7 @@ pub(crate) fn acls_of(role: &str, permissions: &Permissions) -> Result<BTreeSet<
 /// Whether permissions show an ACL, and replace it when they are set.
 pub(crate) fn is_covered(acl: &Acl) -> bool {
     acl.allows
+        && acl.host.is_none()
         && matches!(acl.pattern.kind, Kind::Topic | Kind::Exchange)
         && matches!(acl.operation, Operation::Read | Operation::Write | Operation::All)
 }

@@ -92,15 +92,14 @@ impl Users<'_> {
 
     /// The administrators of a user's tenant can get its rights. Those that the name has now were meant for somebody else.
     async fn check_unused(self, right: UserAdmin<'_>, name: &str, tenant: &str) -> Result<(), UserError> {
-        let roles = self.network.broker().roles();
-        if !self.is_configured(name) && !roles.is_in_use_outside(name, tenant).await.map_err(unavailable)? {
-            return Ok(());
-        }
+        let place = if self.is_configured(name) {
+            Some("the servers' configuration".to_owned())
+        } else {
+            self.network.broker().roles().use_outside(name, tenant).await.map_err(unavailable)?
+        };
+        let Some(place) = place else { return Ok(()) };
         Err(match right {
-            UserAdmin::Superuser => UserError::Conflict(
-                "the role is in use outside the tenant, whose administrators would get its rights: choose another name, \
-                 revoke those rights first, or create the user without a tenant and a namespace",
-            ),
+            UserAdmin::Superuser => UserError::InUse(place),
             UserAdmin::OfTenant(_) => UserError::Denied(format!(
                 "the role `{name}` is in use outside the tenant {tenant}: choose another name, or ask a superuser"
             )),

@@ -62,6 +62,12 @@ pub enum UserError {
     NotFound(&'static str),
     #[error("{0}")]
     Conflict(&'static str),
+    /// The name of a tenant's new user has rights in this place, which only a superuser may be told.
+    #[error(
+        "the role is in use in {0}, and the tenant's administrators would get its rights: choose another name, revoke \
+         those rights first, or create the user without a tenant and a namespace"
+    )]
+    InUse(String),
     #[error("{0}")]
     Denied(String),
     /// The request can be repeated.

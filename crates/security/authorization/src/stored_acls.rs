@@ -18,6 +18,9 @@ const MAX_BYTES: usize = 512 << 10;
 /// The longest role, and the longest name of a resource.
 pub const MAX_NAME_BYTES: usize = 1024;
 
+/// Precedes the name of a deleted user where a role must stay in its place. No client can authenticate with such a role.
+pub const DELETED_USER: &str = "hulse-internal:deleted-user-1:";
+
 /// What [`apply`] does with an ACL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -105,6 +108,9 @@ pub fn named_roles(policies: &Policies, grants: &Grants) -> BTreeSet<String> {
 }
 
 /// Revokes all that a namespace allows these roles by their names. Denials stay, because a token may have such a role.
+///
+/// A subscription, a group or a transactional id that names no role is open to the namespace's other clients. So the last
+/// role of one is replaced with a [`DELETED_USER`].
 pub fn remove_roles(policies: &mut Policies, roles: &BTreeSet<String>) -> Result<(), ChangeError> {
     let mut grants = Grants::of(policies)?;
     grants.namespace_auth.retain(|role, _| !roles.contains(role));
@@ -112,13 +118,23 @@ pub fn remove_roles(policies: &mut Policies, roles: &BTreeSet<String>) -> Result
         by_role.retain(|role, _| !roles.contains(role));
         !by_role.is_empty()
     });
-    grants.subscription_auth_roles.retain(|_, listed| {
+    for listed in grants.subscription_auth_roles.values_mut() {
+        let replacement = listed.first().map(|role| format!("{DELETED_USER}{role}"));
         listed.retain(|role| !roles.contains(role));
-        !listed.is_empty()
-    });
+        if listed.is_empty() {
+            listed.extend(replacement);
+        }
+    }
     policies.rest.insert(AUTH_POLICIES.to_owned(), json!(grants));
-    let others = grants.acls.as_slice().iter().filter(|acl| !(acl.allows && roles.contains(&acl.role)));
-    Acls::store(others.cloned().collect(), policies);
+    let (removed, mut kept): (Vec<Acl>, Vec<Acl>) =
+        grants.acls.as_slice().iter().cloned().partition(|acl| acl.allows && roles.contains(&acl.role));
+    for acl in removed {
+        let reserves = matches!(acl.pattern.kind, Kind::Group | Kind::TransactionalId);
+        if reserves && !kept.iter().any(|other| other.allows && other.pattern == acl.pattern) {
+            kept.push(Acl { role: format!("{DELETED_USER}{}", acl.role), ..acl });
+        }
+    }
+    Acls::store(kept, policies);
     // Permissions that cannot be read allow nothing, and must not keep the grants.
     let with_permissions = amqp_permissions::all(policies).unwrap_or_default().into_keys();
     with_permissions

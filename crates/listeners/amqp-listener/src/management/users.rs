@@ -69,7 +69,10 @@ impl Call {
         let right = UserAdmin::authorize(broker, &self.caller, tenant).await?;
         let (body, _charge) = self.parse::<Body>(&own, body).await?;
         let mut user = before.clone().unwrap_or_else(|| User::new(tenant_of_new_users(right).map(str::to_owned)));
-        user.tags = tags_in(&body.tags)?;
+        let has_tags = !body.tags.is_null();
+        if has_tags {
+            user.tags = tags_in(&body.tags)?;
+        }
         match password_in(body)? {
             Password::Keep => {}
             Password::Remove => user.remove_passwords(),
@@ -85,7 +88,7 @@ impl Call {
         };
         let is_admin = user.tags.iter().any(|tag| tag == ADMINISTRATOR);
         let tenant = self.tenant_to_administer(&user);
-        if is_admin != self.admins_of(tenant).await?.iter().any(|admin| admin == name) {
+        if has_tags && is_admin != self.admins_of(tenant).await?.iter().any(|admin| admin == name) {
             let change = |admins: &mut Vec<String>| {
                 admins.retain(|admin| admin != name);
                 admins.extend(is_admin.then(|| name.to_owned()));
@@ -182,7 +185,6 @@ fn password_in(body: Body) -> Result<Password, Exception> {
 
 fn tags_in(given: &Value) -> Result<Vec<String>, Exception> {
     let tags: Option<Vec<&str>> = match given {
-        Value::Null => Some(Vec::new()),
         Value::String(list) => Some(list.split(',').collect()),
         Value::Array(list) => list.iter().map(Value::as_str).collect(),
         _ => None,

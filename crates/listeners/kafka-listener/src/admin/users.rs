@@ -44,7 +44,9 @@ impl From<UserError> for Refusal {
             UserError::Unavailable(why) => return BrokerError::new(BrokerErrorKind::Metadata, why).into(),
             UserError::Denied(_) => Code::ClusterAuthorizationFailed,
             UserError::NotFound(_) => Code::ResourceNotFound,
-            UserError::Invalid(_) | UserError::Conflict(_) | UserError::NotInForce(_) => Code::UnacceptableCredential,
+            UserError::Invalid(_) | UserError::Conflict(_) | UserError::InUse(_) | UserError::NotInForce(_) => {
+                Code::UnacceptableCredential
+            }
         };
         Refusal::new(code, error.to_string())
     }

@@ -274,9 +274,14 @@ impl Thing for User {
     }
 
     async fn describe(&self, node: &Server, name: &str) -> Value {
+        let policies = show(node, "namespaces/public/default").await;
+        let grants = &policies["auth_policies"];
+        let subscriptions = grants["subscription_auth_roles"].as_object().into_iter().flatten();
+        let reserved = Vec::from_iter(subscriptions.filter(|(_, roles)| roles[0] == name).map(|(one, _)| one));
         json!({
             "user": show(node, &format!("users/{name}")).await,
-            "grants": show(node, "namespaces/public/default").await["auth_policies"],
+            "actions": grants["namespace_auth"][name],
+            "subscriptions": reserved,
             "admins": show(node, "tenants/public").await["adminRoles"],
         })
     }
