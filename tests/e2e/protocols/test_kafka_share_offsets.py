@@ -11,13 +11,13 @@ from harness import E2E
 from hulse import BINARY, until
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import Wire, batch
-from kafka_share_wire import REJECT, RELEASE, ShareGroup, ShareSession, array, compact_bytes, each
+from kafka_share_wire import DELETE_GROUPS, REJECT, RELEASE, ShareGroup, ShareSession, array, compact_bytes, each
 from kafka_support import kafka, result
 from kafka_transactions_wire import TransactionalWire
 
 assert kafka  # A fixture.
 
-UNKNOWN_TOPIC, NON_EMPTY_GROUP, GROUP_NOT_FOUND, UNKNOWN_TOPIC_ID = 3, 68, 69, 100
+UNKNOWN_TOPIC, LOAD_IN_PROGRESS, NON_EMPTY_GROUP, GROUP_NOT_FOUND, UNKNOWN_TOPIC_ID = 3, 14, 68, 69, 100
 LIST_CONFIG_RESOURCES, GROUP_RESOURCE = 74, 32
 SUBSCRIPTIONS = "/admin/v2/persistent/public/default/jobs-partition-0/subscriptions"
 
@@ -78,6 +78,11 @@ def test_a_group_without_members_is_found_after_a_restart(kafka):
     server.kill9()
     server.start()
     assert (group.is_listed(), group.offsets()) == (True, {0: (1, 2)})
+    # Members may yet return to the new coordinator, so it has the client try again for two of their intervals.
+    group.configure({"share.heartbeat.interval.ms": 600_000, "share.session.timeout.ms": 1_200_000})
+    answer = group.ask(DELETE_GROUPS, 2, array([group.id]))
+    assert answer.take(f"{1 + len(group.id)}xh") == (LOAD_IN_PROGRESS,)
+    group.configure({"share.heartbeat.interval.ms": 100})
     assert (group.delete(), group.is_listed(), server.get(SUBSCRIPTIONS)) == (0, False, ["others"])
 
     # Only the first group has configs.

@@ -273,7 +273,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as name:
         folder, jvm = pathlib.Path(name), java(SHARE_GROUPS)
         address, settings = format_kafka(folder, jvm, KAFKA_SETTINGS, "PLAINTEXT")
-        server = KafkaServer(folder / "data")
+        server = KafkaServer(folder / "data", settings={"group.share.heartbeat.interval.ms": 500})
         nodes = [Node(int(address.split(":")[1])), Node(server.kafka_port)]
 
         @contextlib.contextmanager

@@ -10,6 +10,7 @@ use broker::api::{Account, BrokerError, LogRecord, Purpose};
 use broker::coordinator::{self, Input, Log, StateMachine, Unanswered};
 use futures_util::future::LocalBoxFuture;
 use kafka_groups::{Config, Coordinator, Effect, Event, GroupError, Now, Record, Replay, Reply, Request};
+use parking_lot::Mutex;
 use runtime::{HashMap, clock};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -48,6 +49,15 @@ pub(crate) struct Figures {
     pub(super) bytes: AtomicUsize,
     /// Notified while [`Coordinator::has_moved`].
     pub(super) moved: Notify,
+    /// When the replay ended, in the time since the start.
+    serving_since: Mutex<Duration>,
+}
+
+impl Figures {
+    /// For how long the coordinator has been answering requests.
+    pub(crate) fn age(&self) -> Duration {
+        clock::since_start().saturating_sub(*self.serving_since.lock())
+    }
 }
 
 /// `NotCoordinator` also means that the coordinator has ended meanwhile, and the outcome is unknown.
@@ -82,6 +92,7 @@ impl StateMachine for Machine {
         let started = Instant::now();
         let mut replay = Replay::new(now(started));
         let mut log = log.run(|LogRecord { key, value }| replay.apply(&Record { key, value })).await?;
+        *tenure.view().serving_since.lock() = clock::since_start();
         let settings = &shared.settings.groups;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let short_ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);

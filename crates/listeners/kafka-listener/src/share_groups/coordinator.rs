@@ -45,6 +45,8 @@ struct Group {
 /// What the requests of admin clients need to know about a group.
 #[derive(Default)]
 pub(super) struct FoundGroup {
+    /// This coordinator has seen a member of the group, or has changed its offsets.
+    is_in_memory: bool,
     has_members: bool,
     pub(super) topics: BTreeSet<TopicName>,
 }
@@ -103,9 +105,21 @@ impl Group {
 }
 
 impl FoundGroup {
-    pub(super) fn check_empty(&self) -> Result<(), Refusal> {
-        if self.has_members { Err(Refusal::new(Code::NonEmptyGroup, "the group has members")) } else { Ok(()) }
+    /// Fails if the group has members. A new coordinator learns of them only from their next heartbeats, so it lets the
+    /// client try again until those are overdue.
+    pub(super) async fn check_empty(&self, cx: &Cx, id: &str, tenure: &Tenure) -> Result<(), Refusal> {
+        if self.has_members {
+            return Err(Refusal::new(Code::NonEmptyGroup, "the group has members"));
+        }
+        if !self.is_in_memory && tenure.view().age() < 2 * heartbeat_interval(&GroupConfig::read(cx, id).await?) {
+            return Err(Refusal::new(Code::CoordinatorLoadInProgress, "the coordinator waits for the group's members"));
+        }
+        Ok(())
     }
+}
+
+fn heartbeat_interval(config: &GroupConfig) -> Duration {
+    config.heartbeat_interval.min(config.session_timeout / 2).max(Duration::from_millis(100))
 }
 
 fn state(has_members: bool) -> &'static str {
@@ -116,6 +130,7 @@ fn state(has_members: bool) -> &'static str {
 pub(super) async fn find(cx: &Cx, id: &str) -> Result<Option<FoundGroup>, Refusal> {
     let stored = stored_topics::read(cx, id).await.map_err(retriable)?;
     let known = directory(cx).with(cx, id, |group| FoundGroup {
+        is_in_memory: true,
         has_members: !group.membership.members.is_empty(),
         topics: group.topics.clone(),
     });
@@ -196,7 +211,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
         Ok::<_, HeartbeatError>(beat)
     });
     let beat = beat.ok_or_else(|| Refusal::new(Code::NotCoordinator, "the coordinator has changed"))??;
-    let interval = config.heartbeat_interval.min(config.session_timeout / 2).max(Duration::from_millis(100));
+    let interval = heartbeat_interval(&config);
     Ok(response
         .with_member_epoch(beat.epoch)
         .with_heartbeat_interval_ms(i32::try_from(interval.as_millis()).unwrap_or(i32::MAX))
@@ -361,7 +376,7 @@ pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     }
     let mut listings = Vec::new();
     for id in ids {
-        if let Some(FoundGroup { has_members, topics }) = find(cx, &id).await?
+        if let Some(FoundGroup { has_members, topics, .. }) = find(cx, &id).await?
             && cx.admission(Operation::Describe, Kind::Group, &id).await?.is_some()
             && may_describe(cx, &topics).await?
         {
@@ -382,7 +397,8 @@ pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
             .await
             .map_err(retriable)?;
     }
-    found.check_empty()?;
+    let tenure = coordinate(cx, id, Operation::Delete).await?;
+    found.check_empty(cx, id, &tenure).await.map_err(retriable)?;
     subscriptions::delete(cx, id, &found.topics).await.map_err(retriable)?;
     stored_topics::remove(cx, id, &listed).await.map_err(retriable)?;
     if let Some(groups) = directory(cx).0.lock().get_mut(&cx.client.metadata_namespace) {

@@ -118,7 +118,9 @@ pub(super) async fn alter(cx: Cx, request: AlterShareGroupOffsetsRequest) -> Alt
         let group = request.group_id.as_str();
         let tenure = coordinate(&cx, group, Operation::Read).await?;
         coordinator::check_any_topic(&cx, group).await?;
-        coordinator::find(&cx, group).await?.map_or(Ok(()), |found| found.check_empty())?;
+        if let Some(found) = coordinator::find(&cx, group).await? {
+            found.check_empty(&cx, group, &tenure).await?;
+        }
         for wanted in &request.topics {
             let (id, results) = alter_topic(&cx, group, &tenure, wanted).await?;
             let mut topic = altered::AlterShareGroupOffsetsResponseTopic::default();
@@ -180,7 +182,7 @@ pub(super) async fn delete(cx: Cx, mut request: DeleteShareGroupOffsetsRequest) 
         let tenure = coordinate(&cx, group, Operation::Delete).await?;
         coordinator::check_any_topic(&cx, group).await?;
         let found = coordinator::find(&cx, group).await?.ok_or_else(coordinator::not_found)?;
-        found.check_empty()?;
+        found.check_empty(&cx, group, &tenure).await?;
         for wanted in &request.topics {
             let result = delete_topic(&cx, group, &tenure, &found, &wanted.topic_name).await;
             check_lasting([&result])?;
