@@ -60,20 +60,6 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["kopSsl", "kopTls"], "Kafka ports use the broker's TLS keys, such as tlsCertificateFilePath"),
 ];
 
-/// Keys of a Kafka broker that Hulse does not have, and whose neglect could lose records or offsets. Each row has the
-/// default of Kafka, which asks for nothing, and what to set instead.
-const NEGLECTED: &[(&str, &str, &str)] = &[
-    ("log.retention.hours", "168", USE_RETENTION),
-    ("log.retention.minutes", "10080", USE_RETENTION),
-    ("log.retention.ms", "604800000", USE_RETENTION),
-    ("log.cleanup.policy", "delete", "no value: Hulse does not have this key, so set cleanup.policy on each topic"),
-    ("offsets.retention.minutes", "10080", "no value: Hulse does not have this key, so set offsetsRetentionMinutes"),
-    ("min.insync.replicas", "1", "no value: Hulse does not have this key, so set managedLedgerDefaultAckQuorum"),
-];
-
-const USE_RETENTION: &str =
-    "no value: Hulse does not have this key, so set defaultRetentionTimeInMinutes and defaultRetentionSizeInMB";
-
 /// How the connections of a Kafka port are secured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SecurityProtocol {
@@ -277,7 +263,6 @@ impl Listener for Kafka {
 
     fn parse(values: &Values) -> Result<Kafka, ConfigError> {
         let keys = KafkaKeys::parse(values)?;
-        check_nothing_neglected(values)?;
         let (key, listeners) = match &keys.listeners.0[..] {
             [] => ("listeners", &keys.old_listeners.0[..]),
             listeners => ("kafkaListeners", listeners),
@@ -455,12 +440,6 @@ impl KafkaKeys {
     }
 }
 
-fn check_nothing_neglected(values: &Values) -> Result<(), ConfigError> {
-    let is_set = |key, default| values.text(key).is_some_and(|text| !["", default].contains(&text));
-    let neglected = NEGLECTED.iter().find(|(key, default, _)| is_set(*key, *default));
-    neglected.map_or(Ok(()), |(key, _, instead)| Err(values.bad_value(key, instead)))
-}
-
 /// Refuses the TLS keys of Kafka-on-Pulsar that restrict who may connect, or that name the server's identity.
 fn check_no_key_stores(values: &Values) -> Result<(), ConfigError> {
     for key in ["kopSslKeystoreLocation", "kopSslTruststoreLocation", "kopSslClientAuth", "kopSslCipherSuites"] {
@@ -476,14 +455,6 @@ fn check_no_key_stores(values: &Values) -> Result<(), ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_key_of_kafka_that_would_keep_records_is_not_ignored() {
-        assert!(ports("log.retention.hours=720").unwrap_err().contains("defaultRetentionTimeInMinutes"));
-        assert!(ports("log.cleanup.policy=compact").unwrap_err().contains("on each topic"));
-        assert_eq!(ports("log.retention.hours=168"), ports("log.retention.ms="));
-        assert!(ports("log.retention.hours=168").is_ok());
-    }
 
     fn ports(sets: &str) -> Result<String, String> {
         let config: Kafka = crate::listeners::tests::parse(sets)?;
