@@ -139,7 +139,7 @@ pub(crate) fn check_round_trip(runs: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::formats::cursors::tests::check;
+    use crate::formats::cursors::check;
 
     #[test]
     fn a_handover_of_version_1_is_read_and_written() {

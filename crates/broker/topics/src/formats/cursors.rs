@@ -179,17 +179,18 @@ pub(super) fn position(text: &str, separator: char) -> Option<Position> {
     Some(Position::new(ledger.parse().ok()?, entry.parse().ok()?))
 }
 
+/// The first property must be one without which there is no record.
 #[cfg(test)]
-pub(super) mod tests {
-    use super::*;
+pub(super) fn check<R: CursorRecord + PartialEq + std::fmt::Debug>(golden: &[(&str, i64)], record: R) {
+    assert!(golden.iter().all(|(name, _)| R::owns(name)) && !R::owns("other"));
+    let golden = Vec::from_iter(golden.iter().map(|(name, number)| (name.to_string(), *number)));
+    assert_eq!(record.encode(), golden);
+    assert_eq!((R::decode(&golden), R::decode(&golden[1..])), (Some(record), None));
+}
 
-    /// The first property must be one without which there is no record.
-    pub(in crate::formats) fn check<R: CursorRecord + PartialEq + std::fmt::Debug>(golden: &[(&str, i64)], record: R) {
-        assert!(golden.iter().all(|(name, _)| R::owns(name)) && !R::owns("other"));
-        let golden = Vec::from_iter(golden.iter().map(|(name, number)| (name.to_string(), *number)));
-        assert_eq!(record.encode(), golden);
-        assert_eq!((R::decode(&golden), R::decode(&golden[1..])), (Some(record), None));
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
     #[test]
     fn applied_reports_of_version_1_are_read_and_written() {

@@ -156,6 +156,7 @@ impl Process {
         let memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, context.cache.clone()));
         for (index, mailbox) in process.shards.iter().enumerate() {
             let env = Env {
+                compatibility: Default::default(),
                 unacked: Default::default(),
                 rotations: Default::default(),
                 memory: memory.clone(),
