@@ -85,12 +85,18 @@ pub(crate) async fn own_backlogs(broker: &Broker, question: &Question) -> Result
     Ok(answer)
 }
 
-/// Counts a backlog without the markers of transactions and the aborted messages, unless it is long.
+/// Counts a backlog without the markers of transactions and the aborted messages, unless it is long or a
+/// transaction is open.
 async fn count_readable(broker: &Broker, topic: &TopicName, subscription: &str, entries: u64) -> Option<u64> {
     if entries > readable::MAX_COUNTED_ENTRIES {
         return None;
     }
     let mut log = broker.internal_session().inspect_log(topic).await.ok()?;
+    // What follows an open transaction waits too, although no consumer gets it yet.
+    let offsets = log.offsets().ok()?;
+    if offsets.limit(IsolationLevel::ReadCommitted) < offsets.end {
+        return None;
+    }
     let reader = Reader { topic, subscription, isolation: IsolationLevel::ReadCommitted, from_index: 0 };
     readable::count(broker, &mut log, reader, entries).await.ok()?.messages
 }
