@@ -50,10 +50,14 @@ pub(crate) async fn update<T: Serialize + DeserializeOwned>(
 ) -> Result<(), Refusal> {
     loop {
         let (before, expected) = read(store, path).await?;
+        let unchanged = before.as_ref().map(encode);
         let after = change(before)?.as_ref().map(encode);
+        // Writers of the same value would otherwise make each other retry.
+        if after == unchanged {
+            return Ok(());
+        }
         let written = match after {
             Some(value) => store.put(path, value, expected).await.map(drop),
-            None if expected == Expected::Absent => Ok(()),
             None => store.delete(path, expected).await,
         };
         match written {

@@ -106,7 +106,15 @@ async fn monitored_topic(cx: &Cx, group: &str, name: &str) -> Result<std::sync::
     Ok(topic)
 }
 
-pub(super) async fn alter(cx: Cx, request: AlterShareGroupOffsetsRequest) -> AlterShareGroupOffsetsResponse {
+pub(super) async fn alter(cx: Cx, mut request: AlterShareGroupOffsetsRequest) -> AlterShareGroupOffsetsResponse {
+    request.topics = merge_repeated(
+        request.topics,
+        |topic| topic.topic_name.clone(),
+        |first, other| first.partitions.extend(other.partitions),
+    );
+    for topic in &mut request.topics {
+        remove_repeated(&mut topic.partitions, |partition| partition.partition_index);
+    }
     let given = request.topics.iter().flat_map(|topic| {
         let name = topic.topic_name.as_str();
         topic.partitions.iter().map(move |one| format!("{name:.256}:{}={}", one.partition_index, one.start_offset))

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::Feature;
 use tracing::debug;
@@ -42,12 +44,15 @@ pub(super) async fn add(cx: &Cx, group: &str, topic: &Topic) -> Result<(), Refus
     if !is_allowed || listed.contains(&id) || listed.len() >= MAX_TOPICS {
         return Ok(());
     }
+    // The partitions of a new group come here at the same time, and only one of them sweeps.
+    let is_first = AtomicBool::new(false);
     let add = |node: &mut GroupNode| {
+        is_first.store(node.share_topics.is_empty(), Relaxed);
         node.share_topics.insert(id.clone());
         Ok(())
     };
     cx.change_group_node(group, add).await?;
-    if listed.is_empty() {
+    if is_first.into_inner() {
         let (earlier, later): (Vec<_>, Vec<_>) =
             cx.groups_with_nodes().await?.into_iter().partition(|other| other.as_str() <= group);
         for other in later.into_iter().chain(earlier).take(SWEPT_GROUPS) {
