@@ -126,9 +126,8 @@ pub(super) async fn alter(cx: Cx, mut request: AlterShareGroupOffsetsRequest) ->
         let group = request.group_id.as_str();
         let tenure = coordinate(&cx, group, Operation::Read).await?;
         coordinator::check_any_topic(&cx, group).await?;
-        if let Some(found) = coordinator::find(&cx, group).await? {
-            found.check_empty(&cx, group, &tenure).await?;
-        }
+        // A group that this coordinator does not know yet may have members too.
+        coordinator::find(&cx, group).await?.unwrap_or_default().check_empty(&cx, group, &tenure).await?;
         for wanted in &request.topics {
             let (id, results) = alter_topic(&cx, group, &tenure, wanted).await?;
             let mut topic = altered::AlterShareGroupOffsetsResponseTopic::default();
