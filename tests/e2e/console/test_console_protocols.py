@@ -232,9 +232,12 @@ def test_a_record_reaches_the_partition_of_its_key_on_any_broker(proxied_cluster
     assert producer.flush(SECONDS) == 0
 
     proxy.headers, publish = bearer("alice"), "/topics/persistent/acme/shop/t/record"
+    brokers[0].headers = bearer("alice")
     for key, partition in places.items():
-        status, answer = proxy.call("POST", publish, {"key": key, "value": None})
+        server = proxy if int(key) % 2 else brokers[0]
+        status, answer = server.call("POST", publish, {"key": key, "value": None})
         assert status == 200 and json.loads(answer)["topic"].endswith(f"t-partition-{partition}"), answer
+    brokers[0].headers = bearer("admin")
     read = f"/admin/v2/persistent/acme/shop/t-partition-{places['0']}/record?offset=0"
     assert proxy.get(read)["key"] == "0"
     proxy.headers = bearer("mallory")

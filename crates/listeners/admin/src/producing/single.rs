@@ -20,8 +20,8 @@ use crate::reply::Refusal;
 /// before its body is read. The route must require the permission to produce.
 pub struct SinglePublisher {
     pub topic: TopicName,
+    pub caller: Caller,
     admin: Admin,
-    caller: Caller,
     client: Option<DisconnectWatch>,
     _charges: Box<dyn Send>,
 }
@@ -34,6 +34,25 @@ pub struct SingleMessage {
     pub more_metadata: Vec<u8>,
     pub payload: Bytes,
     pub schema: Option<Schema>,
+}
+
+impl SingleMessage {
+    /// Builds the entry, with this version of the schema. The error says that it has more than `max_bytes`.
+    pub fn into_entry(self, version: Option<i64>, max_bytes: usize) -> Result<PayloadBlock, String> {
+        let metadata = MessageMetadata {
+            producer_name: format!("{REST_PRODUCER}{}", self.metadata.producer_name),
+            sequence_id: 0,
+            publish_time: now_ms(),
+            uncompressed_size: u32::try_from(self.payload.len()).ok(),
+            schema_version: version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes())),
+            ..self.metadata
+        };
+        let encoded = [metadata.encode_to_vec(), self.more_metadata].concat();
+        if encoded.len() + self.payload.len() > max_bytes {
+            return Err(format!("the message is larger than {max_bytes} bytes (maxMessageSize)"));
+        }
+        Ok(PayloadBlock::build_encoded(&encoded, &self.payload))
+    }
 }
 
 impl FromRequestParts<Admin> for SinglePublisher {
@@ -62,21 +81,9 @@ impl SinglePublisher {
         let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
         let topic = choose_topic(&admin, topic, None).await?;
         let outbox = OwnOutbox::new(admin.broker.new_outbox());
-        let (producer, version) = open_producer(&admin, caller, &topic, message.schema, &outbox).await?;
-        let metadata = MessageMetadata {
-            producer_name: format!("{REST_PRODUCER}{}", message.metadata.producer_name),
-            publish_time: now_ms(),
-            uncompressed_size: u32::try_from(message.payload.len()).ok(),
-            schema_version: version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes())),
-            ..message.metadata
-        };
-        let encoded = [metadata.encode_to_vec(), message.more_metadata].concat();
-        let max_bytes = admin.broker.config().max_message_bytes;
-        if encoded.len() + message.payload.len() > max_bytes {
-            return Err(bad(format!("the message is larger than {max_bytes} bytes (maxMessageSize)")));
-        }
-        let header = PublishHeader { sequence_id: metadata.sequence_id, messages: 1, ..PublishHeader::default() };
-        let block = PayloadBlock::build_encoded(&encoded, &message.payload);
+        let (producer, version) = open_producer(&admin, caller, &topic, message.schema.clone(), &outbox).await?;
+        let block = message.into_entry(version, admin.broker.config().max_message_bytes).map_err(bad)?;
+        let header = PublishHeader { messages: 1, ..PublishHeader::default() };
         let publish = producer.validate_built(header, block).map_err(|why| bad(why.to_string()))?;
         let disconnected = client.map(|client| client.disconnected());
         let account = admin.network.account(topic.tenant());

@@ -97,7 +97,7 @@ impl<T> Links<T> {
         let link = ProducerLink {
             topic,
             next_sequence_id: 0,
-            name: options.name.unwrap_or_else(|| format!("gateway-{:024x}", random::value::<u128>() >> 32)),
+            name: options.name.unwrap_or_else(random_name),
             needs_existing_topic: options.needs_existing_topic,
             is_internal: false,
             session: None,
@@ -457,6 +457,10 @@ impl Blocked {
             _ => Blocked::Unavailable,
         }
     }
+}
+
+pub(super) fn random_name() -> String {
+    format!("gateway-{:024x}", random::value::<u128>() >> 32)
 }
 
 /// Tells a link each time that its blocked publishes should give way. Only the link knows whether they may.

@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Producer, PublishOptions, Schema, TopicName};
+use broker::api::{
+    BrokerError, BrokerErrorKind, OwnOutbox, Peer, Position, Producer, PublishHeader, PublishOptions, Schema, Session,
+    TopicName,
+};
 use futures_util::future::try_join_all;
+use pulsar_proto::PayloadBlock;
 use tokio::time::{Instant, sleep};
 
 use super::opening::{FIRST_DELAY, PATIENCE, persist};
-use super::producer::open;
+use super::producer::{open, random_name};
 use super::remote::RemoteProducer;
-use super::{Context, Incarnation, Links, Opened, ProducerId, ProducerOptions};
+use super::{Context, Gateway, Incarnation, LinkEvent, Links, Opened, ProducerId, ProducerOptions};
 
 /// How often a busy name is tried again. Another broker learns a little later that its previous holder has closed.
 const BUSY_RETRIES: u32 = 6;
@@ -30,6 +34,30 @@ pub(crate) struct Relayed {
 pub(crate) struct Admission {
     pub last_sequence_id: i64,
     pub schema_version: Option<i64>,
+}
+
+impl Gateway {
+    /// Publishes one entry to a topic or partition of any broker, and returns when it is durable. `build` gets the version
+    /// of the schema, which is registered if it is new.
+    pub async fn publish_one(
+        &self,
+        session: Session,
+        topic: TopicName,
+        schema: Option<Schema>,
+        build: impl FnOnce(Option<i64>) -> Result<PayloadBlock, BrokerError>,
+    ) -> Result<Position, BrokerError> {
+        let outbox = OwnOutbox::new(self.broker.new_outbox());
+        let links = Links::new(self, session, Peer::default(), outbox.outbox().clone());
+        let mut links = links.relaying(Relayed { schema, ..Relayed::default() });
+        let (producer, admission) = links.open_producers(vec![topic], &random_name()).await?.remove(0);
+        let block = build(admission.schema_version)?;
+        links.publish_with(producer, (), |_, _| (PublishHeader { messages: 1, ..PublishHeader::default() }, block));
+        loop {
+            if let LinkEvent::Published { result, .. } = links.event().await {
+                return result;
+            }
+        }
+    }
 }
 
 impl<T> Links<T> {

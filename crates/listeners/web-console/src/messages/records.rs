@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use admin::reply::{self, Answer, Refusal};
 use admin::{SingleMessage, SinglePublisher, TopicInPath, Viewed};
+use authorization::Caller;
 use axum::http::StatusCode;
-use broker::api::{self, Broker, BrokerError, BrokerErrorKind, FetchedEntry, TopicName, search_from};
+use broker::api::{self, Broker, BrokerError, BrokerErrorKind, FetchedEntry, Position, TopicName, search_from};
 use bytes::Bytes;
 use client::schema::Schema;
 use client::{Native, OutgoingMessage};
-use gateway::{MessageCopy, Unpacked, unpack};
+use gateway::{Gateway, MessageCopy, Unpacked, unpack};
 use json_record::{
     Key, KeySample, Origin, Partitioner, Payloads, ProtobufUse, Publication, Record, SchemaName, Schemas,
 };
@@ -59,9 +60,35 @@ pub(super) async fn publish(mut publisher: SinglePublisher, asked: Asked, body: 
     if let Some(key) = Key::of_outgoing(&publication.message) {
         (publisher.topic, warning) = partition_of(&asked, &publisher.topic, &key).await?;
     }
-    let (topic, position) = publisher.publish(single_message(publication)?).await?;
+    let message = single_message(publication)?;
+    let broker = asked.network.broker();
+    let is_one_log = broker.partitions(&publisher.topic, false).await.is_ok_and(|partitions| partitions == 0);
+    let (topic, position) = if is_one_log && !broker.lookup(&publisher.topic).await?.local {
+        (
+            publisher.topic.clone(),
+            publish_at_owner(broker, publisher.caller.clone(), publisher.topic.clone(), message).await?,
+        )
+    } else {
+        publisher.publish(message).await?
+    };
     let id = format!("{position}:{}", topic.partition_index().map_or(-1, i64::from));
     reply::json(json!({ "topic": topic.as_str(), "id": id, "warning": warning }))
+}
+
+/// A browser cannot follow a redirect to the owner.
+async fn publish_at_owner(
+    broker: &Broker,
+    caller: Caller,
+    topic: TopicName,
+    message: SingleMessage,
+) -> Result<Position, BrokerError> {
+    let session = broker.session(caller);
+    let schema = message.schema.clone().filter(|schema| schema.kind != api::SchemaType::None);
+    let build = |version| {
+        let entry = message.into_entry(version, broker.config().max_message_bytes);
+        entry.map_err(|reason| BrokerError::new(BrokerErrorKind::InvalidArgument, reason))
+    };
+    Gateway::new(broker.clone()).publish_one(session, topic, schema, build).await
 }
 
 /// Returns the id of the message at `offset`, and its record.
