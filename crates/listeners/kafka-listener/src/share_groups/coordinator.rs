@@ -230,7 +230,7 @@ pub(super) async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
             return Ok(());
         }
         if verdict.is_ok() && cx.broker().topic_exists(&topic).await? {
-            let message = "the role may consume none of the group's topics";
+            let message = "the role may consume none of the group's topics; an admin can delete its offsets there";
             verdict = Err(Refusal::new(Code::GroupAuthorizationFailed, message));
         }
     }
