@@ -141,7 +141,9 @@ def test_the_next_user_of_a_name_has_nothing_of_the_old_one(reference, deleted):
     # What was reserved for the user alone is not open to others now.
     nobody = f"hulse-internal:deleted-user-1:{name}"
     left = {(acl["name"], acl["role"]) for acl in blue.boss.get(f"/admin/v2/rights/{blue.name}/n")}
-    assert left == {("events", "other"), ("mailers", nobody)}
+    assert left == {("events", "other")}
+    acls = blue.boss.get(f"/admin/v2/kafka/acls?namespace={blue.name}/n")
+    assert [acl["role"] for acl in acls if acl["name"] == "mailers"] == [nobody]
     reserved = blue.boss.get(f"/admin/v2/namespaces/{blue.name}/n/permissions/subscription")
     assert reserved == {"billing": ["other"], "own": [nobody]}
     creations = [line for line in red.audit("") if line["fields"]["path"].startswith(f"{USERS}/{name}?")]
