@@ -1,8 +1,8 @@
 """Runs clients of all five protocols on three brokers, four bookies, a proxy and a metadata store of three members,
 under one fault after another. It prints the longest pause of each protocol's publishers for each fault. It fails if a
-confirmed message is lost, altered or reordered, if traffic does not resume, if a task panics, if publishers pause
-for a second without the store, if ledgers are orphaned, or if memory, descriptors, disk or metadata nodes grow in the
-second half. It needs the right to create network namespaces."""
+confirmed message is lost, altered or reordered, if traffic does not resume, if a short-lived client is stuck a minute
+after a fault, if a task panics, if publishers pause for a second without the store, if ledgers are orphaned, or if
+memory, descriptors, disk or metadata nodes grow in the second half. It needs the right to create network namespaces."""
 
 import argparse
 import concurrent.futures
@@ -27,6 +27,7 @@ from long_runs import Options, fault_schedule
 from namespaces import Network
 from proxies import Proxy
 from pulsar_support import service_url
+from short_lived_clients import short_lived_clients, stuck_clients
 
 STORES = {"etcd": EtcdEnsemble, "zookeeper": ZooKeeperEnsemble}
 NAMESPACES = "/admin/v2/namespaces"
@@ -102,6 +103,8 @@ class Soak:
             cleanup.callback(stream.close)
             stream.start()
         protocol_load.wait_for_traffic(self.all_streams)
+        visiting = short_lived_clients(options.short_lived, [direct, proxy.url], addresses)
+        self.short_lived = cleanup.enter_context(visiting)
 
     def logged(self, text: str) -> int:
         return sum(server.log_text().count(text) for server in self.servers)
@@ -114,6 +117,7 @@ class Soak:
         # The recovery belongs to the fault.
         time.sleep(10)
         protocol_load.wait_for_traffic(self.all_streams)
+        self.failures += [f"{began} {name}: {line}" for line in stuck_clients(self.short_lived)]
         sessions = self.logged("metadata session lost") - sessions
         pauses = {kind: max(each.longest_pause for each in streams) for kind, streams in self.streams.items()}
         print(f"{began} {name}: {sessions} sessions lost", *filter(None, [figure]), sep="; ")
@@ -149,6 +153,9 @@ class Soak:
             repeated = sum(len(stream.seen) - len(set(stream.seen)) for stream in streams)
             errors = sum(stream.errors.total() for stream in streams)
             print(f"{kind}: {confirmed} confirmed, {repeated} delivered again, {errors} errors at the clients")
+        visits = sum(client.successes for client in self.short_lived)
+        errors = sum(client.errors.total() for client in self.short_lived)
+        print(f"Short-lived clients: {visits} got their message, {errors} had an error")
         self.check_orphans()
         failures = self.failures + violations
         return failures + [f"a log says `{text}`" for text in ("panicked", "a task failed") if self.logged(text)]
@@ -171,6 +178,7 @@ def main() -> None:
     parser.add("--minutes", 30.0, "0 plays each fault once")
     parser.add_list("--faults", FAULTS)
     parser.add("--outage", 90.0, "seconds without the store")
+    parser.add("--short-lived", 4, "clients of each protocol that connect for one message at a time")
     parser.add("--seed", random.randrange(1 << 32), "decides the faults")
     options = parser.parse_args()
     folder = pathlib.Path(tempfile.mkdtemp(prefix="hulse-soak-"))

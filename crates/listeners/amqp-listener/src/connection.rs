@@ -17,19 +17,18 @@ mod waiting;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use broker::api::{BrokerError, Grant, TopicName};
 use bytes::{BufMut, Bytes};
 use gateway::{ConsumerId, Credentials, LinkEvent, Links, now_ms};
-use network::{Closed, FrameTooLarge, Intake, PublishThrottle, SMALL_FRAME, Transport};
+use network::{Closed, FrameTooLarge, Handler, Intake, Io, PublishThrottle, SMALL_FRAME, Transport};
 use runtime::{HashMap, TaskKind, random};
 use rustc_hash::FxHashMap;
-use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::blocking::Blocking;
@@ -71,7 +70,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a method waits for a topic. Links give up sooner, so this is reached only if a topic hangs.
 const METHOD_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The longest interval between the checks for heartbeats, expired credentials and idle producers.
+/// The longest interval between the checks for heartbeats and idle producers.
 const LONGEST_TICK: Duration = Duration::from_secs(15);
 
 /// No frame is read while this many bytes of publishes are unconfirmed, or of answers are unread.
@@ -156,7 +155,8 @@ struct Connection {
     throttled_until: Option<Instant>,
     /// The number of ticks since a frame has arrived.
     silent_ticks: u32,
-    tick: Pin<Box<Sleep>>,
+    /// What may be read in the next wait.
+    intake: Intake,
     links: Links<Token>,
     transport: Transport<Frames>,
 }
@@ -164,9 +164,9 @@ struct Connection {
 /// Serves a connection until it closes.
 pub(crate) async fn serve(shared: Arc<Shared>, mut transport: Transport<Frames>) {
     let span = info_span!("amqp", cnx = %transport.remote());
+    transport.limit_login(Some(HANDSHAKE_TIMEOUT));
     let opening = async {
-        let negotiated = timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake::negotiate(&shared, &mut transport))).await;
-        match negotiated.unwrap_or(Err(Stop::Silently("the client has not opened the connection in time"))) {
+        match handshake::negotiate(&shared, &mut transport).await {
             Ok(terms) => Some(Connection::new(shared, terms, transport)),
             Err(stop) => {
                 say_goodbye(&mut transport, stop, (0, 0)).await;
@@ -174,8 +174,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, mut transport: Transport<Frames>)
             }
         }
     };
-    if let Some(connection) = Box::pin(opening.instrument(span)).await {
-        connection.run().await;
+    if let Some(connection) = Box::pin(opening.instrument(span.clone())).await {
+        network::run(connection, span, Connection::close).await;
     }
 }
 
@@ -229,10 +229,80 @@ async fn confirm_closes(transport: &mut Transport<Frames>) -> Result<(), Stop> {
     }
 }
 
+impl Handler for Connection {
+    type Framing = Frames;
+    type Stop = Stop;
+
+    fn transport(&mut self) -> &mut Transport<Frames> {
+        &mut self.transport
+    }
+
+    async fn advance(&mut self) -> Result<(), Stop> {
+        self.intake = Intake::Paused;
+        // The next frame may ask for the length of a queue.
+        self.settle_written();
+        self.intake = self.serve_frames().await?;
+        if let Some(until) = self.throttled_until {
+            self.transport.wake_at(until);
+        }
+        Ok(())
+    }
+
+    fn shard_of_topics(&mut self) -> Option<usize> {
+        self.links.shard()
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+        self.transport.update_budget();
+        self.memory.poll_room_for_deliveries(cx).map(Ok)
+    }
+
+    fn intake(&mut self, _: &mut Context<'_>) -> Intake {
+        self.intake
+    }
+
+    fn poll_after_io(&mut self, _: Io, _: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+        let may_block = self.has_published || self.blocking.is_blocked();
+        let has_changed = self.blocking.update(may_block && self.transport.is_paused(), Instant::now);
+        if has_changed {
+            self.announce_blocking();
+        }
+        if let Some(deadline) = self.blocking.deadline() {
+            self.transport.wake_at(deadline);
+        }
+        let may_settle = self.unwritten.front().is_some_and(|one| one.is_written_to(&self.transport));
+        if has_changed || may_settle { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn on_tick(&mut self) -> Result<(), Stop> {
+        self.silent_ticks =
+            if self.transport.was_paused_since_tick() { 0 } else { self.silent_ticks.saturating_add(1) };
+        let heartbeat = Duration::from_secs(self.terms.tuning.heartbeat.into());
+        if !heartbeat.is_zero() {
+            let interval = tick_interval(&self.terms);
+            if interval * self.silent_ticks > 2 * heartbeat + interval {
+                return Err(Stop::Silently("the client has missed two heartbeats"));
+            }
+            self.transport.encode(codec::put_heartbeat);
+        }
+        // Heartbeats decide whether the peer is there. An error means that the asker has stopped waiting.
+        self.links.outbox().take_probes().into_iter().for_each(|probe| _ = probe.send(()));
+        self.close_idle_producers();
+        self.close_idle_getters();
+        self.enforce_consumer_timeouts();
+        self.channels.keys().for_each(|number| self.list_channel(*number));
+        self.links.shrink();
+        self.memory.tick();
+        Ok(())
+    }
+}
+
 impl Connection {
     fn new(shared: Arc<Shared>, mut terms: Terms, mut transport: Transport<Frames>) -> Box<Connection> {
         transport.mark_established();
         transport.close_on_revocation(&terms.principal.validity);
+        transport.close_at_expiry(terms.principal.expires_at_ms);
+        transport.set_tick(tick_interval(&terms));
         transport.set_tenant(terms.vhost.namespace.tenant());
         let (broker, principal) = (shared.gateway.broker(), &terms.principal);
         let peer = principal.peer(format!("AMQP {}", terms.product).trim_end());
@@ -256,7 +326,6 @@ impl Connection {
                 transport.outbox().clone(),
             ),
             holder: Holder { broker: broker.config().broker_id.clone(), connection: random::value() },
-            tick: Box::pin(sleep(tick_interval(&terms))),
             memory: Memory::new(broker, terms.vhost.namespace.tenant()),
             exchange_rights: ExchangeRights::new(&terms.vhost),
             shared,
@@ -295,34 +364,13 @@ impl Connection {
             throttle: PublishThrottle::default(),
             throttled_until: None,
             silent_ticks: 0,
+            intake: Intake::Paused,
             transport,
         })
     }
 
-    /// Serves the connection until it closes or moves to another shard's thread.
-    async fn run(mut self: Box<Self>) {
-        let span = info_span!("amqp", cnx = %self.transport.remote());
-        match self.serve_frames().instrument(span.clone()).await {
-            Ok(shard) => self.move_to(shard),
-            Err(stop) => Box::pin(self.close(stop).instrument(span)).await,
-        }
-    }
-
-    fn move_to(mut self: Box<Self>, shard: usize) {
-        self.shared.gateway.broker().clone().spawn_on(
-            shard,
-            TaskKind::Connection("AMQP connection"),
-            move || async move {
-                self.transport.arrive();
-                self.blocking.drop_timer();
-                self.tick = Box::pin(sleep_until(self.tick.deadline()));
-                self.run().await;
-            },
-        );
-    }
-
-    /// The event loop. `Ok` holds the shard to whose thread the connection should move.
-    async fn serve_frames(&mut self) -> Result<usize, Stop> {
+    /// Handles frames until none is left or back-pressure applies, and returns what may be read then.
+    async fn serve_frames(&mut self) -> Result<Intake, Stop> {
         loop {
             let mut is_drained = false;
             while self.has_room() && self.failed.is_empty() && self.pending_stop.is_none() {
@@ -347,14 +395,11 @@ impl Connection {
             if self.listed.must_close() {
                 return Err(Code::ConnectionForced.because("closed through the management API").into());
             }
-            if let Some(shard) = self.transport.better_shard(|| self.links.shard()) {
-                return Ok(shard);
-            }
             match (self.has_room(), is_drained) {
                 (true, false) => {}
-                (true, true) if self.has_published => self.wait(Intake::Publishes, None).await?,
-                (true, true) => self.wait(Intake::Requests, None).await?,
-                (false, _) => self.wait(Intake::Paused, self.throttled_until).await?,
+                (true, true) if self.has_published => return Ok(Intake::Publishes),
+                (true, true) => return Ok(Intake::Requests),
+                (false, _) => return Ok(Intake::Paused),
             }
         }
     }
@@ -377,39 +422,15 @@ impl Connection {
             && !self.is_behind_slow_method()
     }
 
-    /// Writes the output, and waits until there may be something to do.
-    async fn wait(&mut self, intake: Intake, until: Option<Instant>) -> Result<(), Stop> {
+    /// Serves the connection in the middle of a frame, and reads no other. Returns when there may be something to do.
+    async fn wait(&mut self, until: Option<Instant>) -> Result<(), Stop> {
         if let Some(stop) = self.pending_stop.take() {
             return Err(stop);
         }
-        self.transport.update_budget();
-        let was_blocked = self.blocking.is_blocked();
-        let may_block = self.has_published || was_blocked;
-        let io = poll_fn(|cx| {
-            let outcome = self.transport.poll_io(intake, cx);
-            let may_settle = self.unwritten.front().is_some_and(|one| one.is_written_to(&self.transport));
-            match self.blocking.poll_change(may_block && self.transport.is_paused(), cx) {
-                Poll::Ready(()) if outcome.is_pending() => Poll::Ready(Ok(())),
-                Poll::Pending if outcome.is_pending() && may_settle => Poll::Ready(Ok(())),
-                Poll::Ready(()) | Poll::Pending => outcome,
-            }
-        });
-        // Every branch is cancel-safe. The tick is first so that a busy socket cannot starve it, and the outbox is last
-        // because the caller looks at it anyway.
-        runtime::select! {
-            biased;
-            () = &mut self.tick => self.on_tick()?,
-            outcome = io => outcome?,
-            () = self.links.outbox().ready() => {}
-            () = self.memory.room_for_deliveries() => {}
-            Some(()) = async { sleep_until(until?).await; Some(()) } => {}
+        if let Some(until) = until {
+            self.transport.wake_at(until);
         }
-        // The next frame may ask for the length of a queue.
-        self.settle_written();
-        if self.blocking.is_blocked() != was_blocked {
-            self.announce_blocking();
-        }
-        Ok(())
+        network::wait(self).await
     }
 
     #[cold]
@@ -434,7 +455,7 @@ impl Connection {
             if is_done(self) || Instant::now() >= deadline {
                 return Ok(is_done(self));
             }
-            self.wait(Intake::Paused, Some(deadline)).await?;
+            self.wait(Some(deadline)).await?;
         }
     }
 
@@ -531,18 +552,18 @@ impl Connection {
         match method {
             connection::AMQPMethod::Close(_) => Err(Stop::ByClient),
             connection::AMQPMethod::UpdateSecret(update) => {
-                let (user, password) = (Some(self.terms.user.as_str()), Some(update.new_secret.as_bytes()));
-                let (authenticator, from) = (self.shared.settings.authenticator.as_ref(), self.transport.remote());
-                let renewed = gateway::authenticate(
-                    "AMQP",
-                    authenticator,
-                    Credentials { user, password, certificate: None },
-                    from,
-                );
-                let renewed = renewed.await.ok().filter(|renewed| renewed.roles() == self.terms.principal.roles());
+                let shared = Arc::clone(&self.shared);
+                let user = self.terms.user.clone();
+                let password = Some(update.new_secret.as_bytes());
+                let credentials = Credentials { user: Some(&user), password, certificate: None };
+                let authenticator = shared.settings.authenticator.as_ref();
+                let renewing = gateway::authenticate("AMQP", authenticator, credentials, self.transport.remote());
+                let renewed = self.while_serving(renewing).await.ok();
+                let renewed = renewed.filter(|renewed| renewed.roles() == self.terms.principal.roles());
                 let refused = || Code::NotAllowed.because("the new secret is not valid, or is that of another role");
                 self.terms.principal = renewed.ok_or_else(refused)?;
                 self.transport.close_on_revocation(&self.terms.principal.validity);
+                self.transport.close_at_expiry(self.terms.principal.expires_at_ms);
                 self.send(
                     0,
                     AMQPClass::Connection(connection::AMQPMethod::UpdateSecretOk(connection::UpdateSecretOk {})),
@@ -553,33 +574,6 @@ impl Connection {
             connection::AMQPMethod::Blocked(_) | connection::AMQPMethod::Unblocked(_) => Ok(()),
             _ => Err(Code::CommandInvalid.because("the connection is already open").into()),
         }
-    }
-
-    fn on_tick(&mut self) -> Result<(), Stop> {
-        let interval = tick_interval(&self.terms);
-        self.tick.as_mut().reset(Instant::now() + interval);
-        if self.terms.principal.expires_at_ms.is_some_and(|expiry| expiry <= now_ms()) {
-            return Err(Code::ConnectionForced.because("the credentials have expired").into());
-        }
-        self.silent_ticks =
-            if self.transport.was_paused_since_tick() { 0 } else { self.silent_ticks.saturating_add(1) };
-        let heartbeat = Duration::from_secs(self.terms.tuning.heartbeat.into());
-        if !heartbeat.is_zero() {
-            if interval * self.silent_ticks > 2 * heartbeat + interval {
-                return Err(Stop::Silently("the client has missed two heartbeats"));
-            }
-            self.transport.encode(codec::put_heartbeat);
-        }
-        // Heartbeats decide whether the peer is there. An error means that the asker has stopped waiting.
-        self.links.outbox().take_probes().into_iter().for_each(|probe| _ = probe.send(()));
-        self.close_idle_producers();
-        self.close_idle_getters();
-        self.enforce_consumer_timeouts();
-        self.channels.keys().for_each(|number| self.list_channel(*number));
-        self.links.shrink();
-        self.memory.tick();
-        self.transport.tick();
-        Ok(())
     }
 
     /// What the client has published or rejected still takes effect, also if it has gone.
@@ -600,9 +594,7 @@ impl Connection {
         let drained = async {
             self.advance_and_check().await;
             while !self.is_flushed() {
-                // Dead letters that have just passed their check may not be charged yet.
-                self.transport.update_budget();
-                self.links.outbox().ready().await;
+                self.transport.wait_for_outbox().await;
                 self.advance_and_check().await;
             }
         };
@@ -646,7 +638,7 @@ impl Connection {
     async fn await_rejoining(&mut self, is_closing: impl Fn(u16) -> bool) {
         let rejoined = async {
             while self.consumers.iter().any(|(id, one)| is_closing(one.channel) && self.links.is_opening(*id)) {
-                self.links.outbox().ready().await;
+                self.wait_without_reading().await;
                 self.advance();
             }
         };
@@ -733,7 +725,11 @@ impl From<BrokerError> for Stop {
 
 impl From<Closed> for Stop {
     fn from(closed: Closed) -> Stop {
-        Stop::Transport(closed)
+        match closed {
+            Closed::Expired => Code::ConnectionForced.because(closed.to_string()).into(),
+            Closed::LoginTimeout => Stop::Silently("the client has not opened the connection in time"),
+            _ => Stop::Transport(closed),
+        }
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) enum Reason {
 }
 
 /// A message on its way to a dead letter exchange.
+#[derive(Clone)]
 pub(crate) struct DeadLetter {
     pub(crate) content: Content,
     pub(crate) headers: FieldTable,

@@ -8,6 +8,7 @@ use crate::routing::Routed;
 use crate::vhost::VirtualHost;
 
 /// Knows whether ACLs on exchanges concern a connection. Only then does it need separate producers for each exchange.
+#[derive(Clone)]
 pub(crate) struct ExchangeRights {
     /// `None` once `may_apply` is final.
     changes: Option<watch::Receiver<()>>,

@@ -17,6 +17,7 @@ use crate::routing::Routed;
 use crate::vhost::VirtualHost;
 
 /// The queues that a producer has chosen for a dead letter, and those to which it may have sent the message.
+#[derive(Clone)]
 pub(crate) struct Steering {
     sources: BTreeSet<String>,
     targets: Vec<Arc<Queue>>,

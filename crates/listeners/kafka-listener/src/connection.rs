@@ -4,7 +4,6 @@
 //! pipelined API such as Produce, which start at once so that they can share a group commit.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,12 +14,11 @@ use broker::api::{Charge, Outbox, Purpose};
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::ApiKey;
 use network::{
-    Closed, FrameTooLarge, Framing, Intake, Lease, Network, OUTPUT_HIGH_WATERMARK, PublishAccount, SMALL_FRAME,
-    SizePrefixed, Transport,
+    Closed, FrameTooLarge, Framing, Handler, Intake, Lease, Network, OUTPUT_HIGH_WATERMARK, PublishAccount,
+    SMALL_FRAME, SizePrefixed, Transport,
 };
-use runtime::TaskKind;
-use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
-use tracing::{Instrument as _, debug, info, info_span, warn};
+use tokio::time::{Instant, Sleep, sleep_until};
+use tracing::{debug, info, info_span, warn};
 
 use crate::listener::KafkaPort;
 use crate::records::{OversizedRequest, permitted_topic};
@@ -33,8 +31,11 @@ pub(crate) const MAX_REQUEST_BYTES: usize = 100 << 20;
 /// The length of the size field before a frame.
 const SIZE_FIELD: usize = 4;
 
-/// The interval of the checks for idleness. A client has two of them to authenticate.
+/// The longest interval of the checks for idleness.
 const TICK: Duration = Duration::from_secs(30);
+
+/// The time that a client has to authenticate.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a close waits for the peer to read the last responses and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -81,9 +82,7 @@ pub(crate) struct Connection {
     /// Whether the last request was a Produce, so that reading depends on the memory budget.
     is_producing: bool,
     is_established: bool,
-    opened: Instant,
     last_active: Instant,
-    tick: Pin<Box<Sleep>>,
     transport: Transport<KafkaFraming>,
 }
 
@@ -122,7 +121,7 @@ enum ResponseHeader {
 
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
-enum CloseReason {
+pub(crate) enum CloseReason {
     #[error(transparent)]
     Transport(#[from] Closed),
     #[error("a request has {} bytes, and the limit is {}", .0.bytes, .0.max_bytes)]
@@ -194,15 +193,72 @@ impl ShardVotes {
     }
 }
 
+impl Handler for Connection {
+    type Framing = KafkaFraming;
+    type Stop = CloseReason;
+
+    fn transport(&mut self) -> &mut Transport<KafkaFraming> {
+        &mut self.transport
+    }
+
+    fn shard_of_topics(&mut self) -> Option<usize> {
+        self.state.shard_votes.take()
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        self.collect_replies(cx)?;
+        while self.start_requests(cx)? {
+            self.collect_replies(cx)?;
+        }
+        if let Some(validity) = self.state.areas.sasl.new_validity.take() {
+            self.transport.close_on_revocation(&validity);
+        }
+        if let Some(account) = &self.state.account {
+            self.transport.set_account(account);
+        }
+        self.transport.update_budget();
+        Poll::Pending
+    }
+
+    fn intake(&mut self, cx: &mut Context<'_>) -> Intake {
+        let is_checking = self.transport.is_in_long_frame()
+            && sasl::is_admitted(&self.state)
+            && self.transport.poll_frame_tenant(cx, |start| permitted_topic(&self.state, start)).is_pending();
+        match self.is_producing {
+            _ if is_checking || self.waiting.is_some() || !self.has_room() || self.defers_large_frame() => {
+                Intake::Paused
+            }
+            true => Intake::Publishes,
+            false => Intake::Requests,
+        }
+    }
+
+    fn on_tick(&mut self) -> Result<(), CloseReason> {
+        // A client that is not read is not idle.
+        if self.state.throttle.is_some() {
+            self.last_active = Instant::now();
+        }
+        if self.started.is_empty() {
+            self.started.shrink_to_fit();
+            if self.state.shared.settings.max_idle.is_some_and(|max_idle| self.last_active.elapsed() >= max_idle) {
+                return Err(CloseReason::Other("it has been idle for connectionMaxIdleMs"));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Connection {
-    pub(crate) fn new(port: &KafkaPort, transport: Transport<KafkaFraming>) -> Connection {
-        let (shared, address, now) = (Arc::clone(&port.shared), transport.remote(), Instant::now());
+    pub(crate) fn new(port: &KafkaPort, mut transport: Transport<KafkaFraming>) -> Connection {
+        let shared = Arc::clone(&port.shared);
+        let address = transport.remote();
+        transport.set_tick(tick_interval(&shared));
+        transport.limit_login(shared.settings.authenticator.is_some().then_some(LOGIN_TIMEOUT));
         let caller = Caller::new(None, None, Some(address));
         let client = Arc::new(Client::new(&shared, caller, address, port.entrance(&transport), None));
         let mut areas = ConnectionAreas::default();
         areas.sasl.certificate = transport.certificate().filter(|_| port.accepts_certificates).map(<[u8]>::to_vec);
         Connection {
-            tick: Box::pin(sleep(tick_interval(&shared))),
             state: ConnectionState {
                 shared,
                 client,
@@ -219,31 +275,15 @@ impl Connection {
             oversized: None,
             is_producing: false,
             is_established: false,
-            opened: now,
-            last_active: now,
+            last_active: Instant::now(),
             transport,
         }
     }
 
-    /// Serves the connection until it closes or moves to another shard's thread.
-    pub(crate) async fn run(mut self: Box<Self>) {
+    /// Serves the connection until it closes.
+    pub(crate) fn run(self: Box<Self>) -> impl Future<Output = ()> {
         let span = info_span!("kafka", cnx = %self.transport.remote());
-        match poll_fn(|cx| self.poll_serve(cx)).instrument(span.clone()).await {
-            Ok(shard) => self.move_to(shard),
-            Err(reason) => self.close(reason).instrument(span).await,
-        }
-    }
-
-    fn move_to(mut self: Box<Self>, shard: usize) {
-        self.state.shared.broker.clone().spawn_on(
-            shard,
-            TaskKind::Connection("Kafka connection"),
-            move || async move {
-                self.transport.arrive();
-                self.tick = Box::pin(sleep_until(self.tick.deadline()));
-                self.run().await;
-            },
-        );
+        network::run(self, span, Self::close)
     }
 
     async fn close(&mut self, reason: CloseReason) {
@@ -257,13 +297,13 @@ impl Connection {
             CloseReason::Transport(Closed::ByPeer | Closed::Lost(_)) => {
                 // Its requests may wait for a rate limit for longer than the timeout.
                 let deadline = Instant::now() + self.state.shared.settings.request_timeout;
-                while !self.drain(DRAIN_TIMEOUT).await
+                while !network::drain(self, DRAIN_TIMEOUT, Self::poll_produced).await
                     && (Instant::now() < deadline || self.state.throttle.is_some())
                     && !self.transport.is_stopping()
                 {}
             }
             CloseReason::Transport(Closed::Stopping) => {
-                self.drain(DRAIN_TIMEOUT).await;
+                network::drain(self, DRAIN_TIMEOUT, Self::poll_produced).await;
                 self.transport.close_gracefully(CLOSE_TIMEOUT).await;
             }
             CloseReason::Transport(_) => {}
@@ -273,71 +313,12 @@ impl Connection {
         }
     }
 
-    /// Waits for the outcome of the Produce requests that have started. Returns false if the time has run out.
-    async fn drain(&mut self, within: Duration) -> bool {
-        let drained = poll_fn(|cx| {
-            let is_over = self.collect_replies(cx).is_err()
-                || self.started.front().is_none_or(|oldest| oldest.key != ApiKey::Produce);
-            self.state.poll_throttle(cx);
-            if is_over { Poll::Ready(()) } else { Poll::Pending }
-        });
-        // Clients repeat what has not been answered.
-        timeout(within, drained).await.is_ok()
-    }
-
-    /// The event loop. `Ok` holds the shard to whose thread the connection should move.
-    fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, CloseReason>> {
-        loop {
-            self.collect_replies(cx)?;
-            while self.start_requests(cx)? {
-                self.collect_replies(cx)?;
-            }
-            if let Some(validity) = self.state.areas.sasl.new_validity.take() {
-                self.transport.close_on_revocation(&validity);
-            }
-            if let Some(account) = &self.state.account {
-                self.transport.set_account(account);
-            }
-            self.transport.update_budget();
-            let votes = &mut self.state.shard_votes;
-            if let Some(shard) = self.transport.better_shard(|| votes.take()) {
-                return Poll::Ready(Ok(shard));
-            }
-            while self.tick.as_mut().poll(cx).is_ready() {
-                self.on_tick()?;
-            }
-            let is_checking = self.transport.is_in_long_frame()
-                && sasl::is_admitted(&self.state)
-                && self.transport.poll_frame_tenant(cx, |start| permitted_topic(&self.state, start)).is_pending();
-            let intake = match self.is_producing {
-                _ if is_checking || self.waiting.is_some() || !self.has_room() || self.defers_large_frame() => {
-                    Intake::Paused
-                }
-                true => Intake::Publishes,
-                false => Intake::Requests,
-            };
-            std::task::ready!(self.transport.poll_io(intake, cx))?;
-        }
-    }
-
-    fn on_tick(&mut self) -> Result<(), CloseReason> {
-        let (now, shared) = (Instant::now(), &self.state.shared);
-        self.tick.as_mut().reset(now + tick_interval(shared));
-        self.transport.tick();
-        if !self.is_established && shared.settings.authenticator.is_some() && now - self.opened >= 2 * TICK {
-            return Err(CloseReason::Other("the client has not authenticated in time"));
-        }
-        // A client that is not read is not idle.
-        if self.state.throttle.is_some() {
-            self.last_active = now;
-        }
-        if self.started.is_empty() {
-            self.started.shrink_to_fit();
-            if shared.settings.max_idle.is_some_and(|max_idle| now - self.last_active >= max_idle) {
-                return Err(CloseReason::Other("it has been idle for connectionMaxIdleMs"));
-            }
-        }
-        Ok(())
+    /// Ready when the Produce requests that have started have their outcome. Clients repeat what has not been answered.
+    fn poll_produced(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_over = self.collect_replies(cx).is_err()
+            || self.started.front().is_none_or(|oldest| oldest.key != ApiKey::Produce);
+        self.state.poll_throttle(cx);
+        if is_over { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Returns whether no back-pressure applies.

@@ -1,4 +1,4 @@
-//! One connection of a session: the loop that reads packets, performs the effects of the session's flights, and writes.
+//! One connection of a session: it handles packets, and performs the effects of the session's flights.
 //!
 //! Packets are handled in order. One that needs a slow step starts a [`Request`], and the next one that depends on it is
 //! *parked*, and so are those behind it. Acknowledgements and pings depend on nothing, so a subscriber's are read past a
@@ -10,12 +10,11 @@ mod last_input;
 mod publishing;
 mod rerouting;
 mod routed;
+mod serving;
 mod spilling;
 mod subscribing;
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
@@ -25,9 +24,9 @@ use broker::api::{BrokerError, InitialPosition};
 use futures_util::future::BoxFuture;
 use gateway::{Credentials, LinkEvent, Links, Principal, now_ms};
 use mqtt_proto::{Ack, ConnAck, Id, Packet, Properties, Publish, QoS, Reason, Version, Violation};
-use network::{Closed, Intake, QueuedItems, Transport};
+use network::{Closed, Transport};
 use runtime::TaskKind;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use self::delivering::Delivering;
@@ -38,6 +37,7 @@ use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::rerouting::Rerouting;
 use self::routed::Routed;
+pub(crate) use self::serving::Served;
 use self::spilling::Spilling;
 use self::subscribing::{Prepared, Subscribe, Subscribing};
 use crate::acl::Rights;
@@ -56,22 +56,9 @@ const MAX_WINDOW: u32 = 1000;
 /// The number of topic aliases in each direction.
 const MAX_ALIASES: u16 = 64;
 
-/// Reading pauses after this many packets whose answers the client does not read.
-const MAX_UNREAD_ANSWERS: u32 = 65_536;
-
 /// Reading pauses when this many packets, or packets of this size, are parked.
 const MAX_PARKED: usize = 64;
 const MAX_PARKED_BYTES: usize = 16 << 10;
-
-/// A publisher that was silent for this long counts as quiet when its thread is chosen.
-const PAUSE: Duration = Duration::from_millis(100);
-
-/// With this many connections, the message of a quiet publisher waits for the timer's next millisecond. A fleet's
-/// messages arrive one by one, and most would otherwise get a commit of their own, which costs more than all the rest.
-const FLEET_CONNECTIONS: u64 = 500;
-
-/// How often buffers and unused producers are freed.
-const TICK: Duration = Duration::from_secs(30);
 
 /// For how long a connection that has ended may finish what its client had sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,9 +76,8 @@ pub(crate) struct Connection {
     /// The time of the current iteration, in Unix milliseconds.
     now_ms: u64,
     last_heard: Instant,
-    next_tick: Instant,
-    /// Set while input waits for that of other connections; see [`FLEET_CONNECTIONS`].
-    gathering: Option<Pin<Box<Sleep>>>,
+    /// Whether input waits for that of other connections, until the timer's next millisecond.
+    is_gathering: bool,
     /// The next input is probably an acknowledgement, which has no commit to share and so does not wait.
     expects_ack: bool,
     unread_answers: u32,
@@ -102,6 +88,8 @@ pub(crate) struct Connection {
     delivering: Delivering,
     spilling: Spilling,
     effects: Vec<Effect<Incoming, Publish>>,
+    /// Why the connection must end, if it has learned that while its session was busy.
+    closed: Option<Closed>,
     ending: Option<Ending>,
 }
 
@@ -156,14 +144,6 @@ enum Done {
     Authenticated(Result<Principal, Violation>),
 }
 
-pub(crate) enum Served {
-    /// The connection continues on the thread of this shard.
-    Move(usize),
-    /// It continues after [`Connection::reroute`].
-    Reroute,
-    Ended(Cause),
-}
-
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -192,7 +172,8 @@ impl Connection {
         is_present: bool,
         topics: Vec<NewTopic>,
     ) -> Box<Connection> {
-        let Arrival { transport, key, principal, connect, is_id_assigned, .. } = arrival;
+        let Arrival { mut transport, key, principal, connect, is_id_assigned, .. } = arrival;
+        transport.close_at_expiry(principal.expires_at_ms);
         let (shared, asked) = (Arc::clone(&session.shared), &connect.properties);
         let (settings, mut granted) = (&shared.settings, Properties::default());
         let mut keep_alive_s = connect.keep_alive_s;
@@ -252,8 +233,7 @@ impl Connection {
             client,
             now_ms: now_ms(),
             last_heard: Instant::now(),
-            next_tick: Instant::now() + TICK,
-            gathering: None,
+            is_gathering: false,
             expects_ack: false,
             unread_answers: 0,
             request: None,
@@ -263,6 +243,7 @@ impl Connection {
             delivering: Delivering::default(),
             spilling: Spilling::default(),
             effects: Vec::new(),
+            closed: None,
             ending: None,
         });
         let connack = ConnAck { is_session_present: is_present, reason: Reason::SUCCESS, properties: granted };
@@ -288,36 +269,6 @@ impl Connection {
     /// Whether each topic that the session's filters match has got its subscription.
     pub(crate) fn has_all_subscriptions(&self) -> bool {
         self.feeds.are_all_open() && self.rerouting.is_none() && !matches!(self.request, Some(Request::Recording(_)))
-    }
-
-    pub(crate) async fn serve(&mut self, session: &mut Session) -> Served {
-        let outbox = Arc::clone(self.transport.outbox());
-        let mut timer = pin!(sleep_until(self.deadline()));
-        loop {
-            self.work(session);
-            if self.must_reroute(session) {
-                self.spilling.leave_queue();
-                return Served::Reroute;
-            }
-            if let Some(ending) = &self.ending {
-                if self.is_drained(ending, session) {
-                    return Served::Ended(ending.cause);
-                }
-            } else if let Some(shard) = self.transport.better_shard(|| self.links.shard()) {
-                return Served::Move(shard);
-            }
-            let deadline = self.deadline();
-            if deadline < timer.deadline() || timer.is_elapsed() {
-                timer.as_mut().reset(deadline);
-            }
-            // Both branches are cancel-safe, and `work` takes from the outbox after either.
-            runtime::select! {
-                biased;
-                () = poll_fn(|cx| self.poll(session, timer.as_mut(), cx)) => {}
-                () = outbox.ready() => {}
-            }
-            tokio::task::coop::consume_budget().await;
-        }
     }
 
     /// Closes the producers and consumers at once, and the socket when the last packets have left.
@@ -349,7 +300,7 @@ impl Connection {
 
     /// Does everything that needs no waiting.
     fn work(&mut self, session: &mut Session) {
-        (self.now_ms, self.gathering) = (now_ms(), None);
+        self.now_ms = now_ms();
         self.refresh_rules(session);
         while let Some(event) = self.links.next_event() {
             match event {
@@ -384,11 +335,8 @@ impl Connection {
     }
 
     /// Ready when [`Self::work`] may have something to do.
-    fn poll(&mut self, session: &mut Session, timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut has_news = self.gathering.is_none() && self.poll_socket(session, cx);
-        if let Some(gathering) = &mut self.gathering {
-            return gathering.as_mut().poll(cx);
-        }
+    fn poll(&mut self, session: &mut Session, cx: &mut Context<'_>) -> Poll<()> {
+        let mut has_news = false;
         if let Poll::Ready(durable) = session.journal.poll(cx) {
             match durable {
                 Some(changes) => self.apply(session, Event::Durable { changes }),
@@ -454,80 +402,7 @@ impl Connection {
                 }
             }
         }
-        if timer.poll(cx).is_ready() {
-            self.on_timer(session);
-            has_news = true;
-        }
         if has_news { Poll::Ready(()) } else { Poll::Pending }
-    }
-
-    fn poll_socket(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
-        let (was_congested, was_ending) = (self.transport.is_congested(), self.ending.is_some());
-        let was_backlogged = self.transport.is_backlogged();
-        if self.transport.poll_write(cx).is_err() {
-            self.end(Cause::Lost);
-        }
-        while let Poll::Ready(slow) = self.transport.poll_slow_reader(QueuedItems::default(), cx) {
-            if slow.is_err() {
-                self.end(Cause::Lost);
-                break;
-            }
-            self.delivering.unpin();
-        }
-        match self.transport.poll_closed(cx) {
-            Poll::Ready(Closed::Stopping) => {
-                self.end(Cause::Unavailable);
-                return true;
-            }
-            Poll::Ready(Closed::Revoked) if self.ending.is_none() => {
-                session.forget_will();
-                self.refuse(Reason::NOT_AUTHORIZED, "the credentials have been revoked");
-                return true;
-            }
-            Poll::Ready(Closed::Evicted) if self.ending.is_none() => self.end(Cause::Lost),
-            Poll::Ready(_) | Poll::Pending => {}
-        }
-        if !self.transport.is_backlogged() {
-            self.unread_answers = 0;
-        }
-        let mut has_news = was_congested && !self.transport.is_congested()
-            || was_backlogged && !self.transport.is_backlogged()
-            || was_ending != self.ending.is_some();
-        if self.ending.as_ref().is_some_and(|ending| ending.input.is_finished()) {
-            return has_news;
-        }
-        let is_checking = self.transport.is_in_long_frame() && self.poll_packet_checks(cx).is_pending();
-        let is_full = self.publishing.is_full(session, || self.transport.unanswered_share());
-        let is_held_up = is_checking || self.is_stopped_by_parked() || is_full;
-        let intake = match self.publishing.has_published() {
-            _ if is_held_up || self.unread_answers > MAX_UNREAD_ANSWERS => Intake::Paused,
-            true => Intake::Publishes,
-            false => Intake::Requests,
-        };
-        let (was_paused, buffered) = (self.transport.is_paused(), self.transport.input().len());
-        let read = self.transport.poll_read(intake, cx);
-        if matches!(read, Poll::Ready(Ok(()))) || (was_paused && !self.transport.is_paused()) {
-            let before = std::mem::replace(&mut self.last_heard, Instant::now());
-            let expects_ack = std::mem::take(&mut self.expects_ack);
-            if intake == Intake::Publishes && self.last_heard - before >= PAUSE && self.feeds.is_unused() {
-                self.transport.note_pause();
-                if !expects_ack && self.shared.counters.connected.load(Relaxed) >= FLEET_CONNECTIONS {
-                    self.gathering = Some(Box::pin(sleep_until(self.last_heard)));
-                }
-            }
-        }
-        if matches!(read, Poll::Ready(Err(_))) {
-            self.end(Cause::Lost);
-        }
-        if let Some(Ending { input, .. }) = &mut self.ending {
-            match read {
-                Poll::Ready(Ok(())) => input.on_read(self.transport.input().len() - buffered, self.last_heard),
-                Poll::Ready(Err(_)) => input.finish(),
-                Poll::Pending if self.transport.is_paused() => input.on_paused(),
-                Poll::Pending => has_news |= input.on_pending(buffered > 0, Instant::now()),
-            }
-        }
-        has_news || read.is_ready()
     }
 
     fn read_packets(&mut self, session: &mut Session) -> Result<(), Violation> {
@@ -540,23 +415,40 @@ impl Connection {
             if self.is_stopped_by_parked() {
                 break;
             }
-            let too_large = Violation { reason: Reason::PACKET_TOO_LARGE, why: "a packet is too large" };
-            let frame = self.transport.next_frame(self.shared.settings.max_packet_bytes);
-            let Some(frame) = frame.map_err(|_| too_large)? else { break };
-            self.unread_answers += 1;
-            let bytes = frame.len();
-            let packet = mqtt_proto::decode(frame, self.client.version)?;
-            let overtakes =
-                matches!(packet, Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq);
-            if (self.parked.is_some() && !overtakes) || self.must_wait(&packet, session) {
-                let parked = self.parked.get_or_insert_default();
-                parked.packets.push_back(packet);
-                parked.bytes += bytes;
+            let Some((packet, bytes)) = self.next_packet()? else { break };
+            if (self.parked.is_some() && !overtakes(&packet)) || self.must_wait(&packet, session) {
+                self.park(packet, bytes);
             } else {
                 self.handle(session, packet)?;
             }
         }
         Ok(())
+    }
+
+    /// Takes the next packet from the input, and returns it with its size.
+    #[inline]
+    fn next_packet(&mut self) -> Result<Option<(Packet, usize)>, Violation> {
+        let too_large = Violation { reason: Reason::PACKET_TOO_LARGE, why: "a packet is too large" };
+        let frame = self.transport.next_frame(self.shared.settings.max_packet_bytes);
+        let Some(frame) = frame.map_err(|_| too_large)? else { return Ok(None) };
+        self.unread_answers += 1;
+        let bytes = frame.len();
+        Ok(Some((mqtt_proto::decode(frame, self.client.version)?, bytes)))
+    }
+
+    fn park(&mut self, packet: Packet, bytes: usize) {
+        let parked = self.parked.get_or_insert_default();
+        parked.packets.push_back(packet);
+        parked.bytes += bytes;
+    }
+
+    /// Handles the acknowledgements that were parked while the session was busy.
+    fn unpark_acknowledgements(&mut self, session: &mut Session) -> Result<(), Violation> {
+        let Some(parked) = &mut self.parked else { return Ok(()) };
+        let (acknowledgements, others): (VecDeque<_>, _) = parked.packets.drain(..).partition(overtakes);
+        parked.packets = others;
+        self.parked.take_if(|parked| parked.packets.is_empty());
+        acknowledgements.into_iter().try_for_each(|packet| self.handle(session, packet))
     }
 
     /// Takes the first parked packet if its turn has come.
@@ -590,7 +482,7 @@ impl Connection {
 
     fn must_wait(&self, packet: &Packet, session: &Session) -> bool {
         match packet {
-            Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq => false,
+            _ if overtakes(packet) => false,
             Packet::PubRel(Ack { id, .. }) => self.publishing.is_queued(*id),
             Packet::Publish(_) => self.request.is_some() || self.publishing.is_queue_full(),
             _ if self.publishing.has_queued() => true,
@@ -678,6 +570,7 @@ impl Connection {
             Done::Unsubscribed { deleted: Err(error), .. } => self.give_up(&error),
             Done::Authenticated(Ok(principal)) if principal.roles() == self.client.principal.roles() => {
                 self.transport.close_on_revocation(&principal.validity);
+                self.transport.close_at_expiry(principal.expires_at_ms);
                 self.client.principal = principal;
                 let mut properties = Properties::default();
                 properties
@@ -727,48 +620,6 @@ impl Connection {
         properties
     }
 
-    fn deadline(&self) -> Instant {
-        let expiry =
-            self.client.principal.expires_at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(self.now_ms)));
-        let deadlines = match &self.ending {
-            Some(ending) => [Some(ending.deadline), self.publishing.throttled_until(), ending.input.deadline(), None],
-            None => [
-                self.client.max_silence.map(|silence| self.last_heard + silence),
-                self.publishing.throttled_until(),
-                self.feeds.retry_at().into_iter().chain(self.routed.as_ref().and_then(|routed| routed.report_at)).min(),
-                expiry.filter(|left| *left < TICK).map(|left| Instant::now() + left),
-            ],
-        };
-        deadlines.into_iter().flatten().chain(self.spilling.check_at).fold(self.next_tick, Instant::min)
-    }
-
-    fn on_timer(&mut self, session: &Session) {
-        let now = Instant::now();
-        self.publishing.on_timer(now);
-        self.feeds.on_timer(now);
-        self.check_waiting(now);
-        // Silence proves nothing while the broker is not reading.
-        if self.transport.is_paused() && self.unread_answers <= MAX_UNREAD_ANSWERS {
-            self.last_heard = now;
-        }
-        if let Some(ending) = &mut self.ending {
-            ending.input.on_timer(now);
-        } else if self.client.max_silence.is_some_and(|silence| self.last_heard + silence <= now) {
-            self.refuse(Reason::KEEP_ALIVE_TIMEOUT, "nothing was received for one and a half times the keep-alive");
-        } else if self.client.principal.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms()) {
-            self.refuse(Reason::MAXIMUM_CONNECT_TIME, "the credentials have expired");
-        }
-        if self.next_tick <= now {
-            self.next_tick = now + TICK;
-            self.tick_routed(session);
-            self.delivering.tick();
-            self.publishing.tick(&mut self.links);
-            self.transport.tick();
-            self.links.shrink();
-            self.effects = Vec::new();
-        }
-    }
-
     fn refuse(&mut self, reason: Reason, why: &'static str) {
         self.end(Cause::Refused(Violation { reason, why }));
     }
@@ -806,4 +657,9 @@ impl Connection {
         let is_idle = !has_input && self.publishing.is_idle(session) && session.flights.is_caught_up();
         is_idle || ending.cause == Cause::Unavailable || ending.deadline <= Instant::now()
     }
+}
+
+/// Whether a packet depends on no earlier one.
+fn overtakes(packet: &Packet) -> bool {
+    matches!(packet, Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq)
 }

@@ -10,11 +10,10 @@ use broker::api::BrokerError;
 use bytes::{Bytes, BytesMut};
 use gateway::{Credentials, Principal};
 use mqtt_proto::{ConnAck, Connect, Id, Packet, Properties, Reason, Version, Violation};
-use network::{Framing, Intake, Opening, Transport};
+use network::{Closed, Framing, Intake, Opening, Transport};
 use peers::Socket;
 use prost::Message as _;
 use runtime::random;
-use tokio::time::timeout;
 use tracing::{debug, info};
 
 use crate::calls::{self, Relay};
@@ -108,12 +107,14 @@ impl Framing for Packets {
 /// Serves a new connection of a client.
 pub(crate) async fn accept(shared: Arc<Shared>, mut transport: Transport<Packets>, certificate: Option<Vec<u8>>) {
     let peer = transport.remote();
-    let first = match timeout(CONNECT_TIMEOUT, first_packet(&mut transport)).await {
-        Ok(Ok(Some(first))) => first,
-        Ok(Ok(None)) => return debug!(%peer, "MQTT connection closed before its CONNECT"),
-        Ok(Err(why)) => return info!(%peer, why, "MQTT connection closed"),
-        Err(_) => return info!(%peer, "MQTT connection closed: no CONNECT within 10 s"),
+    transport.limit_login(Some(CONNECT_TIMEOUT));
+    let first = match first_packet(&mut transport).await {
+        Ok(Some(first)) => first,
+        Ok(None) => return debug!(%peer, "MQTT connection closed before its CONNECT"),
+        Err(why) => return info!(%peer, why, "MQTT connection closed"),
     };
+    // The client has done its part, and a fleet's passwords may wait long for their checks.
+    transport.limit_login(None);
     let version = match mqtt_proto::connect_version(&first) {
         Ok(version) => version,
         Err(violation) if violation.reason == Reason::UNSUPPORTED_VERSION => {
@@ -121,8 +122,9 @@ pub(crate) async fn accept(shared: Arc<Shared>, mut transport: Transport<Packets
         }
         Err(violation) => return info!(%peer, why = violation.why, "MQTT connection closed"),
     };
-    let Ok(login) = transport.unless_evicted(Box::pin(log_in(&shared, first, certificate, peer))).await else {
-        return debug!(%peer, "MQTT connection closed: evicted during its login");
+    let login = match transport.unless_closed(Box::pin(log_in(&shared, first, certificate, peer))).await {
+        Ok(login) => login,
+        Err(reason) => return debug!(%peer, %reason, "MQTT connection closed during its login"),
     };
     match login {
         Ok((client, key, keep_alive_s, validity)) => {
@@ -186,8 +188,11 @@ async fn first_packet(transport: &mut Transport<Packets>) -> Result<Option<Bytes
         {
             return Ok(Some(packet));
         }
-        if transport.io(Intake::Requests).await.is_err() {
-            return if transport.input().is_empty() { Ok(None) } else { Err("it ended within its CONNECT") };
+        match transport.io(Intake::Requests).await {
+            Ok(()) => {}
+            Err(Closed::LoginTimeout) => return Err("no CONNECT within 10 s"),
+            Err(_) if transport.input().is_empty() => return Ok(None),
+            Err(_) => return Err("it ended within its CONNECT"),
         }
     }
 }

@@ -1,16 +1,15 @@
 //! Copies the bytes of a client's connection to and from another stream: the broker of its session, or the MQTT side of
 //! a WebSocket.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::FutureExt as _;
-use network::{Closed, Framing, Intake, Transport};
+use network::{Closed, Framing, Handler, Intake, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::handshake::CLOSE_TIMEOUT;
 
@@ -41,8 +40,17 @@ struct Pump<F: Framing, S, W> {
     /// Content that waits for `inner`.
     content: BytesMut,
     has_client_ended: bool,
-    /// Whether anything was copied since the last tick.
-    is_active: bool,
+    /// The number of ticks since anything was copied.
+    silent_ticks: u32,
+    max_silence: Option<Duration>,
+}
+
+/// Why a pump stops.
+enum Stop {
+    /// One side has ended, and the other is closed in order.
+    Ended,
+    /// Nobody is left to read what remains.
+    Abandoned,
 }
 
 impl Wrapping for Plain {
@@ -58,29 +66,16 @@ impl Wrapping for Plain {
 
 /// Runs until one side ends, or nothing was copied for `max_silence`.
 pub(crate) async fn pump<F: Framing>(
-    client: Transport<F>,
+    mut client: Transport<F>,
     inner: impl AsyncRead + AsyncWrite + Unpin,
     wrapping: impl Wrapping,
     max_silence: Option<Duration>,
 ) {
-    let mut pump =
-        Pump { client, inner, wrapping, content: BytesMut::new(), has_client_ended: false, is_active: false };
-    let (mut tick, mut silence) = (pin!(sleep(TICK)), Duration::ZERO);
-    loop {
-        // Both branches are cancel-safe, and the first yields by itself.
-        runtime::select! {
-            () = poll_fn(|cx| pump.poll(cx)) => break,
-            () = &mut tick => tick.as_mut().reset(Instant::now() + TICK),
-        }
-        silence = if std::mem::take(&mut pump.is_active) { Duration::ZERO } else { silence + TICK };
-        // The end of the inner side is not read while the client does not read, but a write tells it.
-        let is_abandoned = silence >= TICK
-            && pump.client.is_congested()
-            && matches!(pump.inner.write(&[]).now_or_never(), Some(Err(_)));
-        if is_abandoned || max_silence.is_some_and(|limit| silence > limit) {
-            return;
-        }
-        pump.client.tick();
+    client.set_tick(TICK);
+    let content = BytesMut::new();
+    let mut pump = Pump { client, inner, wrapping, content, has_client_ended: false, silent_ticks: 0, max_silence };
+    if let Stop::Abandoned = network::drive_in_place(&mut pump).await {
+        return;
     }
     let Pump { mut client, mut inner, wrapping, .. } = pump;
     client.encode(|out| wrapping.finish(out));
@@ -94,62 +89,87 @@ pub(crate) async fn pump<F: Framing>(
             .await;
 }
 
-impl<F: Framing, S: AsyncRead + AsyncWrite + Unpin, W: Wrapping> Pump<F, S, W> {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
-            let (upstream, downstream) = (self.poll_upstream(cx), self.poll_downstream(cx));
-            let is_done = downstream == Poll::Ready(false) || (self.has_client_ended && self.content.is_empty());
-            if is_done || self.client.poll_closed(cx).is_ready() {
-                return Poll::Ready(());
-            }
-            let was_congested = self.client.is_congested();
-            // Reading reports the failure too, after what the client had sent.
-            let _ = self.client.poll_write(cx);
-            if upstream.is_pending() && downstream.is_pending() && was_congested == self.client.is_congested() {
-                return Poll::Pending;
-            }
-            self.is_active = true;
-        }
+impl From<Closed> for Stop {
+    fn from(_: Closed) -> Stop {
+        Stop::Ended
+    }
+}
+
+impl<F: Framing, S: AsyncRead + AsyncWrite + Unpin, W: Wrapping> Handler for Pump<F, S, W> {
+    type Framing = F;
+    type Stop = Stop;
+
+    fn transport(&mut self) -> &mut Transport<F> {
+        &mut self.client
     }
 
-    /// Ready if it has made progress.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+        let is_passed_on = self.poll_upstream(cx).is_ready();
+        let downstream = self.poll_downstream(cx);
+        if downstream == Poll::Ready(false) || (self.has_client_ended && is_passed_on) {
+            return Poll::Ready(Err(Stop::Ended));
+        }
+        downstream.map(|_| Ok(()))
+    }
+
+    fn intake(&mut self, _: &mut Context<'_>) -> Intake {
+        if self.content.is_empty() { Intake::Requests } else { Intake::Nothing }
+    }
+
+    fn on_tick(&mut self) -> Result<(), Stop> {
+        let silence = TICK * self.silent_ticks;
+        self.silent_ticks = self.silent_ticks.saturating_add(1);
+        // The end of the inner side is not read while the client does not read, but a write tells it.
+        let has_inner_ended = silence >= TICK
+            && self.client.is_backlogged()
+            && matches!(self.inner.write(&[]).now_or_never(), Some(Err(_)));
+        if has_inner_ended || self.max_silence.is_some_and(|limit| silence > limit) {
+            return Err(Stop::Abandoned);
+        }
+        Ok(())
+    }
+}
+
+impl<F: Framing, S: AsyncRead + AsyncWrite + Unpin, W: Wrapping> Pump<F, S, W> {
+    /// Ready when the inner side has taken all that the client has sent so far.
     fn poll_upstream(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.has_client_ended && !self.client.input().is_empty() {
+            let unread = self.client.input().len();
             let mut reply = BytesMut::new();
             self.has_client_ended = !self.wrapping.unwrap(self.client.input(), &mut self.content, &mut reply);
             self.client.finish_frame();
-            if !self.client.is_congested() {
+            if !self.client.is_backlogged() {
                 self.client.payload(reply.freeze());
             }
+            if self.client.input().len() < unread {
+                self.silent_ticks = 0;
+            }
         }
-        if !self.content.is_empty() {
+        while !self.content.is_empty() {
             // After a failure, the inner side's last packets are still to be read.
-            let written = std::task::ready!(Pin::new(&mut self.inner).poll_write(cx, &self.content));
+            let written = ready!(Pin::new(&mut self.inner).poll_write(cx, &self.content));
             self.content.advance(written.ok().filter(|count| *count > 0).unwrap_or(self.content.len()));
-            return Poll::Ready(());
+            self.silent_ticks = 0;
         }
         self.content = BytesMut::new();
         let _ = Pin::new(&mut self.inner).poll_flush(cx);
-        if !self.has_client_ended {
-            let read: Result<(), Closed> = std::task::ready!(self.client.poll_read(Intake::Requests, cx));
-            self.has_client_ended = read.is_err();
-        }
         Poll::Ready(())
     }
 
     /// Ready with whether the inner side is still open.
     fn poll_downstream(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        if self.client.is_congested() {
+        if self.client.is_backlogged() {
             return Poll::Pending;
         }
         let mut buffer = [std::mem::MaybeUninit::uninit(); READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut buffer);
-        let read = std::task::ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buffer));
+        let read = ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buffer));
         if read.is_err() || buffer.filled().is_empty() {
             return Poll::Ready(false);
         }
         // The first bytes are a CONNACK. If that is a refusal, the stream ends with it.
         self.client.mark_established();
+        self.silent_ticks = 0;
         let wrapping = &self.wrapping;
         self.client.encode(|out| wrapping.wrap(buffer.filled(), out));
         Poll::Ready(true)

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use http_server::OriginCheck;
-use network::{Framing, Intake, LocalPort, Protocol, Transport};
-use tokio::time::timeout;
+use network::{Closed, Framing, Intake, LocalPort, Protocol, Transport};
 use tracing::{debug, info};
 use tungstenite::handshake::machine::TryParse as _;
 use tungstenite::handshake::server::{Request, create_response, write_response};
@@ -69,8 +68,8 @@ impl Protocol for WebSocketPort {
 
     async fn serve(self: Arc<Self>, mut transport: Transport<Unframed>) {
         let peer = transport.remote();
-        let handshake = timeout(CONNECT_TIMEOUT, read_handshake(&mut transport, &self.origins)).await;
-        match handshake.unwrap_or(Err(Refusal::Invalid("no handshake within 10 s"))) {
+        transport.limit_login(Some(CONNECT_TIMEOUT));
+        match read_handshake(&mut transport, &self.origins).await {
             Ok(Some(response)) => transport.payload(response.into()),
             Ok(None) => return debug!(%peer, "MQTT connection closed before its WebSocket handshake"),
             Err(refusal) => {
@@ -83,7 +82,10 @@ impl Protocol for WebSocketPort {
                 return Box::pin(transport.close_gracefully(CLOSE_TIMEOUT)).await;
             }
         }
-        let (shared, certificate) = (Arc::clone(&self.shared), transport.certificate().map(<[u8]>::to_vec));
+        // The inner connection has a deadline of its own.
+        transport.limit_login(None);
+        let shared = Arc::clone(&self.shared);
+        let certificate = transport.certificate().map(<[u8]>::to_vec);
         let inner = self.mqtt.connect(peer, move |inner| handshake::accept(shared, inner, certificate));
         pump(transport, inner, Frames::default(), None).await;
     }
@@ -98,8 +100,10 @@ async fn read_handshake(
         if let Some(response) = respond(transport.input(), origins)? {
             return Ok(Some(response));
         }
-        if transport.io(Intake::Requests).await.is_err() {
-            return Ok(None);
+        match transport.io(Intake::Requests).await {
+            Ok(()) => {}
+            Err(Closed::LoginTimeout) => return Err(Refusal::Invalid("no handshake within 10 s")),
+            Err(_) => return Ok(None),
         }
     }
 }

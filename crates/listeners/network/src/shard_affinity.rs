@@ -56,7 +56,7 @@ pub(crate) struct ShardAffinity {
     shard: usize,
     /// Loop iterations since the last check.
     iterations: u32,
-    /// Limits a connection to leaving home once per keepalive interval. Each move restarts that interval.
+    /// Limits a connection to leaving home once per tick.
     has_left_home: bool,
     /// Whether the next check follows a pause of the connection.
     is_quiet: bool,
@@ -81,10 +81,11 @@ impl ShardAffinity {
     }
 
     pub(crate) fn note_pause(&mut self) {
-        (self.iterations, self.is_quiet) = (CHECK_EVERY_ITERATIONS - 1, true);
+        self.iterations = CHECK_EVERY_ITERATIONS - 1;
+        self.is_quiet = true;
     }
 
-    /// Allows the connection to leave home again. Call it once per keepalive interval.
+    /// Allows the connection to leave home again. Call it once per tick.
     pub(crate) fn tick(&mut self) {
         self.has_left_home = false;
     }
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     /// Runs a connection whose home is shard 0 through a series of checks. Each says where its topics are, and how busy
-    /// that shard is. A tick ends a keepalive interval. `expected` lists the shards that the connection moves to.
+    /// that shard is. `expected` lists the shards that the connection moves to.
     #[track_caller]
     fn check(steps: &str, expected: &[usize]) {
         let (mut affinity, mut moves) = (ShardAffinity::new(0), Vec::new());

@@ -12,7 +12,7 @@ use runtime::clock::since_start;
 use telemetry::Sample;
 use tenant_budget::{NO_TENANT, Pool, PoolUsage};
 
-use crate::accept_throttle::{AcceptCost, AcceptThrottle};
+use crate::accept_throttle::AcceptThrottle;
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
 use crate::budget::PublishAccount;
@@ -192,12 +192,6 @@ impl Network {
     #[inline]
     pub fn read_buffer_share(&self) -> usize {
         self.0.broker.config().max_publish_buffer_bytes / 4 / self.0.connections.load(Relaxed).max(1)
-    }
-
-    /// Runs `work` on behalf of a connection that neither produces nor consumes. Each time it is woken, it lets the
-    /// connections of `shard` that do go first.
-    pub async fn run_throttled<T>(&self, shard: usize, work: impl Future<Output = T>) -> T {
-        self.accept_throttle(shard).run_throttled(AcceptCost::Plain, work).await
     }
 
     pub(crate) fn accept_throttle(&self, shard: usize) -> &AcceptThrottle {

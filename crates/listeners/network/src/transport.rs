@@ -5,9 +5,9 @@
 
 mod frame_checks;
 mod reading;
+mod timer;
 mod writing;
 
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,9 +19,10 @@ use futures_util::task::AtomicWaker;
 use tracing::debug;
 
 use self::reading::Reading;
+use self::timer::Timer;
 use self::writing::Writing;
 use crate::accept_throttle::AcceptCost;
-use crate::admission::{AdmissionPermit, unless_evicted};
+use crate::admission::AdmissionPermit;
 use crate::framing::{Framing, SizePrefixed};
 use crate::listener::ListenerState;
 use crate::shard_affinity::ShardAffinity;
@@ -35,8 +36,7 @@ pub use self::writing::{OUTPUT_HIGH_WATERMARK, QueuedItems};
 /// The network side of one connection, owned by the task that serves it. Dropping it closes the socket and the outbox,
 /// and releases the connection's memory.
 ///
-/// A simple protocol calls [`Self::next_frame`], [`Self::encode`] and [`Self::io`] in a loop. A protocol that queues
-/// messages of its own polls the parts of [`Self::poll_io`] separately.
+/// A protocol takes frames from it and encodes into it. Its [`Handler`](crate::Handler) leaves the I/O to the event loop.
 pub struct Transport<F: Framing = SizePrefixed> {
     network: Network,
     listener: Arc<ListenerState>,
@@ -51,11 +51,38 @@ pub struct Transport<F: Framing = SizePrefixed> {
     affinity: ShardAffinity,
     is_established: bool,
     validity: Validity,
+    timer: Timer,
+    /// `None` if the close is not throttled, or has been.
+    close_turn: Option<CloseTurn>,
     reading: Reading<F>,
     writing: Writing,
 }
 
-/// Why the network layer ends a connection.
+/// What the socket has done in one round.
+#[derive(Clone, Copy, Debug)]
+pub struct Io {
+    /// What the protocol had asked for.
+    pub intake: Intake,
+    pub read_bytes: usize,
+    /// Whether reading was paused before this round, and no longer is.
+    pub has_resumed: bool,
+    /// Whether the peer has become slow. The protocol must then copy the payloads that it has queued out of their shared
+    /// blocks, as shards do from now on.
+    pub has_become_slow: bool,
+    /// Whether the output has drained below a watermark, or is [lost](Transport::is_output_lost).
+    has_output_changed: bool,
+}
+
+/// When a closing connection waits until its thread has time for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CloseTurn {
+    /// The peer has gone. Thousands may vanish at once, and none of them waits for anything.
+    BeforeProtocol,
+    AfterProtocol,
+}
+
+/// Why the network layer ends a connection. A protocol may go on serving it to finish its work, and then learns of a
+/// revocation or a deadline only once.
 #[derive(Debug, thiserror::Error)]
 pub enum Closed {
     #[error("closed by the peer")]
@@ -79,6 +106,17 @@ pub enum Closed {
     Evicted,
     #[error("the credentials have been revoked")]
     Revoked,
+    #[error("the credentials have expired")]
+    Expired,
+    #[error("the client has not logged in in time")]
+    LoginTimeout,
+}
+
+impl Io {
+    #[inline]
+    pub(crate) fn is_progress(&self) -> bool {
+        self.read_bytes > 0 || self.has_output_changed
+    }
 }
 
 impl<F: Framing> Transport<F> {
@@ -102,6 +140,8 @@ impl<F: Framing> Transport<F> {
             affinity: ShardAffinity::new(shard),
             is_established: false,
             validity: Validity::default(),
+            timer: Timer::new(),
+            close_turn: Some(CloseTurn::AfterProtocol),
             reading: Reading::new(),
             writing: Writing::new(),
         }
@@ -125,7 +165,7 @@ impl<F: Framing> Transport<F> {
         self.stream.certificate()
     }
 
-    /// The queue through which shards send to this connection. The protocol waits for it and takes its items.
+    /// The queue through which shards send to this connection. The protocol takes its items.
     pub fn outbox(&self) -> &Arc<Outbox> {
         &self.outbox
     }
@@ -143,11 +183,7 @@ impl<F: Framing> Transport<F> {
         if let Some(permit) = &mut self.permit {
             permit.mark_established();
         }
-    }
-
-    /// Runs a login. A password may wait long for its check, and an evicted connection must not keep its socket that long.
-    pub async fn unless_evicted<T>(&mut self, login: impl Future<Output = T> + Unpin) -> Result<T, Closed> {
-        unless_evicted(&mut self.permit, login).await.ok_or(Closed::Evicted)
+        self.limit_login(None);
     }
 
     /// Ends the connection with [`Closed::Revoked`] when this login is revoked. A renewed login replaces the last one.
@@ -170,36 +206,56 @@ impl<F: Framing> Transport<F> {
         self.stream.has_hung_up()
     }
 
-    /// Ready when the connection has been evicted, its login is revoked, or the listener is stopping.
-    pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<Closed> {
+    /// Fails if the connection has been evicted, its login is revoked, or the listener is stopping.
+    fn check_open(&mut self, cx: &mut Context<'_>) -> Result<(), Closed> {
         if let Some(permit) = &mut self.permit
             && permit.poll_evicted(cx).is_ready()
         {
-            return Poll::Ready(Closed::Evicted);
+            // It has lost its permit, and permits bound the number of open sockets.
+            self.close_turn = None;
+            return Err(Closed::Evicted);
         }
         self.on_stop.register(cx.waker());
         if self.is_stopping() {
-            return Poll::Ready(Closed::Stopping);
+            return Err(Closed::Stopping);
         }
-        self.validity.poll_revoked(cx).map(|()| Closed::Revoked)
+        if self.validity.poll_revoked(cx).is_ready() {
+            self.validity = Validity::default();
+            return Err(Closed::Revoked);
+        }
+        Ok(())
     }
 
-    /// Writes the output and reads once. Ready when input has arrived, when the output, or its part in memory,
-    /// has drained to less than half of [`OUTPUT_HIGH_WATERMARK`], or when [`Self::is_output_lost`] has become true.
+    /// Writes the output and reads once.
     ///
     /// A client that awaits no answer may close its socket right after its last message. A failed write therefore
     /// ends the connection only after the input that has arrived.
-    pub fn poll_io(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
+    pub(crate) fn exchange(&mut self, intake: Intake, cx: &mut Context<'_>) -> Result<Io, Closed> {
         let was_full = self.fullness();
-        if self.poll_write_or_discard(cx)?.is_ready() {
-            return Poll::Ready(Ok(()));
+        let was_paused = self.is_paused();
+        let has_lost_output = self.poll_write_or_discard(cx)?.is_ready();
+        let mut has_become_slow = false;
+        while self.poll_slow_reader(cx)?.is_ready() {
+            has_become_slow = true;
         }
-        while self.poll_slow_reader(QueuedItems::default(), cx)?.is_ready() {}
-        if let Poll::Ready(closed) = self.poll_closed(cx) {
-            return Poll::Ready(Err(closed));
+        self.check_open(cx)?;
+        // The protocol learns of a failed write before the end of the input can close the connection.
+        let read = if has_lost_output { Poll::Pending } else { self.poll_input(intake, cx) };
+        if has_lost_output || matches!(read, Poll::Ready(Err(_))) {
+            self.close_turn = Some(CloseTurn::BeforeProtocol);
         }
+        Ok(Io {
+            intake,
+            read_bytes: if let Poll::Ready(bytes) = read? { bytes } else { 0 },
+            has_resumed: was_paused && !self.is_paused(),
+            has_become_slow,
+            has_output_changed: has_lost_output || self.fullness() < was_full,
+        })
+    }
+
+    #[inline]
+    fn poll_input(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<usize, Closed>> {
         match self.poll_read(intake, cx) {
-            Poll::Pending if self.fullness() < was_full => Poll::Ready(Ok(())),
             // A connection that has nothing left to read need not wait for memory to find that out.
             Poll::Pending if intake == Intake::Publishes && self.is_output_lost() => {
                 match self.stream.poll_first_byte(cx) {
@@ -211,55 +267,54 @@ impl<F: Framing> Transport<F> {
         }
     }
 
-    /// Counts how many of the output and its part in memory are congested.
+    /// Counts the watermarks that the output and its part in memory exceed.
     #[inline]
     fn fullness(&self) -> u8 {
-        u8::from(self.is_backlogged()) + u8::from(self.is_congested())
+        u8::from(self.output_len() > OUTPUT_HIGH_WATERMARK)
+            + u8::from(self.is_backlogged())
+            + u8::from(self.is_congested())
     }
 
-    /// Waits for [`Self::poll_io`]. This is cancel-safe.
-    pub async fn io(&mut self, intake: Intake) -> Result<(), Closed> {
-        poll_fn(|cx| self.poll_io(intake, cx)).await
-    }
-
-    /// Frees the buffers of a connection that has become idle, and allows it to move to another thread again. Call it
-    /// once per keepalive interval.
-    pub fn tick(&mut self) {
+    /// Frees the buffers of a connection that has become idle, and allows it to move to another thread again.
+    pub(crate) fn tick(&mut self) {
         self.reading.tick();
         self.writing.tick();
         self.affinity.tick();
     }
 
-    /// Returns the shard to whose thread the connection should move, if any. Call it once per loop iteration, and
-    /// [`Self::arrive`] on the new thread.
-    ///
-    /// `shard_of_topics` is called only now and then. It returns the shard that owns all of the connection's topics.
-    pub fn better_shard(&mut self, shard_of_topics: impl FnOnce() -> Option<usize>) -> Option<usize> {
-        if !self.affinity.is_check_due() {
-            return None;
-        }
-        self.network.choose_shard(&mut self.affinity, shard_of_topics())
+    /// Counts a round, and returns whether it is time for [`Self::choose_shard`].
+    #[inline]
+    pub(crate) fn is_move_due(&mut self) -> bool {
+        self.affinity.is_check_due()
     }
 
-    /// Has [`Self::better_shard`] check at once, because input has come after a pause. Otherwise a fleet of connections
+    /// Returns the shard to whose thread the connection should move, if any.
+    pub(crate) fn choose_shard(&mut self, shard_of_topics: Option<usize>) -> Option<usize> {
+        self.network.choose_shard(&mut self.affinity, shard_of_topics)
+    }
+
+    /// Has the shard chosen at once, because input has come after a pause. Otherwise a fleet of connections
     /// that each send little would take hours to reach the threads of their topics.
     pub fn note_pause(&mut self) {
         self.affinity.note_pause();
     }
 
-    /// Registers the socket with the thread to which the connection has moved.
+    /// Registers the socket and the timer with the thread to which the connection has moved.
     pub fn arrive(&mut self) {
         self.listener.counters.moved();
+        self.timer.arrive();
         if let Err(error) = self.stream.register_with_current_runtime() {
             debug!(remote = %self.remote, %error, "cannot register the socket with the new thread; the previous thread keeps polling it");
         }
     }
 
-    /// Waits until the thread has time to close the connection, which is most of the cost of a short connection. Do not
-    /// call it for an evicted connection: it has lost its permit, and permits bound the number of open sockets.
-    pub async fn throttle_close(&mut self) {
-        self.free_empty_input();
-        self.network.accept_throttle(self.shard()).pass(AcceptCost::Plain).await;
+    /// Waits until the thread has time to close the connection, if this is its turn. Closing is most of the cost of a
+    /// short connection.
+    pub(crate) async fn throttle_close(&mut self, now: CloseTurn) {
+        if self.close_turn.take_if(|turn| *turn == now).is_some() {
+            self.free_empty_input();
+            self.network.accept_throttle(self.shard()).pass(AcceptCost::Plain).await;
+        }
     }
 }
 

@@ -1,14 +1,13 @@
-//! One client connection: its event loop and its output.
+//! One client connection: its part in the event loop of `network`, and its output.
 //!
 //! A *shard* is a broker thread that owns a share of the topics. Shards send receipts and messages to the connection
 //! through a queue, its *outbox*.
 //!
-//! Each loop iteration takes what shards have put in the outbox, handles the frames that have been received, and then
-//! waits. The wait polls all event sources together, so one wake-up costs at most one read, plus as many writes as the
-//! socket accepts.
+//! Each round takes what shards have put in the outbox, and handles the frames that have been received.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -18,17 +17,16 @@ use broker::api::{Consumer, ErrorChain, Outbox, Outgoing, Peer, ReconnectHint, T
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use network::{
-    Closed, ConnectionLimitExceeded, Intake, OUTPUT_HIGH_WATERMARK, PublishThrottle, QueuedItems, SMALL_FRAME,
-    TenantSlot, Transport,
+    Closed, ConnectionLimitExceeded, Handler, Intake, Io, OUTPUT_HIGH_WATERMARK, PublishThrottle, QueuedItems,
+    SMALL_FRAME, TenantSlot, Transport,
 };
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, FrameDecoder, PayloadBlock};
-use runtime::TaskKind;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout_at};
-use tracing::{Instrument as _, debug, info_span, warn};
+use tokio::time::Instant;
+use tracing::{debug, info_span, warn};
 
 use super::close_reason::CloseReason;
 use super::credentials::{Authenticated, AuthenticationFailure, Credentials};
@@ -121,7 +119,6 @@ pub(super) struct Connection {
     pub(super) last_transaction: Option<TxnId>,
     pub(super) transport: Transport,
     decoder: FrameDecoder,
-    keepalive: Interval,
     /// Stops reading while too many publishes are unanswered.
     throttle: PublishThrottle,
     /// Whether back-pressure stopped frame handling, possibly with complete frames left in the input.
@@ -134,21 +131,114 @@ pub(super) enum PendingOutput {
     Answer(Command),
 }
 
-/// The reason why [`Connection::wait`] returned.
-enum Wakeup {
-    /// Some I/O or request has progressed, so the event loop has work to do.
-    Progress,
-    /// A keepalive interval has passed.
-    Tick,
-    /// The client's credentials must be refreshed, or have expired.
-    CredentialsDue,
-    Closed(CloseReason),
+impl Handler for Connection {
+    type Framing = network::SizePrefixed;
+    type Stop = CloseReason;
+
+    fn transport(&mut self) -> &mut Transport {
+        &mut self.transport
+    }
+
+    async fn advance(&mut self) -> Result<(), CloseReason> {
+        self.forward_due_publishes();
+        self.finish_authentication()?;
+        self.probe_liveness();
+        self.encode_taken()?;
+        self.serve_frames()?;
+        self.encode_taken()
+    }
+
+    fn shard_of_topics(&mut self) -> Option<usize> {
+        if self.producers.slots.len() + self.consumers.slots.len() > MAX_MOVED_PRODUCERS_AND_CONSUMERS {
+            return None;
+        }
+        let producers = self.producers.slots.values().filter_map(|slot| match slot {
+            ProducerSlot::Open(open) => Some(open.handle.mailbox()),
+            ProducerSlot::Opening { .. } | ProducerSlot::Closing(_) => None,
+        });
+        let consumers = self.consumers.slots.values().filter_map(|slot| match slot {
+            ConsumerSlot::Open(handle) => Some(&*handle.mailbox),
+            ConsumerSlot::Opening { .. } => None,
+        });
+        let mut shards = producers.chain(consumers).filter_map(|mailbox| self.shared.broker.shard_with(mailbox));
+        shards.next().filter(|first| shards.all(|other| other == *first))
+    }
+
+    fn is_background(&self) -> bool {
+        !self.has_producers_or_consumers()
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        let mut has_news = false;
+        while !self.requests.is_empty()
+            && let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx)
+        {
+            has_news = true;
+            self.on_done(done)?;
+        }
+        if let Poll::Ready(reason) = self.poll_silent(cx) {
+            return Poll::Ready(Err(reason));
+        }
+        if self.credentials.proxy_validity.poll_revoked(cx).is_ready() {
+            return Poll::Ready(Err(Closed::Revoked.into()));
+        }
+        if self.credentials.poll_deadline(cx).is_ready() {
+            has_news = true;
+            self.ask_for_credentials()?;
+        }
+        has_news |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
+        self.transport.note_queued(QueuedItems { encoded: self.encoded_items, waiting: self.taken.len() });
+        if has_news { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// The end of back-pressure or of throttling wakes the task.
+    fn intake(&mut self, _: &mut Context<'_>) -> Intake {
+        if !self.may_read() {
+            Intake::Paused
+        } else if self.producers.slots.is_empty() {
+            Intake::Requests
+        } else {
+            Intake::Publishes
+        }
+    }
+
+    fn poll_after_io(&mut self, io: Io, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        // A client resends what has no receipt, and its messages should go to other consumers at once.
+        if self.transport.is_output_lost() {
+            return Poll::Ready(Err(Closed::Lost(io::ErrorKind::BrokenPipe.into()).into()));
+        }
+        if io.has_become_slow {
+            self.unpin_taken();
+        }
+        let may_encode =
+            !self.taken.is_empty() && self.consumers.typed.poll_ready(cx).is_ready() && !self.transport.is_congested();
+        // Frames that are already in memory must not wait for a read that may never happen.
+        let may_go_on = (self.stalled && self.may_serve()) || (io.intake == Intake::Paused && self.may_read());
+        if may_encode || may_go_on { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn on_tick(&mut self) -> Result<(), CloseReason> {
+        let reading = if self.transport.was_paused_since_tick() { Reading::Suspended } else { Reading::Open };
+        match self.session.tick(reading) {
+            Tick::SendPing => self.answer(Command::Ping(proto::CommandPing {})),
+            Tick::Nothing => {}
+            Tick::Close(violation) => return Err(CloseReason::Session(violation)),
+        }
+        self.producers.forget_old_closings();
+        self.consumers.forget_closed_translators();
+        if self.consumers.typed.has_converted {
+            self.shared.kafka_batches.expire();
+        }
+        self.taken.shrink_to(RETAINED_BATCH_CAPACITY);
+        Ok(())
+    }
 }
 
 impl Connection {
-    pub(super) fn new(shared: Arc<Shared>, transport: Transport) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, mut transport: Transport) -> Self {
         let remote = transport.remote();
         let config = shared.broker.config();
+        transport.set_tick(config.keep_alive_interval);
         let address: Arc<str> = format!("/{remote}").into();
         Self {
             session: Session::new(shared.config.authentication_mode()),
@@ -172,33 +262,16 @@ impl Connection {
             last_transaction: None,
             transport,
             decoder: FrameDecoder::new(config.max_message_bytes),
-            keepalive: keepalive(config.keep_alive_interval),
             throttle: PublishThrottle::new(config.max_pending_publishes_per_connection),
             stalled: false,
             shared,
         }
     }
 
-    /// Serves the connection until it closes or moves to another shard's thread.
-    pub(super) async fn run(mut self: Box<Self>) {
+    /// Serves the connection until it closes.
+    pub(super) fn run(self: Box<Self>) -> impl Future<Output = ()> {
         let span = info_span!("connection", cnx = %self.address);
-        match self.serve().instrument(span.clone()).await {
-            Ok(shard) => self.move_to(shard),
-            // Thousands of peers may vanish at once, and none of them waits for anything.
-            Err(reason @ CloseReason::Network(Closed::ByPeer | Closed::Lost(_))) => {
-                self.transport.throttle_close().await;
-                self.close(reason).instrument(span).await;
-                self.close_resources();
-            }
-            Err(reason) => {
-                let has_permit = !matches!(reason, CloseReason::Network(Closed::Evicted));
-                self.close(reason).instrument(span).await;
-                if has_permit {
-                    self.close_resources();
-                    self.transport.throttle_close().await;
-                }
-            }
-        }
+        network::run(self, span, Self::close)
     }
 
     /// Closes the outbox, and then closes the producers and consumers by dropping their handles.
@@ -207,15 +280,6 @@ impl Connection {
         self.producers = Producers::default();
         self.consumers = Consumers::default();
         self.requests.clear();
-    }
-
-    fn move_to(mut self: Box<Self>, shard: usize) {
-        debug!(cnx = %self.address, shard, "moving the connection to another shard thread");
-        self.shared.broker.clone().spawn_on(shard, TaskKind::Connection("Pulsar connection"), move || async move {
-            self.transport.arrive();
-            self.keepalive = keepalive(self.keepalive.period());
-            self.run().await;
-        });
     }
 
     /// Tells the peer that a connection limit has been reached, and closes the connection.
@@ -239,7 +303,7 @@ impl Connection {
                 CloseReason::Network(Closed::Stopping) => SHUTDOWN_CLOSE_TIMEOUT,
                 _ => CLOSE_TIMEOUT,
             };
-            self.close_gracefully(Instant::now() + close_timeout).await;
+            self.close_gracefully(close_timeout).await;
         } else {
             // Responses from before the error are still sent, if the socket accepts them immediately.
             poll_fn(|cx| {
@@ -256,62 +320,12 @@ impl Connection {
             }
             reason => debug!(cnx = %self.address, reason = %ErrorChain(&reason), "connection closed"),
         }
-    }
-
-    /// Runs the event loop. `Ok` holds the shard to whose thread the connection should move.
-    async fn serve(&mut self) -> Result<usize, CloseReason> {
-        loop {
-            if self.transport.is_stopping() {
-                return Err(CloseReason::Network(Closed::Stopping));
-            }
-            if let Some(shard) = self.better_thread() {
-                return Ok(shard);
-            }
-            self.forward_due_publishes();
-            self.finish_authentication()?;
-            self.probe_liveness();
-            self.encode_taken()?;
-            self.serve_frames()?;
-            self.encode_taken()?;
-            let waited = if self.has_producers_or_consumers() {
-                self.wait().await
-            } else {
-                self.transport.network().clone().run_throttled(self.transport.shard(), self.wait()).await
-            };
-            match waited {
-                Wakeup::Progress => {}
-                Wakeup::Tick => self.tick()?,
-                Wakeup::CredentialsDue => self.ask_for_credentials()?,
-                Wakeup::Closed(reason) => return Err(reason),
-            }
-        }
+        self.close_resources();
     }
 
     /// The queue through which shards send receipts and messages to this connection.
     pub(super) fn outbox(&self) -> &Arc<Outbox> {
         self.transport.outbox()
-    }
-
-    /// Returns the shard to whose thread the connection should move, if any. Call it once per loop iteration.
-    fn better_thread(&mut self) -> Option<usize> {
-        if !self.has_producers_or_consumers() {
-            return None;
-        }
-        self.transport.better_shard(|| {
-            if self.producers.slots.len() + self.consumers.slots.len() > MAX_MOVED_PRODUCERS_AND_CONSUMERS {
-                return None;
-            }
-            let producers = self.producers.slots.values().filter_map(|slot| match slot {
-                ProducerSlot::Open(open) => Some(open.handle.mailbox()),
-                ProducerSlot::Opening { .. } | ProducerSlot::Closing(_) => None,
-            });
-            let consumers = self.consumers.slots.values().filter_map(|slot| match slot {
-                ConsumerSlot::Open(handle) => Some(&*handle.mailbox),
-                ConsumerSlot::Opening { .. } => None,
-            });
-            let mut shards = producers.chain(consumers).filter_map(|mailbox| self.shared.broker.shard_with(mailbox));
-            shards.next().filter(|first| shards.all(|other| other == *first))
-        })
     }
 
     /// Whether the connection has any producers or consumers.
@@ -421,18 +435,11 @@ impl Connection {
             && self.transport.is_large_frame_starting()
     }
 
-    /// What the connection may read now. The end of back-pressure or of throttling wakes the task.
-    fn intake(&self) -> Intake {
-        if !self.may_serve() || self.defers_large_frame() {
-            Intake::Paused
-        } else if self.producers.slots.is_empty() {
-            Intake::Requests
-        } else {
-            Intake::Publishes
-        }
+    fn may_read(&self) -> bool {
+        self.may_serve() && !self.defers_large_frame()
     }
 
-    // ---- waiting
+    // ---- liveness
 
     /// Pings the peer if shards have asked whether it is still alive.
     fn probe_liveness(&mut self) {
@@ -459,74 +466,6 @@ impl Connection {
             return Poll::Pending;
         }
         Poll::Ready(CloseReason::Session(SessionViolation::PeerSilent))
-    }
-
-    /// Returns when there is something to do.
-    async fn wait(&mut self) -> Wakeup {
-        poll_fn(|cx| {
-            let mut progress = false;
-            // Handle completed requests first, so that their responses are written in this iteration.
-            while !self.requests.is_empty()
-                && let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx)
-            {
-                progress = true;
-                if let Err(reason) = self.on_done(done) {
-                    return Poll::Ready(Wakeup::Closed(reason));
-                }
-            }
-            if let Err(closed) = self.transport.poll_write(cx) {
-                return Poll::Ready(Wakeup::Closed(closed.into()));
-            }
-            progress |= !self.taken.is_empty()
-                && self.consumers.typed.poll_ready(cx).is_ready()
-                && !self.transport.is_congested();
-            if let Poll::Ready(reason) = self.poll_slow_reader(cx) {
-                return Poll::Ready(Wakeup::Closed(reason));
-            }
-            if let Poll::Ready(reason) = self.poll_silent(cx) {
-                return Poll::Ready(Wakeup::Closed(reason));
-            }
-            if let Poll::Ready(closed) = self.transport.poll_closed(cx) {
-                return Poll::Ready(Wakeup::Closed(closed.into()));
-            }
-            if self.credentials.proxy_validity.poll_revoked(cx).is_ready() {
-                return Poll::Ready(Wakeup::Closed(Closed::Revoked.into()));
-            }
-            progress |= self.outbox().poll_ready(cx).is_ready();
-            progress |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
-            // Handle frames that are already in memory without waiting for a read that may never happen.
-            progress |= self.stalled && self.may_serve();
-            match self.transport.poll_read(self.intake(), cx) {
-                Poll::Ready(Ok(())) => progress = true,
-                Poll::Ready(Err(closed)) => return Poll::Ready(Wakeup::Closed(closed.into())),
-                Poll::Pending => {}
-            }
-            if self.credentials.poll_deadline(cx).is_ready() {
-                return Poll::Ready(Wakeup::CredentialsDue);
-            }
-            if self.keepalive.poll_tick(cx).is_ready() {
-                return Poll::Ready(Wakeup::Tick);
-            }
-            if progress { Poll::Ready(Wakeup::Progress) } else { Poll::Pending }
-        })
-        .await
-    }
-
-    fn tick(&mut self) -> Result<(), CloseReason> {
-        let reading = if self.transport.was_paused_since_tick() { Reading::Suspended } else { Reading::Open };
-        match self.session.tick(reading) {
-            Tick::SendPing => self.answer(Command::Ping(proto::CommandPing {})),
-            Tick::Nothing => {}
-            Tick::Close(violation) => return Err(CloseReason::Session(violation)),
-        }
-        self.producers.forget_old_closings();
-        self.consumers.forget_closed_translators();
-        if self.consumers.typed.has_converted {
-            self.shared.kafka_batches.expire();
-        }
-        self.transport.tick();
-        self.taken.shrink_to(RETAINED_BATCH_CAPACITY);
-        Ok(())
     }
 
     // ---- writing
@@ -685,62 +624,52 @@ impl Connection {
         Ok(())
     }
 
-    /// Ready when the connection must close because the peer has stopped reading, and its output cannot be spilled.
-    fn poll_slow_reader(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
-        loop {
-            let items = QueuedItems { encoded: self.encoded_items, waiting: self.taken.len() };
-            if let Err(closed) = std::task::ready!(self.transport.poll_slow_reader(items, cx)) {
-                return Poll::Ready(closed.into());
-            }
-            self.take_outbox();
-            for item in &mut self.taken {
-                if let PendingOutput::FromShard(outgoing) = item {
-                    outgoing.unpin();
-                }
+    /// Copies the messages that wait for a slow peer out of their shared blocks.
+    #[cold]
+    fn unpin_taken(&mut self) {
+        self.take_outbox();
+        for item in &mut self.taken {
+            if let PendingOutput::FromShard(outgoing) = item {
+                outgoing.unpin();
             }
         }
     }
 
-    /// Sends all pending responses and waits for the peer to disconnect. The deadline bounds the wait for a peer that
-    /// does not read.
-    async fn close_gracefully(&mut self, deadline: Instant) {
+    /// Sends all pending responses and waits for the peer to disconnect. The time bounds the wait for a peer that does
+    /// not read.
+    async fn close_gracefully(&mut self, within: Duration) {
+        let deadline = Instant::now() + within;
         self.producers.sealed.clear();
         self.consumers.typed.stop();
-        let flush = poll_fn(|cx| {
-            // The topics are closed, so all requests complete, except the long-lived watchers.
-            while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
-                // The connection is closing already, so a further reason for that changes nothing.
-                let _ = self.on_done(done);
-            }
-            loop {
-                self.take_outbox();
-                // Skip messages, which are redelivered to the next consumer. Receipts are never resent, so they are
-                // kept.
-                self.taken.retain(|output| !matches!(output, PendingOutput::FromShard(Outgoing::Message(_))));
-                // Commands that an old client does not understand are skipped. It sees the connection close instead.
-                let _ = self.encode_taken();
-                if self.transport.poll_write(cx).is_err() {
-                    return Poll::Ready(());
-                }
-                if self.transport.output_len() > 0 {
-                    return Poll::Pending;
-                }
-                if self.taken.is_empty() {
-                    let is_done = self.requests.len() <= self.long_lived_requests();
-                    return if is_done { Poll::Ready(()) } else { Poll::Pending };
-                }
-            }
-        });
-        if timeout_at(deadline, flush).await.is_ok() {
+        if network::drain(self, within, Self::poll_flushed).await {
             self.transport.close_gracefully(deadline.saturating_duration_since(Instant::now())).await;
         }
     }
-}
 
-fn keepalive(period: Duration) -> Interval {
-    let mut keepalive = interval_at(Instant::now() + period, period);
-    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    keepalive
+    fn poll_flushed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // The topics are closed, so all requests complete, except the long-lived watchers.
+        while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
+            // The connection is closing already, so a further reason for that changes nothing.
+            let _ = self.on_done(done);
+        }
+        loop {
+            self.take_outbox();
+            // Skip messages, which are redelivered to the next consumer. Receipts are never resent, so they are kept.
+            self.taken.retain(|output| !matches!(output, PendingOutput::FromShard(Outgoing::Message(_))));
+            // Commands that an old client does not understand are skipped. It sees the connection close instead.
+            let _ = self.encode_taken();
+            if self.transport.poll_write(cx).is_err() {
+                return Poll::Ready(());
+            }
+            if self.transport.output_len() > 0 {
+                return Poll::Pending;
+            }
+            if self.taken.is_empty() {
+                let is_done = self.requests.len() <= self.long_lived_requests();
+                return if is_done { Poll::Ready(()) } else { Poll::Pending };
+            }
+        }
+    }
 }
 
 impl Drop for Connection {

@@ -1,9 +1,7 @@
 //! One connection: it reads and authenticates requests, runs them side by side, and writes each response when it is
 //! ready. Handlers are first polled in the order of their requests.
 
-use std::future::poll_fn;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -15,8 +13,11 @@ use futures_util::future::{LocalBoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use gateway::Principal;
-use network::{Closed, FrameTooLarge, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, Opening, SizePrefixed, Transport};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use network::{
+    Closed, FrameTooLarge, Handler, Intake, Io, LONG_MESSAGE, Lease, OUTPUT_HIGH_WATERMARK, Opening, SizePrefixed,
+    Transport,
+};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
 use crate::client::{Client, Origin, Pushed, Pusher};
@@ -51,6 +52,8 @@ pub(crate) struct Connection {
     port: Arc<RocketMqPort>,
     /// Set by the first request.
     client: Option<(Rc<Client>, Login)>,
+    /// The check of credentials that the further requests wait for.
+    authenticating: Option<LocalBoxFuture<'static, Authenticated>>,
     running: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     running_bytes: usize,
     /// The overhead of the running requests, most of which are pulls that wait. Their bodies are in the publish buffer.
@@ -66,7 +69,6 @@ pub(crate) struct Connection {
     is_large_frame_admitted: bool,
     had_partial_frame: bool,
     last_request: Instant,
-    tick: Pin<Box<Sleep>>,
     transport: Transport,
 }
 
@@ -80,18 +82,24 @@ struct Finished {
     response: Option<Command>,
 }
 
-/// What the event loop cannot do without waiting.
-enum Step {
-    /// Authenticate the sender of a request, and then start the request.
-    Authenticate(Command),
-    /// Authenticate the sender of a frame of which only the header has arrived.
-    AuthenticateHeader(Command),
-    RefuseGrpc,
+/// What has arrived of a request.
+enum Received {
+    Whole(Command),
+    Header(Command),
+}
+
+/// The outcome of a check of credentials.
+struct Authenticated {
+    received: Received,
+    /// `None` if they are wrong.
+    login: Option<Login>,
+    /// The memory of the request's body.
+    memory: Lease,
 }
 
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
-enum CloseReason {
+pub(crate) enum CloseReason {
     #[error(transparent)]
     Transport(#[from] Closed),
     #[error(transparent)]
@@ -104,14 +112,79 @@ enum CloseReason {
     Grpc,
     #[error("authentication failed")]
     Unauthenticated,
-    #[error("the credentials have expired")]
-    Expired,
     #[error("it has been idle for serverChannelMaxIdleTimeSeconds")]
     Idle,
 }
 
+impl Received {
+    fn request(&self) -> &Command {
+        let (Received::Whole(request) | Received::Header(request)) = self;
+        request
+    }
+}
+
+impl Handler for Connection {
+    type Framing = SizePrefixed;
+    type Stop = CloseReason;
+
+    fn transport(&mut self) -> &mut Transport {
+        &mut self.transport
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        loop {
+            let was_full = self.start_requests(cx)?;
+            while !self.is_output_full() && self.poll_response(cx).is_ready() {}
+            while !self.is_output_full()
+                && let Poll::Ready(frame) = self.pushed.poll_next(cx)
+            {
+                self.write_payload(frame);
+            }
+            self.transport.update_budget();
+            if !was_full || !self.has_room() {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn intake(&mut self, cx: &mut Context<'_>) -> Intake {
+        if self.authenticating.is_some() {
+            return Intake::Nothing;
+        }
+        let is_checking = self.transport.is_in_long_frame() && self.poll_frame_checks(cx).is_pending();
+        match self.is_sending {
+            _ if !self.has_room() || is_checking => Intake::Paused,
+            true => Intake::Publishes,
+            false => Intake::Requests,
+        }
+    }
+
+    fn poll_after_io(&mut self, _: Io, _: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        if let Some((client, _)) = self.client.as_ref().filter(|_| self.transport.is_output_lost()) {
+            client.begin_closing();
+        }
+        Poll::Pending
+    }
+
+    fn on_tick(&mut self) -> Result<(), CloseReason> {
+        let now = Instant::now();
+        match &self.client {
+            Some((client, _)) => client.tick(now),
+            // The peer has done its part, and the authenticator has its own timeouts.
+            None if self.authenticating.is_some() => return Ok(()),
+            None if self.had_partial_frame => return Err(CloseReason::Stalled),
+            None => self.had_partial_frame = !self.transport.input().is_empty(),
+        }
+        if now - self.last_request >= self.port.shared.settings.max_idle {
+            return Err(CloseReason::Idle);
+        }
+        Ok(())
+    }
+}
+
 impl Connection {
-    pub(crate) fn new(port: Arc<RocketMqPort>, transport: Transport) -> Connection {
+    pub(crate) fn new(port: Arc<RocketMqPort>, mut transport: Transport) -> Connection {
+        transport.set_tick(TICK);
         let (pusher, pushed) = Pusher::new();
         Connection {
             memory: CoarseCharge::new(
@@ -120,6 +193,7 @@ impl Connection {
             ),
             port,
             client: None,
+            authenticating: None,
             running: FuturesUnordered::new(),
             running_bytes: 0,
             relays: FuturesUnordered::new(),
@@ -129,7 +203,6 @@ impl Connection {
             is_large_frame_admitted: false,
             had_partial_frame: false,
             last_request: Instant::now(),
-            tick: Box::pin(sleep(TICK)),
             transport,
         }
     }
@@ -149,38 +222,20 @@ impl Connection {
     pub(crate) async fn run(mut self: Box<Self>) {
         let span = info_span!("rocketmq", cnx = %self.transport.remote());
         let served = async {
-            let Err(reason) = self.serve().await;
+            let reason = network::drive_in_place(&mut *self).await;
             self.close(reason).await;
         };
         served.instrument(span).await;
     }
 
-    async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
-        let outbox = Arc::clone(self.transport.outbox());
-        loop {
-            // The loop keeps its state in the connection, and takes the items of the outbox when it is polled.
-            let step = runtime::select! {
-                biased;
-                step = poll_fn(|cx| self.poll_serve(cx)) => step?,
-                () = outbox.ready() => continue,
-            };
-            match step {
-                Step::Authenticate(request) => {
-                    self.authenticate(&request).await?;
-                    self.start(request);
-                }
-                Step::AuthenticateHeader(request) => self.authenticate(&request).await?,
-                Step::RefuseGrpc => {
-                    // The reason is the same if the client leaves first.
-                    let _ = timeout(2 * TICK, self.refuse_grpc()).await;
-                    return Err(CloseReason::Grpc);
-                }
-            }
-        }
-    }
-
     async fn close(&mut self, reason: CloseReason) {
+        self.authenticating = None;
+        if matches!(reason, CloseReason::Grpc) {
+            // The reason is the same if the client leaves first.
+            let _ = timeout(2 * TICK, self.refuse_grpc()).await;
+        }
         match &reason {
+            CloseReason::Transport(Closed::Expired) => info!(%reason, "connection closed"),
             CloseReason::Transport(Closed::NotReading | Closed::NotSending) => warn!(%reason, "connection closed"),
             CloseReason::Transport(_) | CloseReason::Unauthenticated | CloseReason::Idle => {
                 debug!(%reason, "connection closed");
@@ -192,28 +247,17 @@ impl Connection {
             client.begin_closing();
             let within = if self.transport.is_stopping() { STOP_TIMEOUT } else { DRAIN_TIMEOUT };
             // Clients repeat what has not been answered.
-            let _ = timeout(within, self.drain()).await;
+            network::drain(self, within, Self::poll_finished).await;
         }
-        if !matches!(reason, CloseReason::Transport(ref closed) if !matches!(closed, Closed::Stopping)) {
+        if !matches!(reason, CloseReason::Transport(ref closed) if !matches!(closed, Closed::Stopping | Closed::Expired))
+        {
             self.transport.close_gracefully(CLOSE_TIMEOUT).await;
         }
     }
 
-    async fn drain(&mut self) {
-        let outbox = Arc::clone(self.transport.outbox());
-        let mut poll_drained = |cx: &mut Context<'_>| {
-            while self.poll_response(cx).is_ready() {}
-            self.transport.update_budget();
-            if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-        };
-        loop {
-            // As in `serve`.
-            runtime::select! {
-                biased;
-                () = poll_fn(&mut poll_drained) => return,
-                () = outbox.ready() => {}
-            }
-        }
+    fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.poll_response(cx).is_ready() {}
+        if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     async fn refuse_grpc(&mut self) -> Result<(), Closed> {
@@ -227,46 +271,21 @@ impl Connection {
         Ok(())
     }
 
-    fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Result<Step, CloseReason>> {
+    /// Starts the requests that may start now. Returns whether back-pressure has ended that.
+    fn start_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         loop {
-            let was_full = loop {
-                if !self.has_room() {
-                    break true;
-                }
-                match self.next_request()? {
-                    Some(Step::Authenticate(request)) if self.is_covered(&request) => self.start(request),
-                    Some(step) => return Poll::Ready(Ok(step)),
-                    None => break false,
-                }
-            };
-            while !self.is_output_full() && self.poll_response(cx).is_ready() {}
-            while !self.is_output_full()
-                && let Poll::Ready(frame) = self.pushed.poll_next(cx)
-            {
-                self.write_payload(frame);
+            if let Some(authenticating) = &mut self.authenticating {
+                let Poll::Ready(authenticated) = authenticating.poll_unpin(cx) else { return Ok(false) };
+                self.authenticating = None;
+                self.on_authenticated(authenticated)?;
             }
-            while self.tick.as_mut().poll(cx).is_ready() {
-                self.on_tick()?;
+            if !self.has_room() {
+                return Ok(true);
             }
-            self.transport.update_budget();
-            let has_room = self.has_room();
-            if was_full && has_room {
-                continue;
-            }
-            let is_checking = self.transport.is_in_long_frame() && self.poll_frame_checks(cx).is_pending();
-            let intake = match self.is_sending {
-                _ if !has_room || is_checking => Intake::Paused,
-                true => Intake::Publishes,
-                false => Intake::Requests,
-            };
-            let was_output_full = self.is_output_full();
-            match self.transport.poll_io(intake, cx) {
-                // Nothing else would wake the handlers that have not been polled.
-                Poll::Pending if was_output_full && !self.is_output_full() => {}
-                progress => ready!(progress)?,
-            }
-            if let Some((client, _)) = self.client.as_ref().filter(|_| self.transport.is_output_lost()) {
-                client.begin_closing();
+            match self.next_request()? {
+                Some(Received::Whole(request)) if self.is_covered(&request) => self.start(request),
+                Some(received) => self.authenticate(received),
+                None => return Ok(false),
             }
         }
     }
@@ -285,9 +304,9 @@ impl Connection {
         self.client.as_ref().is_some_and(|(_, login)| login.covers(request, &self.port.shared.settings))
     }
 
-    fn next_request(&mut self) -> Result<Option<Step>, CloseReason> {
+    fn next_request(&mut self) -> Result<Option<Received>, CloseReason> {
         if self.client.is_none() && grpc::is_http2(self.transport.input()) {
-            return Ok(Some(Step::RefuseGrpc));
+            return Err(CloseReason::Grpc);
         }
         if let Some(frame) = self.transport.next_frame(MAX_FRAME_BYTES)? {
             self.is_large_frame_admitted = false;
@@ -296,7 +315,7 @@ impl Connection {
                 // A pull that waits must not keep the read buffer alive.
                 request.body = Bytes::new();
             }
-            return Ok(Some(Step::Authenticate(request)));
+            return Ok(Some(Received::Whole(request)));
         }
         // Large frames use the memory that is reserved for messages, so a stranger's must show credentials first.
         // The checks of a long frame need the client too.
@@ -307,7 +326,7 @@ impl Connection {
             && let Some((request, _)) = Command::decode_header(self.transport.input())?
         {
             self.is_large_frame_admitted = login::needs_body(&request, &self.port.shared.settings);
-            return Ok((!self.is_large_frame_admitted).then_some(Step::AuthenticateHeader(request)));
+            return Ok((!self.is_large_frame_admitted).then_some(Received::Header(request)));
         }
         Ok(None)
     }
@@ -358,18 +377,39 @@ impl Connection {
         }
     }
 
-    /// Makes the sender of a request the connection's client, or renews that client's credentials.
-    async fn authenticate(&mut self, request: &Command) -> Result<(), CloseReason> {
-        let (shared, address) = (&self.port.shared, self.transport.remote());
+    /// Starts to check the credentials of a request. The earlier requests are answered meanwhile.
+    #[cold]
+    fn authenticate(&mut self, received: Received) {
+        let shared = Arc::clone(&self.port.shared);
+        let address = self.transport.remote();
         let certificate = self.transport.certificate().map(<[u8]>::to_vec);
-        let login = Box::pin(async {
-            let login = Login::of(request, &shared.settings, certificate.as_deref(), address).await.ok()?;
-            shared.broker.roles().until_home_is_known(login.principal.roles()).await;
-            Some(login)
-        });
-        let login = self.transport.unless_evicted(login).await?;
+        let memory = self.transport.account().lease(received.request().body.len());
+        self.authenticating = Some(Box::pin(async move {
+            let login = Login::of(received.request(), &shared.settings, certificate.as_deref(), address).await.ok();
+            if let Some(login) = &login {
+                shared.broker.roles().until_home_is_known(login.principal.roles()).await;
+            }
+            Authenticated { received, login, memory }
+        }));
+    }
+
+    fn on_authenticated(
+        &mut self,
+        Authenticated { received, login, memory }: Authenticated,
+    ) -> Result<(), CloseReason> {
+        self.log_in(login, received.request())?;
+        if let Received::Whole(request) = received {
+            self.start(request);
+        }
+        self.transport.release_lease(memory);
+        Ok(())
+    }
+
+    /// Makes the sender of a request the connection's client, or renews that client's credentials.
+    fn log_in(&mut self, login: Option<Login>, request: &Command) -> Result<(), CloseReason> {
         if let Some(login) = &login {
             self.transport.close_on_revocation(&login.principal.validity);
+            self.transport.close_at_expiry(login.principal.expires_at_ms);
         }
         let why = match (login, &mut self.client) {
             (Some(login), None) => {
@@ -460,21 +500,5 @@ impl Connection {
             self.transport.payload(payload);
             self.transport.release_when_written(bytes);
         }
-    }
-
-    fn on_tick(&mut self) -> Result<(), CloseReason> {
-        let now = Instant::now();
-        self.tick.as_mut().reset(now + TICK);
-        self.transport.tick();
-        match &self.client {
-            Some((_, login)) if login.has_expired() => return Err(CloseReason::Expired),
-            Some((client, _)) => client.tick(now),
-            None if self.had_partial_frame => return Err(CloseReason::Stalled),
-            None => self.had_partial_frame = !self.transport.input().is_empty(),
-        }
-        if now - self.last_request >= self.port.shared.settings.max_idle {
-            return Err(CloseReason::Idle);
-        }
-        Ok(())
     }
 }

@@ -115,7 +115,7 @@ impl Login {
         }
     }
 
-    pub(crate) fn has_expired(&self) -> bool {
+    fn has_expired(&self) -> bool {
         self.principal.expires_at_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms())
     }
 }

@@ -48,7 +48,9 @@ impl CoarseCharge {
     }
 
     /// Returns when other holders have released enough for [`Self::update`] to allow more. This is cancel-safe.
-    pub async fn wait_for_room(&self) {
-        self.charge.account().wait_for_room(self.charge.amount()).await;
+    pub fn wait_for_room(&self) -> impl Future<Output = ()> + use<> {
+        let account = self.charge.account().clone();
+        let amount = self.charge.amount();
+        async move { account.wait_for_room(amount).await }
     }
 }

@@ -88,6 +88,49 @@ fn an_exclusive_queue_whose_connection_has_gone_during_its_declaration_is_delete
 }
 
 #[test]
+fn heartbeats_go_on_while_a_dead_letter_waits_for_current_bindings() {
+    script(async || {
+        let [node] = nodes(PROTOCOLS).await;
+        let mut channel = node.amqp().await;
+        channel.declare("dead", Value::Null).await;
+        channel.declare("jobs", json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"})).await;
+        channel.publish("jobs", ["job"]).await;
+        let mut connection = Multiplexed::open(node.host()).await;
+        connection.consume(2, "jobs").await;
+        assert_eq!(connection.methods_within(SECOND).await, [CONSUME_OK, DELIVER]);
+        node.slow_down_store(5 * SLOW);
+        // The node stops trusting its bindings meanwhile.
+        assert_eq!(connection.methods_within(3 * SECOND).await, [""; 0]);
+        connection.reject(2, 1).await;
+        assert_eq!(connection.methods_within(4 * SECOND).await, [""; 0]);
+        node.slow_down_store(Duration::ZERO);
+        assert_eq!(connection.methods_within(10 * SECOND).await, [""; 0]);
+        assert_eq!(node.amqp().await.ready("dead").await, 1);
+    });
+}
+
+#[test]
+fn an_mqtt_client_gets_its_pings_answered_while_its_session_moves_to_the_router() {
+    script(async || {
+        let [node] = nodes(PROTOCOLS).await;
+        let mut publisher = node.mqtt(Login::clean("publisher")).await;
+        let mut device = node.mqtt(Login::clean("device")).await;
+        device.subscribe("busy").await;
+        node.slow_down_store(SLOW);
+        // A clean session with a filter that has a wildcard is served by the router.
+        device.begin_subscribing("fleet/#").await;
+        for _ in 0..4 {
+            wait(SECOND / 2).await;
+            device.expect_nothing().await;
+        }
+        node.slow_down_store(Duration::ZERO);
+        device.expect(0x90).await;
+        publisher.publish("busy", "after").await;
+        assert_eq!(device.receive().await, "after");
+    });
+}
+
+#[test]
 fn the_other_messages_of_an_mqtt_client_go_on_while_its_subscription_waits() {
     for login in [Login::clean, Login::lasting] {
         script(async move || {

@@ -47,8 +47,8 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
     let Method::StartOk(start_ok) = receive(transport).await? else { return Err(expected("start-ok")) };
     let client = &start_ok.client_properties;
     let certificate = transport.certificate().map(<[u8]>::to_vec);
-    let login = Box::pin(log_in(shared, &start_ok, certificate, transport.remote()));
-    let Some((user, principal)) = transport.unless_evicted(login).await? else {
+    let login = log_in(shared, &start_ok, certificate, transport.remote());
+    let Some((user, principal)) = transport.unless_closed(login).await? else {
         let text = format!("Login was refused using authentication mechanism {}", start_ok.mechanism);
         let takes_close = has_capability(client, "authentication_failure_close");
         return Err(if takes_close {
@@ -74,8 +74,8 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
         }
         Code::NotAllowed.because(format!("vhost '{name}' does not exist, or access to it is refused"))
     };
-    let namespace = shared.admit(&principal.caller, name).await?.ok_or_else(refused)?;
-    let vhost = shared.vhost(namespace).await?;
+    let namespace = transport.unless_closed(shared.admit(&principal.caller, name)).await??.ok_or_else(refused)?;
+    let vhost = transport.unless_closed(shared.vhost(namespace)).await??;
     send(transport, Method::OpenOk(OpenOk {}));
     let text = |name| client.inner().get(name).and_then(as_text).unwrap_or_default();
     let product = format!("{:.60} {:.20}", text("product"), text("version"));

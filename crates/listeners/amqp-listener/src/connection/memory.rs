@@ -4,10 +4,11 @@
 //! memory is refused after a while, which frees the transaction of its channel. Only a connection that holds nothing
 //! waits for as long as the publish buffer applies back-pressure to its tenant.
 
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use broker::api::{Broker, Charge, CoarseCharge, Purpose};
-use network::Intake;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::channels::precondition;
@@ -45,6 +46,8 @@ pub(super) struct Memory {
     /// The sum of [`Consumer::parked_bytes`].
     pub(super) parked_bytes: usize,
     deliveries: CoarseCharge,
+    /// Ends when there is room for what `deliveries` was last charged with.
+    room: Option<BoxFuture<'static, ()>>,
 }
 
 impl Memory {
@@ -55,6 +58,7 @@ impl Memory {
             kept_bytes: 0,
             parked_bytes: 0,
             deliveries: CoarseCharge::new(&broker.memory().account(tenant, Purpose::Deliveries), OWN_BYTES),
+            room: None,
         }
     }
 
@@ -92,12 +96,15 @@ impl Memory {
         self.deliveries.refresh();
     }
 
-    /// Returns when deliveries that have paused for the tenant's share may go on. This is cancel-safe.
-    pub(super) async fn room_for_deliveries(&self) {
+    /// Ready when deliveries that have paused for the tenant's share may go on.
+    #[inline]
+    pub(super) fn poll_room_for_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.deliveries.may_grow() {
-            std::future::pending::<()>().await;
+            return Poll::Pending;
         }
-        Box::pin(self.deliveries.wait_for_room()).await;
+        ready!(self.room.get_or_insert_with(|| Box::pin(self.deliveries.wait_for_room())).as_mut().poll(cx));
+        self.room = None;
+        Poll::Ready(())
     }
 }
 
@@ -139,7 +146,7 @@ impl Connection {
             self.advance_and_check().await;
             // Both branches are cancel-safe, and only wake this loop.
             runtime::select! {
-                outcome = self.wait(Intake::Paused, Some(deadline)) => outcome?,
+                outcome = self.wait(Some(deadline)) => outcome?,
                 () = account.wait_until(|| is_alone() || account.room() >= needed - held) => {}
             }
         }
@@ -148,7 +155,8 @@ impl Connection {
 
     /// Charges the messages that are kept and parked. Returns whether consumers that have some may get more.
     pub(super) fn charge_deliveries(&mut self) -> bool {
-        let Memory { kept_bytes, parked_bytes, deliveries, .. } = &mut self.memory;
+        let Memory { kept_bytes, parked_bytes, deliveries, room, .. } = &mut self.memory;
+        *room = None;
         let (was_paused, may_grow) = (!deliveries.may_grow(), deliveries.update(*kept_bytes + *parked_bytes));
         if was_paused && may_grow {
             // A consumer that has paused earlier in this round needs another turn.

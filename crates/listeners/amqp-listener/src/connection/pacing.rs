@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use network::{Intake, Lease, SMALL_FRAME};
+use network::{Lease, SMALL_FRAME};
 use runtime::TaskKind;
 use tokio::sync::oneshot;
 
@@ -58,7 +58,7 @@ impl Connection {
             runtime::select! {
                 biased;
                 _ = &mut admitted => return Ok(()),
-                outcome = self.wait(Intake::Paused, None) => outcome?,
+                outcome = self.wait(None) => outcome?,
             }
         }
     }

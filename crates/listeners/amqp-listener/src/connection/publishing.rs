@@ -8,10 +8,10 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::work_queue::Return;
-use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
+use broker::api::{Access, BrokerError, BrokerErrorKind, Session, TopicName};
 use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
-use network::{Closed, Intake, LONG_MESSAGE};
+use network::{Closed, LONG_MESSAGE};
 use runtime::HashMap;
 use tokio::time::timeout;
 
@@ -33,6 +33,7 @@ use crate::queue::{self, Queue};
 use crate::records::Overflow;
 use crate::routing::Routed;
 use crate::steering::Steering;
+use crate::vhost::VirtualHost;
 use crate::{delaying, sweeping};
 
 /// What a buffered or unconfirmed publish takes in addition to its bytes.
@@ -44,7 +45,7 @@ const VALUE_OVERHEAD_BYTES: usize = 192;
 /// Above this many producers, or checked exchanges, the idle ones are closed without waiting for the tick.
 const MAX_OPEN: usize = 4096;
 
-/// A publish that waits longer than this for current bindings lets its connection confirm and deliver meanwhile.
+/// A publish that has waited this long for current bindings is given up when its connection ends.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
 /// A publish whose content is arriving.
@@ -114,6 +115,7 @@ pub(super) struct Origin {
 
 /// A dead letter that waits for current bindings, for its body, for the check of the queues that its producer has chosen,
 /// or for a topic to be prepared for it.
+#[derive(Clone)]
 pub(super) struct Unchecked {
     number: u64,
     /// Its queue, if it must be routed again.
@@ -122,6 +124,26 @@ pub(super) struct Unchecked {
     body: Option<StoredBody>,
     letter: DeadLetter,
     copies: Copies,
+}
+
+impl Unchecked {
+    /// Returns the copies to store. Its routes must be current.
+    async fn check(self, vhost: &Arc<VirtualHost>, session: &Session) -> Result<Vec<Copies>, BrokerError> {
+        let Unchecked { steering, body, letter: DeadLetter { mut content, headers }, mut copies, .. } = self;
+        if let Some(steering) = steering {
+            steering.check(vhost).await?;
+        }
+        if let Some(stored) = body {
+            content.body = stored.read(&vhost.gateway, session.clone()).await?;
+            copies.message.body = content.body.clone();
+        }
+        let mut all = delaying::divert(vhost, session, &content, &headers, &mut copies).await?;
+        if let Some(prepared) = queue::prepare(&copies.queues, vhost.broker(), &copies.message) {
+            prepared.await;
+        }
+        all.push(copies);
+        Ok(all)
+    }
 }
 
 impl Incoming {
@@ -303,12 +325,13 @@ impl Connection {
             }
         }
         if !content.exchange.is_empty() && self.exchange_rights.is_stale() {
-            Box::pin(self.exchange_rights.refresh(&self.terms.vhost, self.links.session())).await;
+            Box::pin(self.refresh_exchange_rights()).await;
         }
         let routed = Routed::of(&content, &headers);
         let mut copies = Copies { message, queues: self.vhost().route(&routed) };
         if copies.queues.is_empty() && self.vhost().is_clustered() {
-            Box::pin(self.vhost().catch_up_briefly()).await;
+            let vhost = self.vhost().clone();
+            Box::pin(self.while_serving(vhost.catch_up_briefly())).await;
             Box::pin(self.await_current_routes()).await?;
             copies.queues = self.vhost().route(&routed);
         }
@@ -316,8 +339,10 @@ impl Connection {
         let (is_returned, mut delayed) = (is_mandatory && copies.queues.is_empty(), Vec::new());
         if headers.contains_key(delaying::HEADER) {
             delaying::check_header(self.vhost(), &content, &headers)?;
-            delayed =
-                Box::pin(delaying::divert(self.vhost(), self.links.session(), &content, &headers, &mut copies)).await?;
+            let vhost = self.vhost().clone();
+            let session = self.links.session().clone();
+            let diverting = Box::pin(delaying::divert(&vhost, &session, &content, &headers, &mut copies));
+            delayed = Box::pin(self.while_serving(diverting)).await?;
         }
         if is_returned {
             self.send_return(channel, content);
@@ -328,7 +353,7 @@ impl Connection {
             self.note_confirms(channel);
         }
         if let Some(prepared) = queue::prepare(queues, self.vhost().broker(), message) {
-            prepared.await;
+            Box::pin(self.while_serving(prepared)).await;
         }
         let mut full = Vec::new();
         for queue in queues.iter().filter(|queue| queue.current().arguments.overflow != Overflow::DropHead) {
@@ -353,8 +378,8 @@ impl Connection {
     async fn await_current_routes(&mut self) -> Result<(), Stop> {
         let vhost = self.vhost().clone();
         let mut current = pin!(vhost.until_current());
-        // The usual short wait must not notice that a client has gone, whose last messages still count.
-        if timeout(SHORT_WAIT, &mut current).await.is_ok() {
+        // The usual short wait must not end because a client has gone, whose last messages still count.
+        if self.while_serving(timeout(SHORT_WAIT, &mut current)).await.is_ok() {
             return Ok(());
         }
         loop {
@@ -363,9 +388,17 @@ impl Connection {
             runtime::select! {
                 biased;
                 () = &mut current => return Ok(()),
-                waited = self.wait(Intake::Paused, None) => waited?,
+                waited = self.wait(None) => waited?,
             }
         }
+    }
+
+    async fn refresh_exchange_rights(&mut self) {
+        let vhost = self.vhost().clone();
+        let session = self.links.session().clone();
+        let mut rights = self.exchange_rights.clone();
+        self.while_serving(rights.refresh(&vhost, &session)).await;
+        self.exchange_rights = rights;
     }
 
     fn fan_out(&mut self, Copies { message, queues }: Copies, exchange: Option<Arc<str>>, purpose: Purpose) {
@@ -408,7 +441,8 @@ impl Connection {
         if queue.take_known_room(bytes) {
             return Ok(true);
         }
-        self.links.session().through(exchange).authorize(&Access::produce(queue.topic.clone())).await?;
+        let session = self.links.session().through(exchange);
+        self.while_serving(session.authorize(&Access::produce(queue.topic.clone()))).await?;
         self.flush().await?;
         let broker = self.vhost().broker().clone();
         Ok(self.while_serving(queue.take_room(&broker, bytes)).await?)
@@ -461,43 +495,27 @@ impl Connection {
     /// Passes on or refuses the dead letters that wait for their check. This is cancel-safe.
     pub(super) async fn check_dead_letters(&mut self) {
         let vhost = self.vhost().clone();
+        let session = self.links.session().clone();
+        // Those that arise meanwhile are left for the next call.
+        let count = self.unchecked.len();
         if self.exchange_rights.is_stale() {
-            Box::pin(self.exchange_rights.refresh(&vhost, self.links.session())).await;
+            self.refresh_exchange_rights().await;
         }
         let is_any_outdated = self.unchecked.iter().any(|one| one.outdated.is_some());
-        let current = if is_any_outdated { vhost.require_current().await } else { Ok(()) };
-        for one in self.unchecked.iter_mut().filter(|_| is_any_outdated && current.is_ok()) {
+        let current = if is_any_outdated { self.while_serving(vhost.require_current()).await } else { Ok(()) };
+        for one in self.unchecked.iter_mut().take(count).filter(|_| is_any_outdated && current.is_ok()) {
             if let Some(queue) = one.outdated.take() {
                 one.copies = copies_of(&vhost, &one.letter);
                 one.steering = Steering::of(&vhost, &queue, &one.letter);
             }
         }
-        while let Some(first) = self.unchecked.front() {
+        for _ in 0..count {
             // Bodies are read only as fast as they are stored. The next confirmation leads here again.
-            if !self.fanouts.is_empty() {
-                return;
-            }
-            let checked = async {
-                if first.outdated.is_some() {
-                    current.clone()?;
-                }
-                if let Some(steering) = &first.steering {
-                    steering.check(&vhost).await?;
-                }
-                let (mut content, mut copies) = (first.letter.content.clone(), first.copies.clone());
-                let session = self.links.session();
-                if let Some(stored) = &first.body {
-                    content.body = stored.read(&vhost.gateway, session.clone()).await?;
-                    copies.message.body = content.body.clone();
-                }
-                let mut all = delaying::divert(&vhost, session, &content, &first.letter.headers, &mut copies).await?;
-                if let Some(prepared) = queue::prepare(&copies.queues, vhost.broker(), &copies.message) {
-                    prepared.await;
-                }
-                all.push(copies);
-                Ok(all)
+            let Some(first) = self.unchecked.front().filter(|_| self.fanouts.is_empty()).cloned() else { return };
+            let outcome = match &current {
+                Err(error) if first.outdated.is_some() => Err(error.clone()),
+                Ok(()) | Err(_) => self.while_serving(first.check(&vhost, &session)).await,
             };
-            let outcome: Result<Vec<Copies>, BrokerError> = checked.await;
             let Some(Unchecked { number, letter, .. }) = self.unchecked.pop_front() else { break };
             let stored =
                 outcome.map(|all| all.into_iter().for_each(|copies| self.store_dead_letter(number, &letter, copies)));

@@ -14,6 +14,7 @@ use crate::listener::max_unpacked_bytes;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the body of a message is that has an entry of its own.
+#[derive(Clone)]
 pub(super) struct StoredBody {
     pub(super) topic: TopicName,
     pub(super) position: Position,

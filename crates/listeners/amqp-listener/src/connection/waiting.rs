@@ -10,7 +10,6 @@ use std::time::Duration;
 use amq_protocol::protocol::AMQPClass;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use network::Intake;
 use runtime::TaskKind;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::timeout;
@@ -51,11 +50,11 @@ impl Connection {
         }
     }
 
-    async fn wait_without_reading(&mut self) {
+    pub(super) async fn wait_without_reading(&mut self) {
         if self.is_closing || self.pending_stop.is_some() {
-            self.links.outbox().ready().await;
+            self.transport.wait_for_outbox().await;
         } else {
-            self.pending_stop = self.wait(Intake::Paused, None).await.err();
+            self.pending_stop = self.wait(None).await.err();
         }
     }
 

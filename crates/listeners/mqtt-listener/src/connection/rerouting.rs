@@ -1,5 +1,6 @@
-//! How a connection follows a change of the rules, and moves its session to the router. It serves no packet meanwhile.
+//! How a connection follows a change of the rules, and moves its session to the router. It only answers pings meanwhile.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{InitialPosition, Position, TopicName};
@@ -96,18 +97,21 @@ impl Connection {
         if let Some(Request::Rerouting(packet)) = self.request.take() {
             self.prepare_filters(session, *packet, false);
         }
+        if let Err(violation) = self.unpark_acknowledgements(session) {
+            self.end(Cause::Refused(violation));
+        }
     }
 
     async fn reroute_stored(&mut self, session: &mut Session, new: Vec<TopicName>) {
         // The session's own flush would drop the packets that wait for the journal.
         while !session.journal.is_idle() {
-            match std::future::poll_fn(|cx| session.journal.poll(cx)).await {
+            match self.while_answering_pings(std::future::poll_fn(|cx| session.journal.poll(cx))).await {
                 Some(changes) => self.apply(session, Event::Durable { changes }),
                 None => return self.end(Cause::Unavailable),
             }
         }
         let known = self.close_own_consumers(session);
-        if session.reroute(known, new).await {
+        if self.while_answering_pings(session.reroute(known, new)).await {
             self.join_router(session, None);
         } else {
             self.feeds.reopen_own_consumers();
@@ -124,19 +128,26 @@ impl Connection {
             // A consumer that is closed by a move still knows where it began.
             let start = match self.links.start_of(consumer) {
                 Some(start) => router::before(start).max(Position::EARLIEST),
-                None => timeout(PATIENCE, self.links.bounds(consumer)).await.ok()??.mark_delete,
+                None => {
+                    let bounds = timeout(PATIENCE, self.links.bounds(consumer));
+                    self.while_answering_pings(bounds).await.ok()??.mark_delete
+                }
             };
             backlogs.insert(topic, Backlog::empty(start));
         }
         for (new, _) in deferred {
             backlogs.entry(new.topic.clone()).or_insert(Backlog::empty(Position::EARLIEST));
         }
-        let (shared, audience) = (&*self.shared, Audience::CONNECTIONS);
-        let filters: Vec<&Filter> = session.routable().map(|one| &one.filter).collect();
-        let mut lease = Lease::of(shared, &filters).await.ok()?;
-        lease.topics.extend(backlogs.keys().cloned());
-        lease.tap(shared, audience, Some(&session.actor()), &[], true).await.ok()?;
-        lease.catch_up(&shared.router, audience, &[]).await.ok()?;
+        let shared = Arc::clone(&self.shared);
+        let tapping = async {
+            let filters: Vec<&Filter> = session.routable().map(|one| &one.filter).collect();
+            let mut lease = Lease::of(&shared, &filters).await.ok()?;
+            lease.topics.extend(backlogs.keys().cloned());
+            lease.tap(&shared, Audience::CONNECTIONS, Some(&session.actor()), &[], true).await.ok()?;
+            lease.catch_up(&shared.router, Audience::CONNECTIONS, &[]).await.ok()?;
+            Some(lease)
+        };
+        let lease = self.while_answering_pings(tapping).await?;
         backlogs.extend(self.close_own_consumers(session));
         session.set_reading(Reading::Routed);
         self.join_router(session, Some(&lease));

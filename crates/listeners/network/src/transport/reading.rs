@@ -22,6 +22,8 @@ const MAX_REUSED_BYTES: usize = 4 << 20;
 /// What a connection is prepared to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intake {
+    /// Nothing, because the protocol wants no input now.
+    Nothing,
     /// Nothing, because back-pressure applies. The event that lifts it must wake the task.
     Paused,
     /// Requests that add nothing to the memory budget. They keep flowing while it is used up.
@@ -197,7 +199,7 @@ impl<F: Framing> Transport<F> {
         self.reading.paused
     }
 
-    /// Whether reading was paused at any time since the last [`Self::tick`], so that the peer's silence proves nothing.
+    /// Whether reading was paused at any time since the last tick, so that the peer's silence proves nothing.
     pub fn was_paused_since_tick(&self) -> bool {
         self.reading.paused_since_tick || self.reading.paused
     }
@@ -283,7 +285,7 @@ impl<F: Framing> Transport<F> {
     }
 
     /// Applies the recorded charges and releases to the shared budget, which is thus not updated for every message.
-    /// Call it before waiting.
+    /// The event loop calls it before it waits.
     #[inline]
     pub fn update_budget(&mut self) {
         let (added, released) = (self.reading.uncharged, self.reading.unreleased);
@@ -298,12 +300,12 @@ impl<F: Framing> Transport<F> {
         self.reading.finished_frame = None;
     }
 
-    /// Reads from the socket once. Ready when input has arrived.
-    pub fn poll_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
+    /// Reads from the socket once. Ready with the number of bytes that have arrived.
+    pub(super) fn poll_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<usize, Closed>> {
         self.update_budget();
         if self.poll_may_read(intake, cx).is_pending() {
             self.reading.stop_queueing();
-            self.note_paused(true);
+            self.note_paused(intake != Intake::Nothing);
             self.reading.frame_progress.suspend();
             return Poll::Pending;
         }
@@ -336,7 +338,7 @@ impl<F: Framing> Transport<F> {
                 if intake == Intake::Publishes {
                     input.compact();
                 }
-                Poll::Ready(Ok(()))
+                Poll::Ready(Ok(read))
             }
         }
     }
@@ -374,7 +376,11 @@ impl<F: Framing> Transport<F> {
             let mut asked = holdings.iter().enumerate().filter(|_| is_limited);
             let Some((at, full)) = asked.find(|(at, holding)| !holding.account.is_admitted(next_bytes(*at))) else {
                 *admission = None;
-                return if intake == Intake::Paused { Poll::Pending } else { Poll::Ready(()) };
+                return if matches!(intake, Intake::Nothing | Intake::Paused) {
+                    Poll::Pending
+                } else {
+                    Poll::Ready(())
+                };
             };
             let admitted = admission.get_or_insert_with(|| {
                 let (account, bytes) = (full.account.clone(), next_bytes(at));

@@ -49,10 +49,11 @@ pub(super) struct Writing {
     written_bytes: u64,
     /// The part of `written_bytes` that has reached the socket. TLS buffers the rest.
     flushed_bytes: u64,
+    queued: QueuedItems,
     slow_reader: SlowReaderDetector,
     /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
     next_slow_check: Option<Pin<Box<Sleep>>>,
-    /// Set once [`Transport::poll_io`] has failed to write.
+    /// Set once the event loop has failed to write.
     last_input_timer: Option<Pin<Box<Sleep>>>,
     opened: Instant,
 }
@@ -67,6 +68,7 @@ impl Writing {
             spilled_batches: 0,
             written_bytes: 0,
             flushed_bytes: 0,
+            queued: QueuedItems::default(),
             slow_reader: SlowReaderDetector::default(),
             next_slow_check: None,
             last_input_timer: None,
@@ -162,7 +164,13 @@ impl<F: Framing> Transport<F> {
         end <= self.writing.flushed_bytes && !self.is_output_lost()
     }
 
-    /// Writes as much as the socket accepts. The task is woken when it accepts more.
+    /// Reports what the protocol queues in front of the output. A peer is also slow if those items wait long.
+    #[inline]
+    pub fn note_queued(&mut self, items: QueuedItems) {
+        self.writing.queued = items;
+    }
+
+    /// Writes as much as the socket accepts, for a connection that is closing. The task is woken when it accepts more.
     pub fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<(), Closed> {
         if self.writing.spill.is_some() {
             self.poll_spilling(cx);
@@ -198,7 +206,7 @@ impl<F: Framing> Transport<F> {
         Ok(())
     }
 
-    /// Whether [`Self::poll_io`] discards the output because the peer has gone. The protocol must then deliver no
+    /// Whether the event loop discards the output because the peer has gone. The protocol must then deliver no
     /// message that counts as consumed once it is sent.
     #[inline]
     pub fn is_output_lost(&self) -> bool {
@@ -222,12 +230,10 @@ impl<F: Framing> Transport<F> {
         Poll::Ready(Ok(()))
     }
 
-    /// Periodically checks whether the peer keeps up with the output.
-    ///
-    /// Ready with `Ok` when the peer has become slow. The protocol must then copy the payloads that it has queued out
-    /// of their shared blocks, as shards do from now on, and poll again.
+    /// Periodically checks whether the peer keeps up with the output. Ready with `Ok` when the peer has become slow, and
+    /// must then be polled again.
     #[inline]
-    pub fn poll_slow_reader(&mut self, items: QueuedItems, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
+    pub(super) fn poll_slow_reader(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let writing = &mut self.writing;
         if writing.len() == 0 {
             if writing.slow_reader.is_slow() {
@@ -247,8 +253,8 @@ impl<F: Framing> Transport<F> {
                 now_ms: writing.opened.elapsed().as_millis() as u64,
                 written_bytes: writing.written_bytes,
                 encoded_bytes: writing.encoded_bytes(),
-                encoded_items: items.encoded,
-                taken_items: items.encoded + items.waiting as u64,
+                encoded_items: writing.queued.encoded,
+                taken_items: writing.queued.encoded + writing.queued.waiting as u64,
             };
             let stalled_ms = writing.slow_reader.observe(progress);
             let (is_slow, share) = (writing.slow_reader.is_slow(), self.outbox.share());
@@ -258,7 +264,7 @@ impl<F: Framing> Transport<F> {
             let pool = share.pool();
             if is_slow && self.is_memory_short() || stalled_ms >= STALLED_AFTER_MS && pool.used() > pool.limit() / 2 {
                 self.begin_spilling();
-                // The protocol polls the job when it writes.
+                // The next write polls the job.
                 cx.waker().wake_by_ref();
             }
             if is_slow != was_slow {

@@ -35,6 +35,11 @@ impl Multiplexed {
         self.write(method(channel, [60, 80], &[&tag.to_be_bytes()[..], &[0]].concat())).await;
     }
 
+    /// Rejects a message without returning it to its queue.
+    pub(crate) async fn reject(&mut self, channel: u8, tag: u64) {
+        self.write(method(channel, [60, 90], &[&tag.to_be_bytes()[..], &[0]].concat())).await;
+    }
+
     /// Sends a message without a body through the default exchange.
     pub(crate) async fn publish(&mut self, channel: u8, queue: &str) {
         self.write(method(channel, [60, 40], &[vec![0, 0], short(""), short(queue), vec![0]].concat())).await;
