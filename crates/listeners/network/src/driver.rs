@@ -18,7 +18,7 @@ use tracing::{Instrument as _, Span, debug};
 
 use crate::accept_throttle::AcceptCost;
 use crate::framing::Framing;
-use crate::transport::{CloseTurn, Closed, Intake, Io, Transport};
+use crate::transport::{CloseTurn, Closed, Intake, Transport};
 
 thread_local! {
     /// Whether the future that is being polled has waited in this module.
@@ -73,6 +73,21 @@ pub trait Handler {
     fn on_tick(&mut self) -> Result<(), Self::Stop> {
         Ok(())
     }
+}
+
+/// What the socket has done in one round.
+#[derive(Clone, Copy, Debug)]
+pub struct Io {
+    /// What the protocol had asked for.
+    pub intake: Intake,
+    pub read_bytes: usize,
+    /// Whether reading was paused before this round, and no longer is.
+    pub has_resumed: bool,
+    /// Whether the peer has become slow. The protocol must then copy the payloads that it has queued out of their shared
+    /// blocks, as shards do from now on.
+    pub has_become_slow: bool,
+    /// Whether the output has drained below a watermark, or is [lost](Transport::is_output_lost).
+    pub(crate) has_output_changed: bool,
 }
 
 /// A connection whose caller takes the frames by itself.
@@ -179,7 +194,7 @@ fn poll_events<H: Handler>(handler: &mut H, cx: &mut Context<'_>) -> Poll<Result
     let mut has_news = handler.poll(cx)?.is_ready();
     let intake = handler.intake(cx);
     let io = handler.transport().exchange(intake, cx)?;
-    has_news |= io.is_progress();
+    has_news |= io.read_bytes > 0 || io.has_output_changed;
     has_news |= handler.poll_after_io(io, cx)?.is_ready();
     // It is handled after the read, so that a peer does not seem silent only because this process has been paused.
     if is_timer_due {

@@ -61,7 +61,7 @@ pub use self::budget::{Lease, PublishAccount};
 pub use self::buffer_waits::BufferWaits;
 pub use self::conversions::{allow_conversions, in_background};
 pub use self::counters::ListenerStats;
-pub use self::driver::{Handler, drain, drive, drive_in_place, run, wait};
+pub use self::driver::{Handler, Io, drain, drive, drive_in_place, run, wait};
 pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
@@ -69,7 +69,5 @@ pub use self::listener::{Listener, LocalPort, Port, Protocol};
 pub use self::publish_throttle::PublishThrottle;
 pub use self::shared::{Network, max_forwarded_bytes};
 pub use self::spill::Spilled;
-pub use self::transport::{
-    Closed, Intake, Io, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport,
-};
+pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};
 pub use self::users::{DeletedUsers, UserAdmin, Users, is_named_after, keep_password_uses};

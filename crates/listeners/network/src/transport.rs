@@ -23,6 +23,7 @@ use self::timer::Timer;
 use self::writing::Writing;
 use crate::accept_throttle::AcceptCost;
 use crate::admission::AdmissionPermit;
+use crate::driver::Io;
 use crate::framing::{Framing, SizePrefixed};
 use crate::listener::ListenerState;
 use crate::shard_affinity::ShardAffinity;
@@ -56,21 +57,6 @@ pub struct Transport<F: Framing = SizePrefixed> {
     close_turn: Option<CloseTurn>,
     reading: Reading<F>,
     writing: Writing,
-}
-
-/// What the socket has done in one round.
-#[derive(Clone, Copy, Debug)]
-pub struct Io {
-    /// What the protocol had asked for.
-    pub intake: Intake,
-    pub read_bytes: usize,
-    /// Whether reading was paused before this round, and no longer is.
-    pub has_resumed: bool,
-    /// Whether the peer has become slow. The protocol must then copy the payloads that it has queued out of their shared
-    /// blocks, as shards do from now on.
-    pub has_become_slow: bool,
-    /// Whether the output has drained below a watermark, or is [lost](Transport::is_output_lost).
-    has_output_changed: bool,
 }
 
 /// When a closing connection waits until its thread has time for it.
@@ -110,13 +96,6 @@ pub enum Closed {
     Expired,
     #[error("the client has not logged in in time")]
     LoginTimeout,
-}
-
-impl Io {
-    #[inline]
-    pub(crate) fn is_progress(&self) -> bool {
-        self.read_bytes > 0 || self.has_output_changed
-    }
 }
 
 impl<F: Framing> Transport<F> {
