@@ -152,8 +152,9 @@ impl Handler for Connection {
             return Intake::Nothing;
         }
         let is_checking = self.transport.is_in_long_frame() && self.poll_frame_checks(cx).is_pending();
+        let has_room = self.has_room();
         match self.is_sending {
-            _ if !self.has_room() || is_checking => Intake::Paused,
+            _ if !has_room || is_checking => Intake::Paused,
             true => Intake::Publishes,
             false => Intake::Requests,
         }
