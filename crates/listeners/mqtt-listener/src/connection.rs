@@ -24,7 +24,7 @@ use broker::api::{BrokerError, InitialPosition};
 use futures_util::future::BoxFuture;
 use gateway::{Credentials, LinkEvent, Links, Principal, now_ms};
 use mqtt_proto::{Ack, ConnAck, Id, Packet, Properties, Publish, QoS, Reason, Version, Violation};
-use network::{Closed, Transport};
+use network::Transport;
 use runtime::TaskKind;
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -37,6 +37,7 @@ use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::rerouting::Rerouting;
 use self::routed::Routed;
+use self::serving::Missed;
 pub(crate) use self::serving::Served;
 use self::spilling::Spilling;
 use self::subscribing::{Prepared, Subscribe, Subscribing};
@@ -88,8 +89,7 @@ pub(crate) struct Connection {
     delivering: Delivering,
     spilling: Spilling,
     effects: Vec<Effect<Incoming, Publish>>,
-    /// Why the connection must end, if it has learned that while its session was busy.
-    closed: Option<Closed>,
+    missed: Option<Box<Missed>>,
     ending: Option<Ending>,
 }
 
@@ -243,7 +243,7 @@ impl Connection {
             delivering: Delivering::default(),
             spilling: Spilling::default(),
             effects: Vec::new(),
-            closed: None,
+            missed: None,
             ending: None,
         });
         let connack = ConnAck { is_session_present: is_present, reason: Reason::SUCCESS, properties: granted };
@@ -440,15 +440,6 @@ impl Connection {
         let parked = self.parked.get_or_insert_default();
         parked.packets.push_back(packet);
         parked.bytes += bytes;
-    }
-
-    /// Handles the acknowledgements that were parked while the session was busy.
-    fn unpark_acknowledgements(&mut self, session: &mut Session) -> Result<(), Violation> {
-        let Some(parked) = &mut self.parked else { return Ok(()) };
-        let (acknowledgements, others): (VecDeque<_>, _) = parked.packets.drain(..).partition(overtakes);
-        parked.packets = others;
-        self.parked.take_if(|parked| parked.packets.is_empty());
-        acknowledgements.into_iter().try_for_each(|packet| self.handle(session, packet))
     }
 
     /// Takes the first parked packet if its turn has come.

@@ -97,9 +97,6 @@ impl Connection {
         if let Some(Request::Rerouting(packet)) = self.request.take() {
             self.prepare_filters(session, *packet, false);
         }
-        if let Err(violation) = self.unpark_acknowledgements(session) {
-            self.end(Cause::Refused(violation));
-        }
     }
 
     async fn reroute_stored(&mut self, session: &mut Session, new: Vec<TopicName>) {

@@ -8,7 +8,7 @@ use mqtt_proto::{Packet, Reason};
 use network::{Closed, Handler, Intake, Io, LONG_MESSAGE, Transport};
 use tokio::time::Instant;
 
-use super::{Cause, Connection, Ending};
+use super::{Cause, Connection, Ending, MAX_WINDOW, overtakes};
 use crate::handshake::Packets;
 use crate::session::Session;
 
@@ -21,6 +21,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// With this many connections, the message of a quiet publisher waits for the timer's next millisecond. A fleet's
 /// messages arrive one by one, and most would otherwise get a commit of their own, which costs more than all the rest.
 const FLEET_CONNECTIONS: u64 = 500;
+
+/// A larger acknowledgement has properties, and counts as a parked packet while its session is busy.
+const MAX_ACK_BYTES: usize = 6;
 
 pub(crate) enum Served {
     /// The connection continues on the thread of this shard.
@@ -42,11 +45,21 @@ struct Serving<'a> {
     session: &'a mut Session,
 }
 
-/// A connection whose session is busy. It answers pings, and parks the other packets.
+/// What has happened to a connection while its session was busy.
+#[derive(Default)]
+pub(super) struct Missed {
+    acknowledgements: Vec<Packet>,
+    closed: Option<Closed>,
+}
+
+/// A connection whose session is busy. It answers pings, and keeps the other packets.
 struct Pinging<'a>(&'a mut Connection);
 
 impl Connection {
     pub(crate) async fn serve(&mut self, session: &mut Session) -> Served {
+        if let Some(missed) = self.missed.take() {
+            self.catch_up(session, *missed);
+        }
         loop {
             match network::drive(&mut Serving { connection: self, session }).await {
                 Ok(shard) => return Served::Move(shard),
@@ -56,20 +69,34 @@ impl Connection {
         }
     }
 
-    /// Awaits work that needs the session. Pings are answered and the output is written meanwhile. If the connection
-    /// ends, the next round of [`Self::serve`] learns that.
+    /// Awaits work that needs the session. Pings are answered and the output is written meanwhile. [`Self::serve`] then
+    /// handles what it has missed.
     pub(super) async fn while_answering_pings<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = Box::pin(work);
-        while self.ending.is_none() && self.closed.is_none() {
+        while self.ending.is_none() && self.missed().closed.is_none() {
             let mut pinging = Pinging(self);
             // The second branch is cancel-safe.
             runtime::select! {
                 biased;
                 outcome = &mut work => return outcome,
-                waited = network::wait(&mut pinging) => self.closed = waited.err(),
+                waited = network::wait(&mut pinging) => self.missed().closed = waited.err(),
             }
         }
         work.await
+    }
+
+    fn missed(&mut self) -> &mut Missed {
+        self.missed.get_or_insert_default()
+    }
+
+    #[cold]
+    fn catch_up(&mut self, session: &mut Session, Missed { acknowledgements, closed }: Missed) {
+        if let Err(violation) = acknowledgements.into_iter().try_for_each(|packet| self.handle(session, packet)) {
+            self.end(Cause::Refused(violation));
+        }
+        if let Some(closed) = closed {
+            self.on_closed(session, &closed);
+        }
     }
 
     fn on_closed(&mut self, session: &mut Session, closed: &Closed) {
@@ -123,9 +150,6 @@ impl Handler for Serving<'_> {
 
     async fn advance(&mut self) -> Result<(), Stop> {
         let Serving { connection, session } = self;
-        if let Some(closed) = connection.closed.take() {
-            return Err(closed.into());
-        }
         if connection.is_gathering {
             connection.transport.wake_at(connection.last_heard);
             return Ok(());
@@ -239,6 +263,9 @@ impl Handler for Pinging<'_> {
         while self.may_take_packet() {
             match self.0.next_packet() {
                 Ok(Some((Packet::PingReq, _))) => self.0.send(&Packet::PingResp),
+                Ok(Some((packet, bytes))) if overtakes(&packet) && bytes <= MAX_ACK_BYTES => {
+                    self.0.missed().acknowledgements.push(packet);
+                }
                 Ok(Some((packet, bytes))) => self.0.park(packet, bytes),
                 Ok(None) => break,
                 Err(violation) => self.0.end(Cause::Refused(violation)),
@@ -265,6 +292,7 @@ impl Pinging<'_> {
         let Pinging(connection) = self;
         connection.ending.is_none()
             && !connection.is_stopped_by_parked()
+            && connection.missed.as_ref().is_none_or(|missed| missed.acknowledgements.len() <= MAX_WINDOW as usize)
             && !connection.transport.is_backlogged()
             && connection.transport.front_frame_len().is_none_or(|bytes| bytes <= LONG_MESSAGE)
     }
