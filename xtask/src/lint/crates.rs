@@ -165,10 +165,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "peers",
         ],
     ),
-    (
-        "gateway",
-        &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
-    ),
+    ("gateway", &["pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"]),
     (
         "pulsar-listener",
         &[
@@ -180,7 +177,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "pulsar-proto",
             "authentication",
             "authorization",
-            "rate-limit",
             "broker",
             "peers",
         ],

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use pulsar_proto::TopicName;
 
+use crate::tenant_limits::{LIMIT_REACHED, LimitedResource};
+
 /// Why a request was rejected, with one kind for each response a listener can give. Each listener maps the kinds to its
 /// protocol in one exhaustive `match`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -64,12 +66,26 @@ pub struct BrokerError {
     cause: Option<Cause>,
 }
 
-/// The causes of `ServiceNotReady` on which this process acts. They are not sent to other brokers.
+/// The causes on which callers act although they share their kind with others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     Stopping,
     GaveWay,
+    TooLarge,
+    TenantLimit,
+    NamespaceLimit,
+    UnknownRequest,
 }
+
+/// Brokers send each other only the kind and the text of an error, so these parts of the texts must not change.
+const CAUSES_OF_PEERS: [(BrokerErrorKind, &str, Cause); 3] = [
+    (BrokerErrorKind::TooManyRequests, LIMIT_REACHED, Cause::TenantLimit),
+    (BrokerErrorKind::TooManyRequests, TOO_MANY_TOPICS, Cause::NamespaceLimit),
+    (BrokerErrorKind::ServiceNotReady, UNKNOWN_REQUEST, Cause::UnknownRequest),
+];
+
+const TOO_MANY_TOPICS: &str = "Exceed maximum number of topics in namespace.";
+const UNKNOWN_REQUEST: &str = "the request is malformed or unknown";
 
 /// The address of a broker's admin REST API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,6 +106,13 @@ impl BrokerError {
         Self { kind, message: message.into(), redirect_to: None, cause: None }
     }
 
+    /// The error that another broker has sent. This is the only place that derives a cause from a text.
+    pub fn of_peer(kind: BrokerErrorKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        let known = CAUSES_OF_PEERS.iter().find(|(of, text, _)| *of == kind && message.contains(text));
+        Self { cause: known.map(|(_, _, cause)| *cause), ..Self::new(kind, message) }
+    }
+
     /// A `ServiceNotReady` error that redirects to the broker at `there`.
     pub fn served_elsewhere(message: impl Into<String>, there: WebAddress) -> Self {
         let redirect_to = Some(there).filter(|there| !there.url.is_empty() || there.url_tls.is_some()).map(Arc::new);
@@ -108,6 +131,33 @@ impl BrokerError {
         Self { cause: Some(Cause::GaveWay), ..Self::new(BrokerErrorKind::ServiceNotReady, message) }
     }
 
+    /// The refusal of a message that exceeds the maximum size of its topic, in Pulsar's words.
+    pub fn too_large() -> Self {
+        Self { cause: Some(Cause::TooLarge), ..Self::new(BrokerErrorKind::NotAllowed, "Exceed maximum message size") }
+    }
+
+    /// The refusal of one more topic or connection of a tenant.
+    pub fn tenant_limit(resource: LimitedResource, tenant: &str, limit: u64) -> Self {
+        let message = resource.reached_by(tenant, limit);
+        Self { cause: Some(Cause::TenantLimit), ..Self::new(BrokerErrorKind::TooManyRequests, message) }
+    }
+
+    /// The refusal of one more topic in a namespace, in Pulsar's words.
+    pub fn namespace_limit() -> Self {
+        Self { cause: Some(Cause::NamespaceLimit), ..Self::new(BrokerErrorKind::TooManyRequests, TOO_MANY_TOPICS) }
+    }
+
+    /// The answer to a request of another broker that this release does not understand.
+    pub fn unknown_request() -> Self {
+        Self { cause: Some(Cause::UnknownRequest), ..Self::new(BrokerErrorKind::ServiceNotReady, UNKNOWN_REQUEST) }
+    }
+
+    /// Puts the name of an object or a step before the message.
+    #[must_use]
+    pub fn about(self, what: impl fmt::Display) -> Self {
+        Self { message: format!("{what}: {}", self.message), redirect_to: None, ..self }
+    }
+
     /// Whether the same request may succeed later, here or at another broker. If it was a write, its outcome is unknown.
     pub fn is_transient(&self) -> bool {
         use BrokerErrorKind::{Metadata, Persistence, ServiceNotReady, TooManyRequests, Unknown};
@@ -117,7 +167,20 @@ impl BrokerError {
     /// Whether a tenant is at its limit of topics or connections. Unlike an overload, that does not pass by itself, so a
     /// client is told at once. Pulsar's protocol, which brokers speak to each other, has one code for both.
     pub fn is_tenant_limit(&self) -> bool {
-        self.kind == BrokerErrorKind::TooManyRequests && self.message.contains(crate::tenant_limits::LIMIT_REACHED)
+        self.cause == Some(Cause::TenantLimit)
+    }
+
+    pub fn is_namespace_limit(&self) -> bool {
+        self.cause == Some(Cause::NamespaceLimit)
+    }
+
+    pub fn is_unknown_request(&self) -> bool {
+        self.cause == Some(Cause::UnknownRequest)
+    }
+
+    /// Whether this is [`Self::too_large`] of this process.
+    pub fn is_too_large(&self) -> bool {
+        self.cause == Some(Cause::TooLarge)
     }
 
     /// Whether this is [`Self::stopping`] of this process, and not the reply of another broker.
@@ -134,4 +197,21 @@ impl BrokerError {
 /// The `TopicNotFound` error, with Pulsar's message.
 pub fn topic_not_found(topic: &TopicName) -> BrokerError {
     BrokerError::new(BrokerErrorKind::TopicNotFound, format!("Topic {topic} not found"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_broker_recognises_the_causes_that_it_acts_on() {
+        let tenant_limit = BrokerError::tenant_limit(LimitedResource::Topics, "shop", 3);
+        for error in [tenant_limit, BrokerError::namespace_limit(), BrokerError::unknown_request()] {
+            let error = error.about("a step");
+            assert!(error.cause.is_some());
+            assert_eq!(BrokerError::of_peer(error.kind, error.message.clone()).cause, error.cause);
+            assert_eq!(BrokerError::of_peer(BrokerErrorKind::Unknown, error.message.clone()).cause, None);
+            assert_eq!(BrokerError::new(error.kind, error.message).cause, None);
+        }
+    }
 }

@@ -17,9 +17,9 @@
 //!   have no flag.
 
 pub use crate::admin::TopicsMode;
+pub use crate::attaching::new_consumer;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
-pub use crate::catalog::TOO_MANY_TOPICS;
 pub use crate::closed_topics::ClosedTopics;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{
@@ -93,13 +93,14 @@ pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};
 pub use topics::{
-    AccessMode, Ack, AckId, AckIds, AckRequest, CompactionStatus, ConsumerHandle, ConsumerSnapshot, DroppedPublish,
-    Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, MigratedClient, NewConsumer,
-    NewProducer, OutboundBudget, Outbox, Outgoing, OutgoingMessage, Peer, ProducerCreated, ProducerHandle,
+    AccessMode, Ack, AckId, AckIds, AckRequest, ClientId, CompactionStatus, ConsumerHandle, ConsumerSnapshot,
+    DroppedPublish, Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, Moved,
+    NewConsumer, NewProducer, OutboundBudget, Outbox, Outgoing, OutgoingMessage, Peer, ProducerCreated, ProducerHandle,
     PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck, unpinned,
 };
 pub use topics::{AckReceipt, Traffic, TrafficWatch, claims, time_index, work_queue};
+pub use topics::{Closer, Debt, LONG_WAIT, PUBLISH_OVERHEAD_BYTES, PublishMemory, give_way};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Published, Sequencing, read_for_index,

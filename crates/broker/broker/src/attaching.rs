@@ -1,15 +1,20 @@
 //! Attaches producers and consumers to topics, for sessions and for the broker itself.
+//!
+//! An opening ends with [`Endpoint::answered`](topics::Endpoint::answered). Nothing waits between that and its caller, so
+//! a task that polls the opening gets the answer before it finds the close in its outbox.
 
 use std::sync::Arc;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_coordinator_log};
-use pulsar_proto::TopicName;
+use managed_ledger::Position;
+use pulsar_proto::{PayloadBlock, TopicName};
 use topics::{
-    ConsumerHandle, NewConsumer, NewProducer, ProducerCreated, ProducerHandle, ProducerOutcome, SubscriptionType,
-    TopicRequest,
+    ConsumerHandle, InitialPosition, NewConsumer, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle,
+    ProducerOutcome, Publish, SubscriptionType, TopicRequest,
 };
 
 use crate::catalog::{Catalog, Creation};
+use crate::own_outbox::OwnOutbox;
 use crate::parts::Resources;
 use crate::routing::{TopicRouter, reserved_name_error};
 use crate::schema_checks::TopicSchemas;
@@ -54,6 +59,7 @@ impl TopicClients {
             let ask = |reply| TopicRequest::CreateProducer { request, reply };
             match self.router.ask_topic(&topic, Creation::ForProducer, ask).await? {
                 ProducerOutcome::Created(handle, created) => {
+                    handle.endpoint.answered();
                     return Ok((handle, ProducerCreated { schema_version, ..created }));
                 }
                 // The liveness check closes a dead connection, and its producers with it.
@@ -65,6 +71,20 @@ impl TopicClients {
                 }
             }
         }
+    }
+
+    /// Opens a producer, publishes the entry that `build` returns, and closes the producer when that is durable.
+    pub(crate) async fn publish_one(
+        &self,
+        request: NewProducer,
+        build: impl FnOnce(ProducerCreated) -> PayloadBlock,
+    ) -> Result<Position, BrokerError> {
+        let mut outbox = OwnOutbox::new(Arc::clone(&request.outbox));
+        let (producer, created) = self.create_producer(request).await?;
+        producer.send(Publish::single(0, build(created).into_bytes()));
+        let receipt = outbox.receipt().await;
+        producer.close().await;
+        Ok(receipt?.position)
     }
 
     /// Attaches a consumer to a subscription, after checking its schema. If a consumer on a dead connection is in the
@@ -79,8 +99,7 @@ impl TopicClients {
         let retry_request = may_conflict.then(|| request.clone());
         let mut attempt = request;
         loop {
-            let ask = |reply| TopicRequest::Subscribe { request: Box::new(attempt), reply };
-            let refused = match self.router.ask_topic(&topic, creation, ask).await {
+            let refused = match attach_consumer(&self.router, attempt, creation).await {
                 Err(error) if matches!(error.kind, BrokerErrorKind::ConsumerBusy | BrokerErrorKind::ConsumerAssign) => {
                     error
                 }
@@ -102,6 +121,79 @@ impl TopicClients {
             }
         }
     }
+}
+
+/// Returns the request for a consumer of a durable Shared subscription that starts at the latest message, takes any
+/// schema, and creates its topic if that is allowed.
+pub fn new_consumer(topic: TopicName, subscription: impl Into<String>, outbox: &Arc<Outbox>) -> NewConsumer {
+    NewConsumer {
+        topic,
+        subscription: subscription.into(),
+        sub_type: SubscriptionType::Shared,
+        consumer_id: 0,
+        name: String::new(),
+        priority_level: 0,
+        durable: true,
+        replicated: false,
+        start_at: None,
+        initial_position: InitialPosition::Latest,
+        start_rollback: None,
+        read_compacted: false,
+        force_topic_creation: true,
+        consumer_epoch: None,
+        key_shared: Default::default(),
+        metadata: Default::default(),
+        options: Default::default(),
+        schema: None,
+        takes_any_schema: true,
+        subscription_properties: Default::default(),
+        peer: Peer::default(),
+        outbox: outbox.clone(),
+    }
+}
+
+/// Returns the request for a non-durable consumer that reads a compacted topic from its beginning.
+pub(crate) fn compacted_reader(topic: &TopicName, name: &str, outbox: &Arc<Outbox>) -> NewConsumer {
+    NewConsumer {
+        sub_type: SubscriptionType::Exclusive,
+        name: name.to_owned(),
+        durable: false,
+        start_at: Some(Position::EARLIEST),
+        initial_position: InitialPosition::Earliest,
+        read_compacted: true,
+        force_topic_creation: false,
+        ..new_consumer(topic.clone(), format!("__system_reader-{}", outbox.id()), outbox)
+    }
+}
+
+/// Attaches the writer of one of the broker's own logs, without any check.
+pub(crate) async fn attach_writer(
+    router: &TopicRouter,
+    request: NewProducer,
+    creation: Creation,
+) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
+    let topic = request.topic.clone();
+    let ask = |reply| TopicRequest::CreateProducer { request: Box::new(request), reply };
+    match router.ask_topic(&topic, creation, ask).await? {
+        ProducerOutcome::Created(handle, created) => {
+            handle.endpoint.answered();
+            Ok((handle, created))
+        }
+        ProducerOutcome::NameTaken { error, .. } => Err(error),
+    }
+}
+
+/// Attaches a consumer without any check.
+pub(crate) async fn attach_consumer(
+    router: &TopicRouter,
+    request: NewConsumer,
+    creation: Creation,
+) -> Result<ConsumerHandle, BrokerError> {
+    let topic = request.topic.clone();
+    let ask = |reply| TopicRequest::Subscribe { request: Box::new(request), reply };
+    let handle = router.ask_topic(&topic, creation, ask).await?;
+    handle.endpoint.answered();
+    Ok(handle)
 }
 
 fn check_not_coordinator_log(topic: &TopicName) -> Result<(), BrokerError> {

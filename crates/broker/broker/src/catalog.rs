@@ -25,9 +25,6 @@ use crate::usage::TopicLimits;
 /// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
 
-/// Pulsar's message for a namespace that is at its limit of topics.
-pub const TOO_MANY_TOPICS: &str = "Exceed maximum number of topics in namespace.";
-
 /// Whether a request may create its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Creation {
@@ -403,7 +400,7 @@ impl Catalog {
             }
         });
         if !self.topic_counts.admit(&*self.storage.metadata, &name, more.into(), max, count).await? {
-            return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, TOO_MANY_TOPICS));
+            return Err(BrokerError::namespace_limit());
         }
         Ok(())
     }

@@ -7,8 +7,6 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 use topics::{Outbox, Outgoing, OutgoingMessage};
 
-use crate::publishing::Producer;
-
 /// Waits for what a topic sends to one producer, one consumer, or both. Once the topic has closed either, every wait ends
 /// at once with a [transient](BrokerError::is_transient) error. All waits are cancel-safe.
 ///
@@ -38,20 +36,12 @@ impl OwnOutbox {
 
     /// Returns the outcome of the oldest unanswered publish. After a transient error it is unknown.
     pub async fn receipt(&mut self) -> Result<Receipt, BrokerError> {
-        self.find(receipt_in).await?
-    }
-
-    /// Like [`Self::receipt`], and passes the topic's rate limits on to the producer. The outer error means that the
-    /// producer is closed, so that none of its unanswered publishes will be answered.
-    pub async fn receipt_for(&mut self, producer: &Producer) -> Result<Result<Receipt, BrokerError>, BrokerError> {
-        self.find(|item| match item {
-            Outgoing::Limits { limits, .. } => {
-                producer.set_limits(limits);
-                None
-            }
-            item => receipt_in(item),
-        })
-        .await
+        let outcome = |item| match item {
+            Outgoing::Receipt { sequence_id, position, .. } => Some(Ok(Receipt { sequence_id, position })),
+            Outgoing::SendError { error, .. } => Some(Err(error)),
+            _ => None,
+        };
+        self.find(outcome).await?
     }
 
     /// Returns the consumer's next entry.
@@ -63,6 +53,11 @@ impl OwnOutbox {
     pub async fn ack_response(&mut self) -> Result<(), BrokerError> {
         let error = self.find(|item| if let Outgoing::AckResponse { error, .. } = item { Some(error) } else { None });
         error.await?.map_or(Ok(()), |(kind, message)| Err(BrokerError::new(kind, &*message)))
+    }
+
+    /// Whether a wait has ended with the close.
+    pub fn has_ended(&self) -> bool {
+        self.is_closed
     }
 
     /// Drops what has arrived, and returns whether the topic has closed the producer or consumer.
@@ -107,13 +102,5 @@ impl OwnOutbox {
 impl Drop for OwnOutbox {
     fn drop(&mut self) {
         self.outbox.close();
-    }
-}
-
-fn receipt_in(item: Outgoing) -> Option<Result<Receipt, BrokerError>> {
-    match item {
-        Outgoing::Receipt { sequence_id, position, .. } => Some(Ok(Receipt { sequence_id, position })),
-        Outgoing::SendError { kind, message, .. } => Some(Err(BrokerError::new(kind, &*message))),
-        _ => None,
     }
 }

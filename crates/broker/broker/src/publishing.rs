@@ -8,18 +8,16 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use pulsar_proto::frame::FRAME_OVERHEAD_BYTES;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
 use pulsar_proto::{PayloadBlock, TopicName};
-use rate_limit::{Limit, SenderThrottle};
 use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow, source_property};
-use runtime::clock::since_start;
 use topics::time_index::TimeRange;
 use topics::{
-    AccessMode, DroppedPublish, Mailbox, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle, Publish, unpinned,
+    AccessMode, Debt, DroppedPublish, Mailbox, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle, Publish,
+    unpinned,
 };
 
 use crate::input_limits::MAX_BATCH_MESSAGES;
@@ -31,7 +29,6 @@ const BLOCK_HEAD: usize = 10;
 
 /// An open producer of a [`Session`](crate::api::Session). Dropping it closes it without waiting.
 pub struct Producer {
-    /// Declared first so that it is dropped first: the connection is then not told of a revocation any more.
     grant: Grant,
     handle: ProducerHandle,
     /// The size of the largest block that is not a chunk.
@@ -40,8 +37,6 @@ pub struct Producer {
     is_replicator: bool,
     /// Whether this is the replicator of a shadow topic's source.
     is_announcer: bool,
-    /// `None` while no rate limit applies.
-    throttle: Mutex<Option<SenderThrottle>>,
 }
 
 /// What a client says about a message or batch, outside of its metadata.
@@ -126,15 +121,7 @@ impl Producer {
         let ProducerCreated { encryption_required, is_replicator, .. } = *created;
         let max_block_bytes = max_message_bytes + BLOCK_HEAD + if is_replicator { COPY_OVERHEAD_BYTES } else { 0 };
         let is_announcer = shadow::is_producer(&created.name);
-        Self {
-            grant,
-            handle,
-            max_block_bytes,
-            encryption_required,
-            is_replicator,
-            is_announcer,
-            throttle: Mutex::new(created.limits.clone().map(SenderThrottle::behind_debt)),
-        }
+        Self { grant, handle, max_block_bytes, encryption_required, is_replicator, is_announcer }
     }
 
     /// Lifts the size limit for a listener that has its own, and that never publishes with `Sequencing::ByName`. The
@@ -245,22 +232,15 @@ impl Producer {
     /// Posts a publish to the topic and charges it to the rate limits. Returns how long the client must wait before it
     /// sends more.
     ///
-    /// Publishes are answered in order through the outbox, with `Outgoing::Receipt` or `Outgoing::SendError`. Those
-    /// that are unanswered when `Outgoing::CloseProducer` arrives are never answered.
+    /// Its outcome arrives in order in the outbox: a `Receipt`, a `SendError`, or the `CloseProducer`.
     #[inline]
     pub fn send(&self, publish: ValidPublish) -> Duration {
-        let wait = self.charge(publish.messages, publish.payload.len());
-        self.send_uncharged(publish);
-        wait
-    }
-
-    /// Like [`Self::send`], for a listener that charges the rate limits at another time.
-    #[inline]
-    pub fn send_uncharged(&self, publish: ValidPublish) {
+        let wait = self.handle.debt.charge(publish.messages, publish.payload.len());
         // After a revocation `Outgoing::CloseProducer` follows, and further publishes would delay it.
         if !self.grant.is_revoked() {
             self.handle.send(publish.0);
         }
+        wait
     }
 
     /// Answers a message to a non-persistent topic in order, with a receipt that names no entry, and drops it.
@@ -270,39 +250,26 @@ impl Producer {
         }
     }
 
-    /// Applies the rate limits of an `Outgoing::Limits`.
-    pub fn set_limits(&self, limits: Arc<[Arc<Limit>]>) {
-        match &mut *self.throttle.lock() {
-            throttle if limits.is_empty() => *throttle = None,
-            Some(throttle) => throttle.set_limits(limits),
-            throttle @ None => *throttle = Some(SenderThrottle::behind_debt(limits)),
-        }
-    }
-
-    /// Whether any rate limit applies.
-    pub fn is_rate_limited(&self) -> bool {
-        self.throttle.lock().is_some()
-    }
-
-    /// Returns how long the client must still wait before it sends more. A new producer waits for the debt that its
-    /// rate limits already have.
+    /// What the producer owes to its rate limits. A new one has the debt that they have already.
     #[inline]
-    pub fn remaining_wait(&self) -> Duration {
-        self.throttle.lock().as_ref().map_or(Duration::ZERO, |throttle| throttle.remaining_wait(since_start()))
+    pub fn debt(&self) -> &Arc<Debt> {
+        &self.handle.debt
     }
 
-    /// Charges traffic to the rate limits, and returns how long the client must wait before it sends more.
+    /// See [`Endpoint::is_closed`](topics::Endpoint::is_closed).
     #[inline]
-    pub fn charge(&self, messages: u32, bytes: usize) -> Duration {
-        let Some(throttle) = &mut *self.throttle.lock() else { return Duration::ZERO };
-        let now = since_start();
-        throttle.charge(now, 0, messages.into(), bytes as u64);
-        throttle.throttled_until(now).map_or(Duration::ZERO, |until| until - now)
+    pub fn is_closed(&self) -> bool {
+        self.handle.endpoint.is_closed()
     }
 
     /// The mailbox of the topic's shard, for [`Broker::shard_with`].
     pub fn mailbox(&self) -> &Mailbox {
         &self.handle.mailbox
+    }
+
+    /// Asks the topic for a `CloseProducer`, which follows the outcomes of the pending publishes. The name is free then.
+    pub fn request_close(&mut self) {
+        self.handle.request_close();
     }
 
     /// Returns when every pending publish has been answered and the producer's name is free.

@@ -30,8 +30,8 @@ use tenancy::{
 use tenant_budget::{Pool, TenantBudget};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::{
-    Command, ConsumerHandle, Env, Mailbox, Moved, NewConsumer, NewProducer, OutboundBudget, Outbox, ProducerCreated,
-    ProducerHandle, ProducerNames, PublishLatencies, Remotes, Reply, TopicRequest, start_shard,
+    Command, Env, Mailbox, Moved, OutboundBudget, Outbox, ProducerNames, PublishLatencies, Remotes, Reply,
+    TopicRequest, start_shard,
 };
 
 use crate::attaching::TopicClients;
@@ -791,19 +791,6 @@ impl Broker {
             None => Ok(0),
             Some(partitions) => Box::pin(self.auto_create_partitioned(topic, partitions)).await,
         }
-    }
-
-    /// Attaches a producer to a topic, without checking permissions.
-    pub(crate) async fn create_producer(
-        &self,
-        request: NewProducer,
-    ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
-        self.inner.clients.create_producer(request).await
-    }
-
-    /// Attaches a consumer to a subscription, without checking permissions.
-    pub(crate) async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
-        self.inner.clients.subscribe(request).await
     }
 
     /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.

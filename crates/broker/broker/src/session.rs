@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use authorization::{Caller, Denied, NamespaceOperation, Permission, TopicOperation};
 use broker_types::{BrokerError, BrokerErrorKind, counts_for_tenant};
-use pulsar_proto::{NamespaceName, TopicName};
+use managed_ledger::Position;
+use pulsar_proto::{NamespaceName, PayloadBlock, TopicName};
 use runtime::TaskKind;
 use tokio::sync::{oneshot, watch};
 use topics::{Closer, ConsumerHandle, Mailbox, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
 
+use crate::attaching::TopicClients;
 use crate::permission_checks::{AuthorizationError, Resource};
 use crate::publishing::Producer;
 use crate::serving::Broker;
@@ -22,6 +24,9 @@ use crate::usage::CountedConnection;
 
 /// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// Asks a topic to close the producer or consumer whose permission is revoked.
+type CloseRequest = Box<dyn FnOnce() + Send>;
 
 /// The broker as one authenticated caller may use it. Cheap to clone.
 #[derive(Clone)]
@@ -69,7 +74,6 @@ pub struct Grant {
 
 /// An open consumer that is closed if it loses its permission. Dropping it closes it without waiting.
 pub struct Consumer {
-    /// Declared first so that it is dropped first: the connection is then not told of a revocation any more.
     grant: Grant,
     handle: ConsumerHandle,
     local_topic: Option<TopicName>,
@@ -181,11 +185,10 @@ impl Session {
             self.check(Permission::SuperUser, Resource::Topic(&source), "announce entries to a shadow topic").await?;
         }
         let (grant, closer) = self.grant_with_closer(Access::of_producer(&request)).await?;
-        let (producer_id, outbox) = (request.producer_id, Arc::clone(&request.outbox));
         // A producer may wait for exclusive access indefinitely.
-        let (handle, created) = grant.unless_revoked(self.broker().create_producer(request)).await?;
+        let (handle, created) = grant.unless_revoked(self.clients().create_producer(request)).await?;
         // Nothing receives the closer if the session is not checked.
-        let _ = closer.send(Closer::of_producer(&handle, producer_id, outbox));
+        let _ = closer.send(Box::new(handle.close_request()));
         Ok((Producer::new(handle, grant, &created, self.broker().config().max_message_bytes), created))
     }
 
@@ -201,28 +204,38 @@ impl Session {
             Box::pin(self.broker().streams().subscribe_descendants(&request)).await?;
         }
         let local_topic = Some(request.topic.clone());
-        let handle = grant.unless_revoked(self.broker().subscribe(request)).await?;
+        let handle = grant.unless_revoked(self.clients().subscribe(request)).await?;
         // Nothing receives the closer if the session is not checked.
-        let _ = closer.send(Closer::of_consumer(&handle));
+        let _ = closer.send(Box::new(handle.close_request()));
         Ok(Consumer { grant, handle, local_topic })
     }
 
     /// Returns a producer that posts to the caller's own mailbox instead of a shard's. It grants nothing: the caller
     /// passes the messages on through producers of this session.
-    pub fn relayed_producer(&self, mailbox: Arc<Mailbox>, created: &ProducerCreated) -> Producer {
-        let handle = ProducerHandle { mailbox, topic: 0, producer: 0, closed: false };
-        Producer::new(handle, Grant::default(), created, self.broker().config().max_message_bytes)
+    pub fn relayed_producer(
+        &self,
+        request: &NewProducer,
+        mailbox: Arc<Mailbox>,
+        created: &ProducerCreated,
+    ) -> (Producer, Closer) {
+        let (handle, closer) = ProducerHandle::new(request, mailbox);
+        handle.endpoint.answered();
+        (Producer::new(handle, Grant::default(), created, self.broker().config().max_message_bytes), closer)
     }
 
     /// Like [`Self::relayed_producer`], for a consumer.
-    pub fn relayed_consumer(&self, mailbox: Arc<Mailbox>, request: &NewConsumer) -> Consumer {
-        let (consumer_id, outbox) = (request.consumer_id, Arc::clone(&request.outbox));
-        let handle = ConsumerHandle { mailbox, topic: 0, consumer: 0, consumer_id, outbox, closed: false };
-        Consumer { grant: Grant::default(), handle, local_topic: None }
+    pub fn relayed_consumer(&self, request: &NewConsumer, mailbox: Arc<Mailbox>) -> (Consumer, Closer) {
+        let (handle, closer) = ConsumerHandle::new(request, mailbox);
+        handle.endpoint.answered();
+        (Consumer { grant: Grant::default(), handle, local_topic: None }, closer)
+    }
+
+    fn clients(&self) -> &TopicClients {
+        &self.broker().inner().clients
     }
 
     /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.
-    async fn grant_with_closer(&self, access: Access) -> Result<(Grant, oneshot::Sender<Closer>), BrokerError> {
+    async fn grant_with_closer(&self, access: Access) -> Result<(Grant, oneshot::Sender<CloseRequest>), BrokerError> {
         let topic = match &access {
             Access::Produce { topic, .. } | Access::Consume { topic, .. } => Some(topic.clone()),
             Access::Watch { .. } => None,
@@ -235,7 +248,7 @@ impl Session {
         Ok((Grant { _connection: Some(counted), ..grant }, closer))
     }
 
-    async fn watch_permission(&self, access: Access) -> Result<(Grant, oneshot::Sender<Closer>), BrokerError> {
+    async fn watch_permission(&self, access: Access) -> Result<(Grant, oneshot::Sender<CloseRequest>), BrokerError> {
         let (closer, on_revocation) = oneshot::channel();
         if !self.0.is_checked {
             return Ok((Grant::default(), closer));
@@ -257,7 +270,7 @@ impl Session {
         access: Access,
         changes: watch::Receiver<()>,
         verdict: watch::Sender<Option<BrokerError>>,
-        closer: oneshot::Receiver<Closer>,
+        closer: oneshot::Receiver<CloseRequest>,
     ) {
         // Nothing is lost by abandoning a check, so the order does not matter.
         let reason = runtime::select! {
@@ -268,8 +281,8 @@ impl Session {
         let from = self.caller().address().map(tracing::field::display);
         tracing::info!(role, from, object = access.object(), %reason, "closing a producer, consumer or watcher because its permission was revoked");
         verdict.send_replace(Some(reason));
-        if let Ok(closer) = closer.await {
-            closer.close(move || !verdict.is_closed());
+        if let Ok(close) = closer.await {
+            close();
         }
     }
 
@@ -314,12 +327,21 @@ impl InternalSession {
         &self,
         request: NewProducer,
     ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
-        self.broker().create_producer(request).await
+        self.clients().create_producer(request).await
+    }
+
+    /// Opens a producer, publishes the entry that `build` returns, and closes the producer when that is durable.
+    pub async fn publish_one(
+        &self,
+        request: NewProducer,
+        build: impl FnOnce(ProducerCreated) -> PayloadBlock,
+    ) -> Result<Position, BrokerError> {
+        self.clients().publish_one(request, build).await
     }
 
     /// Attaches a consumer to a subscription.
     pub async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
-        self.broker().subscribe(request).await
+        self.clients().subscribe(request).await
     }
 }
 

@@ -16,10 +16,9 @@ use pulsar_proto::{MessageId, TopicName};
 use runtime::clock;
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::options::PublishOptions;
-use topics::{NewProducer, Publish};
+use topics::{NewProducer, ProducerCreated};
 
 use crate::attaching::TopicClients;
-use crate::own_outbox::OwnOutbox;
 use crate::owners::Owners;
 use crate::parts::Resources;
 use crate::peer_client::PeerClient;
@@ -126,40 +125,21 @@ impl EventPublisher {
         event: Event,
         options: PublishOptions,
     ) -> Result<Position, BrokerError> {
-        let mut outbox = OwnOutbox::new(self.shards.new_outbox());
-        let request = NewProducer {
-            schema: Some(schema(avro)),
-            options,
-            ..shared_producer(topic.clone(), outbox.outbox().clone())
+        let request = shared_producer(topic.clone(), self.shards.new_outbox());
+        let build = |created: ProducerCreated| {
+            let metadata = MessageMetadata {
+                producer_name: created.name,
+                sequence_id: 0,
+                publish_time: clock::unix().as_millis() as u64,
+                partition_key: Some(event.key),
+                null_value: event.value.is_none().then_some(true),
+                replicate_to: event.replicate_to.unwrap_or_default(),
+                schema_version: created.schema_version.map(|version| version.to_be_bytes().to_vec().into()),
+                ..MessageMetadata::default()
+            };
+            PayloadBlock::build(&metadata, &event.value.unwrap_or_default())
         };
-        let (producer, created) = self.clients.create_producer(request).await?;
-        let now = clock::unix();
-        let metadata = MessageMetadata {
-            producer_name: created.name,
-            sequence_id: 0,
-            publish_time: now.as_millis() as u64,
-            partition_key: Some(event.key),
-            null_value: event.value.is_none().then_some(true),
-            replicate_to: event.replicate_to.unwrap_or_default(),
-            schema_version: created.schema_version.map(|version| version.to_be_bytes().to_vec().into()),
-            ..MessageMetadata::default()
-        };
-        let payload = PayloadBlock::build(&metadata, &event.value.unwrap_or_default()).into_bytes();
-        producer.send(Publish {
-            sequence_id: 0,
-            highest_sequence_id: None,
-            messages: 1,
-            payload_crc: crc32c::crc32c(&payload),
-            payload,
-            is_chunk: false,
-            sequencing: Default::default(),
-            times: None,
-            deliver_at_ms: 0,
-            transaction: None,
-        });
-        let receipt = outbox.receipt().await;
-        producer.close().await;
-        Ok(receipt?.position)
+        self.clients.publish_one(NewProducer { schema: Some(schema(avro)), options, ..request }, build).await
     }
 }
 

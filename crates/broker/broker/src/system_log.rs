@@ -13,7 +13,6 @@
 mod entries;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system_log};
 use bytes::Bytes;
@@ -21,15 +20,17 @@ use managed_ledger::Position;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use runtime::clock;
-use topics::{
-    AccessMode, InitialPosition, NewConsumer, NewProducer, Outbox, OutgoingMessage, Peer, ProducerHandle,
-    ProducerOutcome, SubscriptionType, TopicRequest,
-};
+use topics::{AccessMode, NewConsumer, NewProducer, OutgoingMessage, ProducerHandle};
 
 use self::entries::NextEntry;
+use crate::attaching::{attach_writer, compacted_reader};
 use crate::catalog::Creation;
 use crate::own_outbox::OwnOutbox;
+use crate::publishing::shared_producer;
 use crate::serving::Broker;
+
+/// The name of a replay in the statistics.
+const READER_NAME: &str = "system-log";
 
 /// The number of messages that may be on their way to a replay. A batch counts as its number of messages.
 const PERMITS: u32 = 1000;
@@ -114,12 +115,9 @@ impl Broker {
     ) -> Result<SystemLog, BrokerError> {
         check_system_log(topic)?;
         let outbox = OwnOutbox::new(self.new_outbox());
-        let request = Box::new(writer(topic, outbox.outbox()));
-        let ask = |reply| TopicRequest::CreateProducer { request, reply };
-        let (producer, created) = match self.ask_topic(topic, Creation::Always, ask).await? {
-            ProducerOutcome::Created(producer, created) => (producer, created),
-            ProducerOutcome::NameTaken { error, .. } => return Err(error),
-        };
+        let request = shared_producer(topic.clone(), outbox.outbox().clone());
+        let request = NewProducer { access_mode: AccessMode::ExclusiveWithFencing, ..request };
+        let (producer, created) = attach_writer(&self.inner().router, request, Creation::Always).await?;
         let mut log = SystemLog {
             topic: topic.clone(),
             max_batch_bytes: self.config().max_message_bytes.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES),
@@ -139,7 +137,7 @@ impl Broker {
         log.in_flight = None;
 
         let mut outbox = OwnOutbox::new(self.new_outbox());
-        let consumer = self.subscribe(reader(topic, outbox.outbox())).await?;
+        let consumer = self.inner().clients.subscribe(compacted_reader(topic, READER_NAME, outbox.outbox())).await?;
         consumer.flow(PERMITS);
         loop {
             let OutgoingMessage { position, entry, .. } = outbox.message().await?;
@@ -170,8 +168,9 @@ impl Broker {
     ) -> Result<T, BrokerError> {
         check_system_log(topic)?;
         let mut outbox = OwnOutbox::new(self.new_outbox());
-        let request = NewConsumer { start_at: Some(after.next_entry()), ..reader(topic, outbox.outbox()) };
-        let consumer = self.subscribe(request).await?;
+        let request = compacted_reader(topic, READER_NAME, outbox.outbox());
+        let request = NewConsumer { start_at: Some(after.next_entry()), ..request };
+        let consumer = self.inner().clients.subscribe(request).await?;
         let mut found = None;
         consumer.flow(1);
         loop {
@@ -294,38 +293,4 @@ fn check_system_log(topic: &TopicName) -> Result<(), BrokerError> {
         "{topic} is not a system log: its name must start with `__system_log_`, and that of its namespace with `__`"
     );
     Err(BrokerError::new(BrokerErrorKind::InvalidTopicName, message))
-}
-
-fn writer(topic: &TopicName, outbox: &Arc<Outbox>) -> NewProducer {
-    NewProducer {
-        access_mode: AccessMode::ExclusiveWithFencing,
-        ..crate::publishing::shared_producer(topic.clone(), outbox.clone())
-    }
-}
-
-fn reader(topic: &TopicName, outbox: &Arc<Outbox>) -> NewConsumer {
-    NewConsumer {
-        topic: topic.clone(),
-        subscription: format!("__system_reader-{}", outbox.id()),
-        sub_type: SubscriptionType::Exclusive,
-        consumer_id: 0,
-        name: "system-log".to_owned(),
-        priority_level: 0,
-        durable: false,
-        start_at: Some(Position::EARLIEST),
-        initial_position: InitialPosition::Earliest,
-        start_rollback: None,
-        read_compacted: true,
-        force_topic_creation: false,
-        consumer_epoch: None,
-        key_shared: Default::default(),
-        metadata: Default::default(),
-        options: Default::default(),
-        schema: None,
-        takes_any_schema: true,
-        replicated: false,
-        subscription_properties: Default::default(),
-        peer: Peer::default(),
-        outbox: outbox.clone(),
-    }
 }

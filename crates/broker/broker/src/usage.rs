@@ -245,10 +245,7 @@ impl UsageSharing {
         let admission = *connection.admission.get_or_init(admit).await;
         match admission {
             Ok(()) => Ok(connection),
-            Err(limit) => {
-                let message = LimitedResource::Connections.reached_by(tenant, limit);
-                Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message))
-            }
+            Err(limit) => Err(BrokerError::tenant_limit(LimitedResource::Connections, tenant, limit)),
         }
     }
 

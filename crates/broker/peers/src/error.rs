@@ -51,6 +51,6 @@ pub enum Problem {
 
 impl From<PeerError> for BrokerError {
     fn from(error: PeerError) -> BrokerError {
-        BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string())
+        BrokerError::of_peer(BrokerErrorKind::ServiceNotReady, error.to_string())
     }
 }

@@ -11,9 +11,10 @@ use tokio::sync::oneshot;
 use transactions::TxnId;
 use transactions::pending_acks::Acks;
 
+use crate::endpoint::{Closer, Endpoint};
 use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::options::SubscribeOptions;
-use crate::outbound::{AckReceipt, Outbox};
+use crate::outbound::{AckReceipt, ClientId, Outbox};
 use crate::producing::Peer;
 use crate::work_queue::{FailedRecords, Notice};
 
@@ -252,12 +253,19 @@ pub struct ConsumerHandle {
     pub consumer: u64,
     /// The id that the client chose for the consumer.
     pub consumer_id: u64,
-    pub outbox: Arc<Outbox>,
+    pub endpoint: Endpoint,
     /// A close has already been posted, so dropping the handle does nothing.
-    pub closed: bool,
+    closed: bool,
 }
 
 impl ConsumerHandle {
+    /// Returns a handle that posts to `mailbox`, and the end that its reader keeps. A topic then sets the keys.
+    pub fn new(request: &NewConsumer, mailbox: Arc<Mailbox>) -> (Self, Closer) {
+        let consumer_id = request.consumer_id;
+        let (endpoint, closer) = Endpoint::new(ClientId::Consumer(consumer_id), Arc::clone(&request.outbox));
+        (Self { mailbox, topic: 0, consumer: 0, consumer_id, endpoint, closed: false }, closer)
+    }
+
     fn post(&self, command: ConsumerCommand) {
         self.mailbox.post(Command::Consumer { topic: self.topic, consumer: self.consumer, command });
     }
@@ -279,7 +287,8 @@ impl ConsumerHandle {
     /// Acknowledges messages without waiting. A requested receipt arrives through the outbox.
     pub fn ack(&self, request: AckRequest) {
         let AckRequest { ack, request_id } = request;
-        let receipt = request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, &self.outbox));
+        let receipt =
+            request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, self.endpoint.outbox()));
         self.post(ConsumerCommand::Ack(ack, receipt));
     }
 
@@ -290,7 +299,8 @@ impl ConsumerHandle {
 
     /// Acknowledges messages in a transaction. `request_id` works like [`AckRequest::request_id`].
     pub fn ack_in_transaction(&self, ack: TransactionalAck, request_id: Option<u64>) {
-        let receipt = request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, &self.outbox));
+        let receipt =
+            request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, self.endpoint.outbox()));
         self.post(ConsumerCommand::AckInTransaction(Box::new(ack), receipt));
     }
 
@@ -329,21 +339,36 @@ impl ConsumerHandle {
         self.ask(|reply| ConsumerCommand::Stats { reply }).await
     }
 
+    /// Returns a function that asks the topic to close the consumer. The outbox then gets `CloseConsumer`, provided that
+    /// the handle still exists.
+    pub fn close_request(&self) -> impl FnOnce() + Send + use<> {
+        let mailbox = Arc::clone(&self.mailbox);
+        let ConsumerHandle { topic, consumer, .. } = *self;
+        move || {
+            let command = ConsumerCommand::Close { reply: Some(oneshot::channel().0) };
+            mailbox.post(Command::Consumer { topic, consumer, command });
+        }
+    }
+
     /// Returns when the consumer has left its subscription. Its unacknowledged messages are redelivered to other
-    /// consumers.
+    /// consumers. The outbox gets no close.
     pub async fn close(mut self) {
-        self.closed = true;
         let (reply, done) = oneshot::channel();
-        self.post(ConsumerCommand::Close { reply: Some(reply) });
+        self.leave(Some(reply));
         // A dropped sender means that the topic is gone, and the consumer with it.
         let _ = done.await;
+    }
+
+    fn leave(&mut self, reply: Option<oneshot::Sender<()>>) {
+        if !std::mem::replace(&mut self.closed, true) {
+            self.endpoint.leave();
+            self.post(ConsumerCommand::Close { reply });
+        }
     }
 }
 
 impl Drop for ConsumerHandle {
     fn drop(&mut self) {
-        if !self.closed {
-            self.post(ConsumerCommand::Close { reply: None });
-        }
+        self.leave(None);
     }
 }

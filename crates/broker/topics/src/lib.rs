@@ -33,6 +33,7 @@
 //! | what a command does; how a topic is opened | `shard::commands`; `shard::opening` |
 //! | how often topics are ticked | `shard::rounds` |
 //! | what clients are told when a broker stops or a topic moves | `shard::ServiceState`, `moves` |
+//! | the order of an answer and a close; how a publish waits for a rate limit | `endpoint`; `endpoint::debt` |
 //! | how much memory slow consumers may hold | `outbound` |
 //! | an option that Pulsar does not have; its wire or stored form | [`options`]; [`formats`] |
 //! | who may join the subscription of a session or of the broker | [`claims`] |
@@ -86,9 +87,9 @@ mod ack_log;
 mod background_tasks;
 mod backoff;
 mod cleaning;
-mod closing;
 mod consuming;
 mod deleting;
+mod endpoint;
 mod fetching;
 mod idempotence;
 mod links;
@@ -104,13 +105,13 @@ mod topic;
 mod traffic;
 
 pub use self::background_tasks::pool::CompactionPool;
-pub use self::closing::Closer;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, Expiry, HashRange, InitialPosition,
     KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck,
 };
 pub use self::deleting::ClosedTopic;
+pub use self::endpoint::{Closer, Debt, Endpoint, LONG_WAIT, PUBLISH_OVERHEAD_BYTES, PublishMemory, give_way};
 pub use self::fetching::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogHandle, LogOffsets, LogReplication,
     OpenedLog, Published, read_for_index,
@@ -125,7 +126,7 @@ pub use self::mailbox::{
 pub use self::memory::TopicMemory;
 pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
 pub use self::outbound::{
-    AckReceipt, MigratedClient, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
+    AckReceipt, ClientId, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
 };
 pub use self::placement::{ShardPin, ShardPlacement};
 pub use self::producing::{

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use pulsar_proto::{TopicName, TxnId};
 use tokio::sync::oneshot;
 
+use crate::endpoint::{Closer, Debt, Endpoint};
 use crate::idempotence::Sequencing;
 use crate::mailbox::{Command, Mailbox};
 use crate::options::PublishOptions;
-use crate::outbound::Outbox;
+use crate::outbound::{ClientId, Outbox};
 use crate::time_index::TimeRange;
 
 pub use managed_ledger::SHADOW_SOURCE;
@@ -131,8 +132,6 @@ pub struct ProducerCreated {
     /// The producer is another cluster's replicator. It may send markers, and none of its messages may be stored after
     /// one that was refused.
     pub is_replicator: bool,
-    /// The publish rate limits at its creation, if there are any. `Outgoing::Limits` reports them too, and their changes.
-    pub limits: Option<Arc<[Arc<rate_limit::Limit>]>>,
 }
 
 /// A message or batch to be stored as one entry.
@@ -156,6 +155,24 @@ pub struct Publish {
     pub deliver_at_ms: u64,
 }
 
+impl Publish {
+    /// Returns an entry with one message, which the broker has built itself.
+    pub fn single(sequence_id: u64, payload: Bytes) -> Publish {
+        Publish {
+            sequence_id,
+            highest_sequence_id: None,
+            messages: 1,
+            payload_crc: crc32c::crc32c(&payload),
+            payload,
+            is_chunk: false,
+            transaction: None,
+            sequencing: Sequencing::default(),
+            times: None,
+            deliver_at_ms: 0,
+        }
+    }
+}
+
 /// A message to a non-persistent topic that the listener dropped for lack of capacity. The producer still gets a
 /// receipt.
 #[derive(Clone, Copy, Debug)]
@@ -172,15 +189,21 @@ pub struct ProducerHandle {
     pub topic: u64,
     /// The producer's key in the shard.
     pub producer: u64,
+    pub endpoint: Endpoint,
+    pub debt: Arc<Debt>,
     /// A close has already been posted, so dropping the handle does nothing.
-    pub closed: bool,
+    closed: bool,
 }
 
 impl ProducerHandle {
-    /// Posts a publish to the topic's shard; never blocks. Each publish is answered in order by
-    /// [`crate::outbound::Outgoing::Receipt`] or [`crate::outbound::Outgoing::SendError`]. When the broker closes the
-    /// producer, pending publishes are answered before [`crate::outbound::Outgoing::CloseProducer`], and later ones are
-    /// not answered.
+    /// Returns a handle that posts to `mailbox`, and the end that its reader keeps. A topic then sets the keys and the debt.
+    pub fn new(request: &NewProducer, mailbox: Arc<Mailbox>) -> (Self, Closer) {
+        let (endpoint, closer) = Endpoint::new(ClientId::Producer(request.producer_id), Arc::clone(&request.outbox));
+        (Self { mailbox, topic: 0, producer: 0, endpoint, debt: Arc::default(), closed: false }, closer)
+    }
+
+    /// Posts a publish to the topic's shard; never blocks. Its outcome arrives in order in the outbox: a `Receipt`, a
+    /// `SendError`, or the `CloseProducer`.
     pub fn send(&self, publish: Publish) {
         self.mailbox.post(Command::Publish { topic: self.topic, producer: self.producer, publish });
     }
@@ -191,20 +214,38 @@ impl ProducerHandle {
         self.mailbox.post(Command::Dropped { topic: self.topic, producer: self.producer, publish });
     }
 
-    /// Returns when every pending publish has been answered and the name is free.
-    pub async fn close(mut self) {
+    /// Returns a function that asks the topic to close the producer once its pending publishes are answered. The outbox
+    /// gets `CloseProducer` when the name is free, provided that the handle still exists.
+    pub fn close_request(&self) -> impl FnOnce() + Send + use<> {
+        let mailbox = Arc::clone(&self.mailbox);
+        let ProducerHandle { topic, producer, .. } = *self;
+        move || mailbox.post(Command::CloseProducer { topic, producer, reply: Some(oneshot::channel().0) })
+    }
+
+    /// Posts [`Self::close_request`]. The pending publishes are then completed even if the handle is dropped.
+    pub fn request_close(&mut self) {
         self.closed = true;
+        self.close_request()();
+    }
+
+    /// Returns when every pending publish has been answered and the name is free. The outbox gets no close.
+    pub async fn close(mut self) {
         let (reply, done) = oneshot::channel();
-        self.mailbox.post(Command::CloseProducer { topic: self.topic, producer: self.producer, reply: Some(reply) });
+        self.leave(Some(reply));
         // A dropped sender means that the topic is gone, and the producer with it.
         let _ = done.await;
+    }
+
+    fn leave(&mut self, reply: Option<oneshot::Sender<()>>) {
+        if !std::mem::replace(&mut self.closed, true) {
+            self.endpoint.leave();
+            self.mailbox.post(Command::CloseProducer { topic: self.topic, producer: self.producer, reply });
+        }
     }
 }
 
 impl Drop for ProducerHandle {
     fn drop(&mut self) {
-        if !self.closed {
-            self.mailbox.post(Command::CloseProducer { topic: self.topic, producer: self.producer, reply: None });
-        }
+        self.leave(None);
     }
 }

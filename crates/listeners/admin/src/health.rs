@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use broker::Broker;
-use broker::api::{NewProducer, OwnOutbox, Publish, TopicName, shared_producer};
-use bytes::Bytes;
+use broker::api::{NewProducer, ProducerCreated, TopicName, shared_producer};
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 
@@ -36,31 +35,17 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
     let name = format!("persistent://pulsar/{}/healthcheck", broker.config().broker_id.replace(['[', ']'], ""));
     let topic =
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    let mut outbox = OwnOutbox::new(broker.new_outbox());
     // The message is not confidential, so the producer claims encryption to pass a policy that requires it.
-    let request = NewProducer { encrypted: true, ..shared_producer(topic, outbox.outbox().clone()) };
-    let (producer, created) = broker.internal_session().create_producer(request).await?;
-    let (payload, payload_crc) = message(&created.name)?;
-    producer.send(Publish {
-        sequence_id: 0,
-        highest_sequence_id: None,
-        messages: 1,
-        payload,
-        payload_crc,
-        is_chunk: false,
-        sequencing: Default::default(),
-        times: None,
-        deliver_at_ms: 0,
-        transaction: None,
-    });
-    let receipt = outbox.receipt().await;
-    producer.close().await;
-    receipt.map(drop).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.message))
-}
-
-fn message(producer: &str) -> Result<(Bytes, u32), Refusal> {
-    let metadata = MessageMetadata { producer_name: producer.to_owned(), ..Default::default() };
-    let block = PayloadBlock::build(&metadata, b"health");
-    let crc = block.verify().map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok((block.bytes().clone(), crc))
+    let request = NewProducer { encrypted: true, ..shared_producer(topic, broker.new_outbox()) };
+    let mut was_open = false;
+    let build = |created: ProducerCreated| {
+        was_open = true;
+        PayloadBlock::build(&MessageMetadata { producer_name: created.name, ..Default::default() }, b"health")
+    };
+    let outcome = broker.internal_session().publish_one(request, build).await;
+    match outcome {
+        Ok(_) => Ok(()),
+        Err(error) if was_open => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.message)),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use broker::api::{
-    ClientOptions, ForwardedRequest, LeaderAnswer, MigratingTopic, NamespaceName, PeerBrokers, TOO_MANY_TOPICS,
-    TopicName,
+    ClientOptions, ForwardedRequest, LeaderAnswer, MigratingTopic, NamespaceName, PeerBrokers, TopicName,
 };
 use broker::balancing::SplitAlgorithm;
 use broker::stats::StatsDetail;
@@ -316,8 +315,8 @@ pub(crate) fn parse(url: &str, HttpResponse { status, body, .. }: HttpResponse) 
         StatusCode::UNAUTHORIZED => "authentication with another broker failed: check brokerClientAuthenticationPlugin",
         _ => "another broker refused the request without giving a reason",
     });
-    let limit = BrokerError::new(Kind::TooManyRequests, reason);
-    let is_limit = status == StatusCode::TOO_MANY_REQUESTS && (limit.is_tenant_limit() || reason == TOO_MANY_TOPICS);
+    let limit = BrokerError::of_peer(Kind::TooManyRequests, reason);
+    let is_limit = status == StatusCode::TOO_MANY_REQUESTS && (limit.is_tenant_limit() || limit.is_namespace_limit());
     Err(if is_limit { limit } else { BrokerError::new(kind(status), reason) })
 }
 

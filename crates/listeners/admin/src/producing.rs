@@ -291,13 +291,10 @@ struct Sending<'a> {
 }
 
 impl Sending<'_> {
-    /// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
-    /// rate limit, all other messages are also sent one at a time.
+    /// The first message is sent alone, so that a topic which is slow to take messages holds the room of only one.
     async fn send_all(&mut self, account: &PublishAccount, publishes: Vec<ValidPublish>) {
         // Otherwise a client that gives up waiting, and sends again, would pass one message each time.
-        while !self.producer.remaining_wait().is_zero() {
-            tokio::time::sleep(self.producer.remaining_wait().min(Duration::from_secs(1))).await;
-        }
+        self.producer.debt().paid().await;
         let count = publishes.len();
         for (index, publish) in publishes.into_iter().enumerate() {
             let bytes = publish.payload.len();
@@ -314,14 +311,12 @@ impl Sending<'_> {
                 return self.outcomes.resize(count, Err(refusal.into()));
             };
             self.unanswered.push_back(lease);
-            self.producer.send_uncharged(publish);
-            let waits = index == 0 || index + 1 == count || self.producer.is_rate_limited();
-            if waits && !self.await_outcomes().await {
-                return;
-            }
-            let wait = self.producer.charge(1, bytes);
-            if !wait.is_zero() {
-                tokio::time::sleep(wait).await;
+            let wait = self.producer.send(publish);
+            if index == 0 || index + 1 == count || !wait.is_zero() {
+                if !self.await_outcomes().await {
+                    return;
+                }
+                self.producer.debt().paid().await;
             }
         }
     }
@@ -330,9 +325,8 @@ impl Sending<'_> {
     /// This is cancel-safe.
     async fn await_outcomes(&mut self) -> bool {
         while !self.unanswered.is_empty() {
-            let Ok(Ok(outcome)) = timeout(RECEIPT_TIMEOUT, self.outbox.receipt_for(self.producer)).await else {
-                return false;
-            };
+            let outcome = timeout(RECEIPT_TIMEOUT, self.outbox.receipt()).await;
+            let Some(outcome) = outcome.ok().filter(|_| !self.outbox.has_ended()) else { return false };
             self.outcomes.push(outcome.map(|receipt| receipt.position).map_err(|error| error.message.into()));
             self.unanswered.pop_front();
         }

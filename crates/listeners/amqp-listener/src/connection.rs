@@ -145,7 +145,6 @@ struct Connection {
     /// Numbers consumers and dead letters.
     next_number: u64,
 
-    unconfirmed_bytes: usize,
     throttle: PublishThrottle,
     memory: Memory,
     /// The bytes other than deliveries that were queued since the output last had room.
@@ -357,7 +356,6 @@ impl Connection {
             seen_deletions: 0,
             next_timeout_ms: u64::MAX,
             next_number: 0,
-            unconfirmed_bytes: 0,
             unread_bytes: 0,
             has_published: false,
             blocking: Blocking::default(),
@@ -414,7 +412,7 @@ impl Connection {
         }
         self.throttled_until.take_if(|until| *until <= Instant::now());
         self.throttle.set_pending(self.links.unconfirmed(), || self.transport.unanswered_share());
-        self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
+        self.links.unconfirmed_bytes() < MAX_UNCONFIRMED_BYTES
             && !self.throttle.is_stopped()
             && self.fanouts.is_empty()
             && self.unread_bytes < MAX_UNREAD_BYTES
@@ -494,7 +492,7 @@ impl Connection {
         self.cancel_consumers_of_deleted_queues();
         while let Some(event) = self.links.next_event() {
             match event {
-                LinkEvent::Published { token, bytes, result, .. } => self.on_published(token, bytes, result.err()),
+                LinkEvent::Published { token, result, .. } => self.on_published(token, result.err()),
                 LinkEvent::Subscribed { consumer, .. } => self.on_subscribed(consumer),
                 LinkEvent::Entry { consumer, entry, weight } => self.on_entry(consumer, entry, weight),
                 LinkEvent::Acked { consumer, result, .. } => self.on_acked(consumer, result),

@@ -42,13 +42,12 @@ pub(crate) struct Forwarder<T> {
     last_number: u64,
     /// The producer for each target queue, keyed by the id of that queue.
     producers: HashMap<u64, ProducerId>,
-    unconfirmed_bytes: usize,
     failures: Vec<(T, BrokerError)>,
 }
 
 impl<T: Clone> Forwarder<T> {
     pub(crate) fn new(vhost: &Arc<VirtualHost>, session: Session) -> Forwarder<T> {
-        let links = Links::new(&vhost.gateway, session, Peer::default(), vhost.broker().new_outbox());
+        let links = Links::for_task(&vhost.gateway, session, Peer::default());
         Forwarder {
             vhost: vhost.clone(),
             links,
@@ -56,7 +55,6 @@ impl<T: Clone> Forwarder<T> {
             rooms: HashMap::default(),
             last_number: 0,
             producers: HashMap::default(),
-            unconfirmed_bytes: 0,
             failures: Vec::new(),
         }
     }
@@ -122,9 +120,8 @@ impl<T: Clone> Forwarder<T> {
         self.last_number += 1;
         self.rooms.insert(self.last_number, (queue.clone(), room));
         let producer = *self.producers.entry(queue.spec.id).or_insert_with(|| queue.open_producer(&mut self.links));
-        self.unconfirmed_bytes +=
-            queue.publish(&mut self.links, producer, message, (token, queue.clone(), self.last_number));
-        if self.unconfirmed_bytes > MAX_UNCONFIRMED_BYTES {
+        queue.publish(&mut self.links, producer, message, (token, queue.clone(), self.last_number));
+        if self.links.unconfirmed_bytes() > MAX_UNCONFIRMED_BYTES {
             self.await_answers().await;
         }
     }
@@ -152,7 +149,6 @@ impl<T: Clone> Forwarder<T> {
                 self.failures.extend(result.err().filter(|_| !queue.is_deleted()).map(|error| (token, error)));
             }
         }
-        self.unconfirmed_bytes = 0;
     }
 }
 

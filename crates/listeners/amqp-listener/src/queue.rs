@@ -328,12 +328,12 @@ impl Queue {
     }
 
     /// Like [`Links::publish`], with a producer of [`Self::open_producer`].
-    pub(crate) fn publish<T>(&self, links: &mut Links<T>, producer: ProducerId, message: &Message, token: T) -> usize {
+    pub(crate) fn publish<T>(&self, links: &mut Links<T>, producer: ProducerId, message: &Message, token: T) {
         let message = self.with_priority(links.session().broker(), message);
         if may_need_chunks(links.session().broker(), &message) || self.name == delaying::TOPIC {
-            links.publish_in_chunks(producer, &message, token)
+            links.publish_in_chunks(producer, &message, token);
         } else {
-            links.publish(producer, &message, token)
+            links.publish(producer, &message, token);
         }
     }
 

@@ -459,7 +459,7 @@ async fn remove(
 ) -> Result<bool, Exception> {
     let broker = vhost.broker();
     let session = broker.session(stored_caller(spec.role.as_deref(), spec.host));
-    let mut links = Links::<()>::new(&vhost.gateway, session.clone(), Peer::default(), broker.new_outbox());
+    let mut links = Links::<()>::for_task(&vhost.gateway, session.clone(), Peer::default());
     let consumer = links.subscribe(NewConsumer {
         name: "amqp-sweeper".to_owned(),
         priority_level: i32::MIN,

@@ -27,8 +27,9 @@ mod relay;
 mod releasing;
 mod unpacking;
 
+pub use broker::api::new_consumer;
 pub use chunks::{Chunk, Reassembly};
-pub use links::{Bounds, ConsumerId, Gateway, LinkEvent, Links, Naming, ProducerId, ProducerOptions, new_consumer};
+pub use links::{Bounds, ConsumerId, Gateway, LinkEvent, Links, Naming, ProducerId, ProducerOptions};
 pub use login::{Credentials, Principal, Refused, authenticate};
 pub use message::{Message, Native, Protocol, now_ms};
 pub use properties::{Property, names};

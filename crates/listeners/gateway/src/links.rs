@@ -20,14 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Broker, BrokerError, Consumer, Outbox, Outgoing, OutgoingMessage, Peer, Pool, Position, Producer, Session,
-    TopicName,
+    Broker, BrokerError, Consumer, Outbox, Outgoing, OutgoingMessage, OwnOutbox, Peer, Pool, Position, Producer,
+    PublishMemory, Session, TopicName,
 };
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use self::consumer::ConsumerLink;
-pub use self::consumer::{Bounds, Naming, new_consumer};
+pub use self::consumer::{Bounds, Naming};
 pub(crate) use self::opening::PATIENCE;
 use self::producer::ProducerLink;
 pub use self::producer::ProducerOptions;
@@ -55,7 +55,11 @@ pub struct Links<T> {
     taken: Vec<Outgoing>,
     events: VecDeque<LinkEvent<T>>,
     unconfirmed: usize,
+    /// The memory of the publishes that have no outcome.
+    memory: PublishMemory,
     throttle: Duration,
+    /// Closes the outbox of a task. It is declared last, because the links use that.
+    _own_outbox: Option<OwnOutbox>,
 }
 
 /// Names a producer of one [`Links`].
@@ -74,7 +78,6 @@ pub enum LinkEvent<T> {
     Published {
         producer: ProducerId,
         token: T,
-        bytes: usize,
         /// The offset of the first message, if this broker owns the topic.
         first_index: Option<u64>,
         result: Result<Position, BrokerError>,
@@ -188,8 +191,16 @@ impl<T> Links<T> {
             taken: Vec::new(),
             events: VecDeque::new(),
             unconfirmed: 0,
+            memory: PublishMemory::default(),
             throttle: Duration::ZERO,
+            _own_outbox: None,
         }
+    }
+
+    /// Returns the links of a task that has no connection. Dropping them returns the memory of all entries.
+    pub fn for_task(gateway: &Gateway, session: Session, peer: Peer) -> Self {
+        let outbox = gateway.broker.new_outbox();
+        Links { _own_outbox: Some(OwnOutbox::new(Arc::clone(&outbox))), ..Links::new(gateway, session, peer, outbox) }
     }
 
     /// Makes these the links of a [`Releaser`](crate::Releaser), which tries again by itself. A publish fails at once
@@ -212,6 +223,12 @@ impl<T> Links<T> {
     #[inline]
     pub fn set_retried(&mut self, is_retried: bool) {
         self.context.is_retried = is_retried;
+    }
+
+    /// Makes all publishes count towards the total of `memory` until they have an outcome.
+    pub fn charge_to(&mut self, mut memory: PublishMemory) {
+        memory.add(self.memory.bytes());
+        self.memory = memory;
     }
 
     /// Names the buffer to which the caller charges its publishes, if that is not the broker's.
@@ -251,6 +268,11 @@ impl<T> Links<T> {
     /// The number of publishes whose outcome the caller has not taken yet.
     pub fn unconfirmed(&self) -> usize {
         self.unconfirmed
+    }
+
+    /// The memory of the publishes that have no outcome.
+    pub fn unconfirmed_bytes(&self) -> usize {
+        self.memory.bytes()
     }
 
     /// Returns for how long the client must stop publishing because it has exceeded a rate limit since the last call.
@@ -316,8 +338,8 @@ impl<T> Links<T> {
             Outgoing::Receipt { producer_id, sequence_id, position, first_index, .. } => {
                 self.on_answer(Incarnation(producer_id), sequence_id, Ok((position, first_index)));
             }
-            Outgoing::SendError { producer_id, sequence_id, kind, message } => {
-                self.on_answer(Incarnation(producer_id), sequence_id, Err(BrokerError::new(kind, &*message)));
+            Outgoing::SendError { producer_id, sequence_id, error } => {
+                self.on_answer(Incarnation(producer_id), sequence_id, Err(error));
             }
             Outgoing::AckResponse { consumer_id, request_id, error } => {
                 let result = error.map_or(Ok(()), |(kind, message)| Err(BrokerError::new(kind, &*message)));
@@ -325,7 +347,6 @@ impl<T> Links<T> {
             }
             Outgoing::CloseProducer { producer_id, .. } => self.on_producer_closed(Incarnation(producer_id)),
             Outgoing::CloseConsumer { consumer_id, .. } => self.on_consumer_closed(Incarnation(consumer_id)),
-            Outgoing::Limits { producer_id, limits } => self.on_limits(Incarnation(producer_id), limits),
             Outgoing::ReachedEnd { consumer_id } => self.on_end(Incarnation(consumer_id)),
             Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
                 self.on_active(Incarnation(consumer_id), is_active)

@@ -5,19 +5,12 @@
 //! | Event | Who sends | What | The other |
 //! |---|---|---|---|
 //! | The link opens. | link | [`RESENDS`] in the producer's metadata | |
-//! | A publish must wait for [`LONG_WAIT`] or more. | owner | the send error [`HELD`] | counts the topic as blocked |
-//! | None must any more. | owner | the send error [`RELEASED`] | |
+//! | A publish is [blocked](broker::api::Debt). | owner | the send error [`HELD`] | counts the topic as blocked |
+//! | None is any more. | owner | the send error [`RELEASED`] | |
 //! | The link's broker needs its buffer. | link | a close with [`NO_REQUEST`](pulsar_proto::NO_REQUEST) | does as in the next row |
 //! | The owner needs its buffer. | owner | a close after the last receipt; it drops what it holds | opens with [`WITHOUT_DEBT`] |
 //!
 //! An owner that does not know [`RESENDS`] sends none of this.
-
-use std::time::Duration;
-
-use broker::api::Share;
-
-/// A message that must wait at least this long for a rate limit counts as blocked.
-pub const LONG_WAIT: Duration = Duration::from_millis(200);
 
 /// The key in the metadata of a producer that sends again what its owner has dropped.
 pub const RESENDS: &str = "hulse.resends";
@@ -29,10 +22,3 @@ pub const WITHOUT_DEBT: &str = "without-debt";
 pub const HELD: &str = "held";
 pub const RELEASED: &str = "released";
 pub const NO_PUBLISH: u64 = u64::MAX;
-
-/// Like [`Share::reclaimed`], for a message that is known to stay blocked. It may end at once.
-pub async fn give_way(share: Share) {
-    if !share.is_reclaimed() {
-        share.reclaimed().await;
-    }
-}

@@ -16,8 +16,8 @@ mod subscription;
 use std::sync::Arc;
 
 use broker::api::{
-    Access, BrokerError, BrokerErrorKind, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing, Producer,
-    ProducerCreated, Session, TopicName,
+    Access, BrokerError, BrokerErrorKind, Closer, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing,
+    Producer, ProducerCreated, Session, TopicName,
 };
 use broker::scalable::{Layout, LayoutWatch};
 use runtime::TaskKind;
@@ -34,8 +34,8 @@ struct ClientEnd {
     own: Arc<Outbox>,
     /// What is sent with the next flush.
     unsent: Vec<Outgoing>,
-    /// `None` once the client has left, because it may then reuse its id.
-    close: Option<Outgoing>,
+    /// `None` until the client has a handle.
+    closer: Option<Closer>,
 }
 
 impl Gateway {
@@ -129,7 +129,7 @@ impl ClientEnd {
             outbox: outbox.clone(),
             own: gateway.broker().new_outbox(),
             unsent: Vec::new(),
-            close: None,
+            closer: None,
         }
     }
 
@@ -155,8 +155,6 @@ impl Drop for ClientEnd {
     fn drop(&mut self) {
         self.mailbox.close();
         self.own.close();
-        // The client's handle has the other reference.
-        self.unsent.extend(self.close.take().filter(|_| Arc::strong_count(&self.mailbox) > 1));
         self.flush();
     }
 }

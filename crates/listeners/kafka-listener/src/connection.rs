@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::api::{Charge, Outbox, Purpose};
+use broker::api::{Charge, Outbox, PublishMemory, Purpose};
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::ApiKey;
 use network::{
@@ -92,7 +92,7 @@ struct Started {
     header: ResponseHeader,
     reply: Reply,
     since: Instant,
-    memory: Memory,
+    _memory: Memory,
 }
 
 /// How the bytes of an unanswered request are accounted for.
@@ -101,8 +101,7 @@ struct Started {
 /// budget that all producers share. A connection has only one at a time, and the large ones get a part of the budget.
 #[derive(Default)]
 struct Memory {
-    /// What is charged to the publish buffer.
-    bytes: usize,
+    _publish_buffer: Option<PublishMemory>,
     _large_requests: Option<Charge>,
 }
 
@@ -364,7 +363,7 @@ impl Connection {
             };
             self.state.shared.requests.started(key);
             self.is_producing = key == ApiKey::Produce;
-            self.started.push_back(Started { key, header, reply, since: Instant::now(), memory });
+            self.started.push_back(Started { key, header, reply, since: Instant::now(), _memory: memory });
             has_started = true;
         }
         if let Some(bytes) = self.waiting.as_ref().map(Bytes::len).filter(|bytes| *bytes > SMALL_FRAME) {
@@ -433,8 +432,7 @@ impl Connection {
                 )
             }
         };
-        self.transport.charge_memory(bytes);
-        Ok(Memory { bytes, _large_requests: charge })
+        Ok(Memory { _publish_buffer: Some(self.transport.charge_memory(bytes)), _large_requests: charge })
     }
 
     /// Parses the header of a request and calls its handler.
@@ -482,8 +480,7 @@ impl Connection {
     }
 
     fn answer_oldest(&mut self) -> Result<(), CloseReason> {
-        let Some(Started { key, header, reply, since, memory }) = self.started.pop_front() else { return Ok(()) };
-        self.transport.release_memory(memory.bytes);
+        let Some(Started { key, header, reply, since, .. }) = self.started.pop_front() else { return Ok(()) };
         self.last_active = Instant::now();
         self.state.shared.requests.answered(key, self.last_active - since);
         if !self.is_established && sasl::is_admitted(&self.state) {

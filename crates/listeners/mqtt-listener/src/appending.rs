@@ -103,11 +103,10 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<An
     let mut codes = vec![SKIPPED; request.entries.len()];
     let producer = match session.create_producer(shared_producer(topic.clone(), outbox.outbox().clone())).await {
         Ok((producer, _)) => producer,
-        Err(error) if reason_of(&error) == Reason::SERVER_BUSY => return Err(error),
+        Err(error) if error.is_transient() && !error.is_tenant_limit() => return Err(error),
         Err(error) => return Ok(Answer { codes: vec![reason_of(&error).0; codes.len()], ..Answer::default() }),
     };
     let mut sent = 0;
-    let mut bytes = 0;
     for (at, SequencedEntry { producer: id, number, entry }) in request.entries.iter().enumerate() {
         let header = PublishHeader { sequence_id: at as u64, messages: 1, ..PublishHeader::default() };
         let valid = PayloadBlock::parse(entry.clone()).ok().and_then(|block| producer.validate(header, block).ok());
@@ -118,12 +117,11 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<An
         };
         let sequence = ProducerSequence { producer: *id, epoch: 0, first: *number };
         let sequencing = if topic.is_persistent() { Sequencing::Idempotent(sequence) } else { Sequencing::Unchecked };
-        producer.send_uncharged(publish.with_sequencing(sequencing));
+        producer.send(publish.with_sequencing(sequencing));
         sent += 1;
-        bytes += entry.len();
     }
-    for code in &mut codes[..sent as usize] {
-        *code = match outbox.receipt_for(&producer).await? {
+    for code in &mut codes[..sent] {
+        *code = match outbox.receipt().await {
             Ok(_) => STORED,
             Err(error) if error.kind == BrokerErrorKind::PreconditionFailed => OUT_OF_SEQUENCE,
             Err(error) if error.is_transient() => return Err(error),
@@ -141,9 +139,8 @@ pub(crate) async fn store(shared: &Shared, request: &calls::Append) -> Result<An
             }
         }
     }
-    let wait = producer.charge(sent, bytes);
-    if wait > Duration::ZERO && !request.pauses {
-        tokio::time::sleep(wait).await;
+    if !request.pauses {
+        producer.debt().paid().await;
     }
-    Ok(Answer { codes, pause_ms: wait.as_millis() as u64, ..Answer::default() })
+    Ok(Answer { codes, pause_ms: producer.debt().remaining_wait().as_millis() as u64, ..Answer::default() })
 }

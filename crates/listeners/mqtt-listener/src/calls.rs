@@ -41,9 +41,6 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request holds messages up to this size, or a single one.
 pub(crate) const REQUEST_BYTES: usize = 256 << 10;
 
-/// The refusal by which a broker of an earlier release is recognized.
-pub(crate) const UNKNOWN_REQUEST: &str = "the request is malformed or unknown";
-
 /// Another broker, or `None` for this one.
 pub(crate) type Host = Option<Owner>;
 
@@ -491,7 +488,7 @@ async fn ask(peers: &Peers, owner: &Owner, request: &Request) -> Result<Answer, 
 /// Answers the call of another broker.
 pub(crate) async fn serve(shared: Arc<Shared>, request: Bytes) -> Result<Bytes, BrokerError> {
     let request = Envelope::decode(request).ok().and_then(|envelope| envelope.request);
-    let request = request.ok_or_else(|| unavailable(UNKNOWN_REQUEST))?;
+    let request = request.ok_or_else(BrokerError::unknown_request)?;
     Ok(answer(&shared, &request).await?.encode_to_vec().into())
 }
 

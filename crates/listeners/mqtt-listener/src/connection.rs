@@ -304,7 +304,7 @@ impl Connection {
         self.refresh_rules(session);
         while let Some(event) = self.links.next_event() {
             match event {
-                LinkEvent::Published { token, bytes, result, .. } => self.on_published(token, bytes, result.map(drop)),
+                LinkEvent::Published { token, result, .. } => self.on_published(token, result.map(drop)),
                 LinkEvent::Subscribed { consumer, is_again } => self.on_subscribed(session, consumer, is_again),
                 LinkEvent::Entry { consumer, entry, weight } => self.on_entry(session, consumer, entry, weight),
                 LinkEvent::Acked { consumer, request_id, result: Ok(()) } => {

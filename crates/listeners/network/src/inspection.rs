@@ -237,7 +237,7 @@ pub fn decode_answer(answer: Bytes) -> Result<Bytes, BrokerError> {
         Some((0, _)) => Ok(answer.slice(1..)),
         Some((code, message)) => {
             let kind = ERROR_KINDS.get(usize::from(*code) - 1).copied().unwrap_or(ERROR_KINDS[0]);
-            Err(BrokerError::new(kind, String::from_utf8_lossy(message).into_owned()))
+            Err(BrokerError::of_peer(kind, String::from_utf8_lossy(message).into_owned()))
         }
         None => Err(unavailable("the answer of another broker is empty")),
     }

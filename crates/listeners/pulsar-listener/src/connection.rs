@@ -13,12 +13,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::api::{Consumer, ErrorChain, Outbox, Outgoing, Peer, ReconnectHint, TxnId};
+use broker::api::{Consumer, ErrorChain, Outbox, Outgoing, Peer, TxnId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use network::{
     Closed, ConnectionLimitExceeded, Handler, Intake, Io, OUTPUT_HIGH_WATERMARK, PublishThrottle, QueuedItems,
-    SMALL_FRAME, TenantSlot, Transport,
+    SMALL_FRAME, Transport,
 };
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
 use pulsar_proto::proto::{self, ServerError};
@@ -140,7 +140,6 @@ impl Handler for Connection {
     }
 
     async fn advance(&mut self) -> Result<(), CloseReason> {
-        self.forward_due_publishes();
         self.finish_authentication()?;
         self.probe_liveness();
         self.encode_taken()?;
@@ -186,7 +185,7 @@ impl Handler for Connection {
             has_news = true;
             self.ask_for_credentials()?;
         }
-        has_news |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
+        has_news |= self.poll_throttled(cx);
         self.transport.note_queued(QueuedItems { encoded: self.encoded_items, waiting: self.taken.len() });
         if has_news { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
@@ -243,7 +242,7 @@ impl Connection {
         Self {
             session: Session::new(shared.config.authentication_mode()),
             producers: Producers::default(),
-            publish_pause: PublishPause::new(transport.shard()),
+            publish_pause: PublishPause::default(),
             consumers: Consumers::default(),
             watchers: FxHashMap::default(),
             large_requests: 0,
@@ -367,16 +366,16 @@ impl Connection {
     }
 
     /// Records that a publish was handed to a shard, which will answer it.
-    pub(super) fn published(&mut self) {
+    pub(super) fn published(&mut self, is_non_persistent: bool) {
+        self.producers.non_persistent += usize::from(is_non_persistent);
         // Another broker limits what it leaves unanswered itself.
         self.throttle.published(1, || (!self.publish_pause.is_for_broker()).then(|| self.transport.unanswered_share()));
     }
 
-    /// Records that `count` publishes, holding `bytes` of a tenant's memory in total, are no longer pending.
-    pub(super) fn settle(&mut self, tenant: TenantSlot, count: usize, bytes: usize) {
+    /// Records that `count` publishes are no longer pending.
+    pub(super) fn settle(&mut self, count: usize, is_non_persistent: bool) {
+        self.producers.non_persistent -= if is_non_persistent { count } else { 0 };
         self.throttle.answered(count);
-        self.transport.select_tenant(tenant);
-        self.transport.release_memory(bytes);
     }
 
     // ---- reading
@@ -521,9 +520,9 @@ impl Connection {
                 self.transport.encode(|out| encode_send_receipt(&receipt, out));
                 self.on_publish_answered(producer_id);
             }
-            Outgoing::SendError { producer_id, sequence_id, kind, message } => {
-                let error = replies::send_error_code(kind, self.session.peer());
-                self.answer(replies::send_error(producer_id, sequence_id, error, &*message));
+            Outgoing::SendError { producer_id, sequence_id, error } => {
+                let code = replies::send_error_code(error.kind, self.session.peer());
+                self.answer(replies::send_error(producer_id, sequence_id, code, error.message));
                 self.on_publish_answered(producer_id);
             }
             Outgoing::Message(message) => {
@@ -550,58 +549,11 @@ impl Connection {
                 let error = error.map(|(kind, message)| (replies::server_error(kind), message.to_string()));
                 self.answer(replies::ack_response(consumer_id, request_id, error));
             }
-            Outgoing::Limits { producer_id, limits } => self.set_limits(producer_id, limits),
             Outgoing::CloseProducer { producer_id, moved, is_sealed } => {
-                if let Some(ProducerSlot::Opening { early_close, .. }) = self.producers.slots.get_mut(&producer_id) {
-                    *early_close = Some(Box::new(Outgoing::CloseProducer { producer_id, moved, is_sealed }));
-                    return Ok(());
-                }
-                let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
-                self.discard_held_publishes(producer_id);
-                let (tenant, count, bytes) = self.producers.closed_by_broker(producer_id);
-                self.settle(tenant, count, bytes);
-                if version < CLOSE_BY_BROKER {
-                    return Err(CloseReason::TooOldToCloseResource(version));
-                }
-                match moved.filter(|_| is_open) {
-                    Some(moved) => {
-                        let broker = self.shared.broker.clone();
-                        self.start(async move {
-                            RequestOutcome::ProducerMoved { producer_id, to: broker.owner_after(*moved).await }
-                        });
-                    }
-                    None if is_sealed && is_open && self.session.peer().is_some_and(|peer| peer.is_java()) => {
-                        self.await_close(producer_id);
-                    }
-                    None => self.answer(replies::close_producer(producer_id, None)),
-                }
-                self.finish_closing(producer_id);
+                self.on_producer_closed(producer_id, moved, is_sealed)?;
             }
             Outgoing::CloseConsumer { consumer_id, reconnect, moved } => {
-                if let Some(ConsumerSlot::Opening { early_close, .. }) = self.consumers.slots.get_mut(&consumer_id) {
-                    *early_close = Some(Box::new(Outgoing::CloseConsumer { consumer_id, reconnect, moved }));
-                    return Ok(());
-                }
-                let is_open = self.consumers.slots.remove(&consumer_id).is_some();
-                if version < CLOSE_BY_BROKER {
-                    return Err(CloseReason::TooOldToCloseResource(version));
-                }
-                if let Some(moved) = moved.filter(|_| is_open) {
-                    let broker = self.shared.broker.clone();
-                    self.start(async move {
-                        RequestOutcome::ConsumerMoved { consumer_id, to: broker.owner_after(*moved).await }
-                    });
-                    return Ok(());
-                }
-                let at_once = self.session.peer().is_some_and(|peer| peer.may_reconnect_immediately());
-                let config = self.shared.broker.config();
-                let reconnect_urls = match reconnect {
-                    ReconnectHint::AtOnce if at_once => {
-                        Some((config.service_url.clone(), config.service_url_tls.clone()))
-                    }
-                    ReconnectHint::AtOnce | ReconnectHint::LookUp => None,
-                };
-                self.answer(replies::close_consumer(consumer_id, reconnect_urls));
+                self.on_consumer_closed(consumer_id, moved, reconnect)?;
             }
             Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
                 if version >= ACTIVE_CONSUMER {

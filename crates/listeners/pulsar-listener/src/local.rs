@@ -44,6 +44,6 @@ impl LocalPort {
 pub(super) async fn serve_broker(shared: Arc<Shared>, opening: Opening<SizePrefixed>) {
     let mut connection = Box::new(Connection::new(shared, opening.accept().await));
     connection.broker_session = connection.shared.broker.internal_session().session();
-    connection.publish_pause = PublishPause::for_broker(connection.transport.shard());
+    connection.publish_pause = PublishPause::for_broker();
     connection.run().await;
 }

@@ -1,8 +1,8 @@
 //! Builds protocol responses, and maps the broker's results and error kinds to wire codes.
 
 use broker::api::{
-    BrokerError, BrokerErrorKind, ClusterUrl, ConsumerSnapshot, CoordinatorError, CoordinatorRefusal, LastMessageId,
-    Lookup, MigratedClient, Position, ProducerCreated, Published, TopicListChange, TxnId,
+    BrokerError, BrokerErrorKind, ClientId, ClusterUrl, ConsumerSnapshot, CoordinatorError, CoordinatorRefusal,
+    LastMessageId, Lookup, Position, ProducerCreated, Published, TopicListChange, TxnId,
 };
 use bytes::Bytes;
 use pulsar_proto::proto::{self, CommandError, CommandSuccess, ServerError};
@@ -61,11 +61,11 @@ pub(super) fn success(request_id: u64) -> Command {
     CommandSuccess { request_id, schema: None }.into()
 }
 
-pub(super) fn topic_migrated(client: MigratedClient, to: &ClusterUrl) -> Command {
+pub(super) fn topic_migrated(client: ClientId, to: &ClusterUrl) -> Command {
     use proto::command_topic_migrated::ResourceType;
     let (resource_id, resource_type) = match client {
-        MigratedClient::Producer(id) => (id, ResourceType::Producer),
-        MigratedClient::Consumer(id) => (id, ResourceType::Consumer),
+        ClientId::Producer(id) => (id, ResourceType::Producer),
+        ClientId::Consumer(id) => (id, ResourceType::Consumer),
     };
     Command::TopicMigrated(proto::CommandTopicMigrated {
         resource_id,

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::api::{
-    BrokerError, Consumer, Grant, Lookup, Outgoing, Producer, ProducerCreated, TopicListChange, TopicName,
-    TopicWatcher, Translator, ValidPublish, WatcherEnd, source_property,
+    BrokerError, Consumer, DroppedPublish, Grant, Lookup, Moved, PUBLISH_OVERHEAD_BYTES, Producer, ProducerCreated,
+    PublishMemory, ReconnectHint, TopicListChange, TopicName, TopicWatcher, Translator, ValidPublish, WatcherEnd,
+    source_property,
 };
 use network::TenantSlot;
 use pulsar_proto::proto::ServerError;
@@ -15,7 +17,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::close_reason::CloseReason;
-use super::connection::{Connection, SharedConsumer};
+use super::connection::{CLOSE_BY_BROKER, Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
 use super::feeds::Feed;
 use super::home::Home;
@@ -26,17 +28,12 @@ use super::typed_consumers::TypedConsumers;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attempt(u64);
 
-/// The broker's notice that it has closed a producer or consumer whose request is still unanswered. It is handled after
-/// the response. A client that gets it first keeps a producer or consumer that the topic no longer has.
-type EarlyClose = Option<Box<Outgoing>>;
-
 /// The state of one producer id on the connection.
 pub(super) enum ProducerSlot {
     /// The producer is being created. Dropping this slot cancels the request, which may otherwise wait for exclusive
     /// access indefinitely.
     Opening {
         attempt: Attempt,
-        early_close: EarlyClose,
         _cancel_on_drop: oneshot::Sender<()>,
     },
     Open(OpenProducer),
@@ -53,47 +50,29 @@ pub(super) struct OpenProducer {
     pub(super) has_refused: bool,
     /// See [`broker::api::PublishOptions::releases_due`].
     pub(super) releases_due: bool,
-    pub(super) in_flight: InFlight,
-}
-
-/// Bytes that a pending publish uses in addition to its payload, summed over all queues that it passes through.
-pub(super) const PUBLISH_OVERHEAD: usize = 512;
-
-impl OpenProducer {
-    pub(super) fn send(&mut self, publish: ValidPublish) {
-        // A frame is limited to far less than 4 GiB.
-        self.in_flight.push((PUBLISH_OVERHEAD + publish.payload.len()) as u32);
-        if let Some(receipts) = &mut self.in_flight.source_receipts {
-            let block = PayloadBlock::parse(publish.payload.clone()).ok();
-            receipts.0.push_back(block.and_then(|block| source_property::receipt_ids(&block, publish.sequence_id)));
-        }
-        if self.releases_due {
-            self.handle.send(publish);
-        } else {
-            // The connection's `PublishPause` has charged the rate limits.
-            self.handle.send_uncharged(publish);
-        }
-    }
-}
-
-/// A producer whose close is confirmed to the client only after its pending publishes have been answered.
-#[derive(Default)]
-pub(super) struct Closing {
-    pub(super) in_flight: InFlight,
-    /// The command to send once no publish is in flight. It is set when the broker has finished closing the producer.
-    pub(super) closed: Option<Command>,
-}
-
-/// Sizes of a producer's unanswered publishes. Publishes are answered in order.
-#[derive(Default)]
-pub(super) struct InFlight {
-    /// The tenant to which they are charged.
+    /// Whether its client sends held publishes again if the producer is closed.
+    pub(super) resends: bool,
+    /// The tenant to which its publishes are charged.
     pub(super) tenant: TenantSlot,
-    /// Whether the producer's topic is non-persistent.
-    is_non_persistent: bool,
-    sizes: VecDeque<u32>,
-    bytes: usize,
+    /// The part of `memory` that each unanswered publish has. Publishes are answered in order.
+    unanswered: VecDeque<u32>,
+    memory: PublishMemory,
     source_receipts: Option<Box<SourceReceipts>>,
+}
+
+/// What the request for a producer says about its publishes.
+pub(super) struct ProducerTerms {
+    pub(super) topic: TopicName,
+    pub(super) releases_due: bool,
+    /// Whether another broker has said [`gateway::reclaiming::RESENDS`].
+    pub(super) says_resends: bool,
+}
+
+/// A producer that has asked its topic for the close, which follows the outcome of its last publish.
+pub(super) struct Closing {
+    producer: OpenProducer,
+    /// What the client is then sent.
+    answer: Box<Command>,
 }
 
 /// For each unanswered publish of a replicator that sends source positions, the two ids that its receipt gets.
@@ -102,7 +81,7 @@ struct SourceReceipts(VecDeque<Option<(u64, u64)>>);
 
 /// The state of one consumer id on the connection.
 pub(super) enum ConsumerSlot {
-    Opening { attempt: Attempt, early_close: EarlyClose },
+    Opening { attempt: Attempt },
     Open(SharedConsumer),
 }
 
@@ -146,8 +125,7 @@ pub(super) enum RequestOutcome {
         producer_id: u64,
         request_id: u64,
         attempt: Attempt,
-        topic: TopicName,
-        releases_due: bool,
+        terms: ProducerTerms,
         result: Result<(Producer, ProducerCreated), BrokerError>,
     },
     /// The producer has to wait for exclusive access.
@@ -170,10 +148,6 @@ pub(super) enum RequestOutcome {
     Authenticated(Box<Result<Authenticated, AuthenticationFailure>>),
     /// No response is needed.
     Nothing,
-    ProducerClosed {
-        producer_id: u64,
-        answer: Command,
-    },
     /// The topic closed the producer and is now served by the broker `to`. The client has not been notified yet.
     ProducerMoved {
         producer_id: u64,
@@ -223,30 +197,43 @@ pub(super) enum WatcherEvent {
     Ended(WatcherEnd),
 }
 
-impl InFlight {
-    fn new(tenant: TenantSlot, created: &ProducerCreated) -> Self {
-        Self { tenant, is_non_persistent: created.is_non_persistent, ..Self::default() }
+impl OpenProducer {
+    /// Passes a publish to the topic, and returns how long the next must wait.
+    #[inline]
+    pub(super) fn send(&mut self, publish: ValidPublish) -> Duration {
+        self.await_outcome(publish.payload.len());
+        if let Some(receipts) = &mut self.source_receipts {
+            let block = PayloadBlock::parse(publish.payload.clone()).ok();
+            receipts.0.push_back(block.and_then(|block| source_property::receipt_ids(&block, publish.sequence_id)));
+        }
+        self.handle.send(publish)
     }
 
-    pub(super) fn push(&mut self, bytes: u32) {
-        self.sizes.push_back(bytes);
-        self.bytes += bytes as usize;
+    pub(super) fn drop_message(&mut self, publish: DroppedPublish) {
+        self.await_outcome(0);
+        self.handle.drop_message(publish);
     }
 
-    fn pop(&mut self) -> Option<usize> {
-        let bytes = self.sizes.pop_front()? as usize;
-        self.bytes -= bytes;
+    #[inline]
+    fn await_outcome(&mut self, entry_bytes: usize) {
+        let bytes = PUBLISH_OVERHEAD_BYTES + entry_bytes;
+        // A frame is limited to far less than 4 GiB.
+        self.unanswered.push_back(bytes as u32);
+        self.memory.add(bytes);
+    }
+
+    /// Forgets the oldest unanswered publish. Returns false if there is none.
+    #[inline]
+    fn on_outcome(&mut self) -> bool {
+        let Some(bytes) = self.unanswered.pop_front() else { return false };
+        self.memory.remove(bytes as usize);
         if let Some(receipts) = &mut self.source_receipts {
             receipts.0.pop_front();
         }
-        if self.sizes.is_empty() && self.sizes.capacity() > RETAINED_SIZES_CAPACITY {
-            self.sizes = VecDeque::new();
+        if self.unanswered.is_empty() && self.unanswered.capacity() > RETAINED_SIZES_CAPACITY {
+            self.unanswered = VecDeque::new();
         }
-        Some(bytes)
-    }
-
-    fn total(&self) -> (TenantSlot, usize, usize) {
-        (self.tenant, self.sizes.len(), self.bytes)
+        true
     }
 }
 
@@ -258,8 +245,7 @@ impl Producers {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
         let (cancel_on_drop, cancelled) = oneshot::channel();
-        self.slots
-            .insert(producer_id, ProducerSlot::Opening { attempt, early_close: None, _cancel_on_drop: cancel_on_drop });
+        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _cancel_on_drop: cancel_on_drop });
         (attempt, cancelled)
     }
 
@@ -267,17 +253,36 @@ impl Producers {
         matches!(self.slots.get(&producer_id), Some(ProducerSlot::Opening { attempt: current, .. }) if *current == attempt)
     }
 
+    pub(super) fn open(&self, producer_id: u64) -> Option<&OpenProducer> {
+        if let ProducerSlot::Open(producer) = self.slots.get(&producer_id)? { Some(producer) } else { None }
+    }
+
+    pub(super) fn open_mut(&mut self, producer_id: u64) -> Option<&mut OpenProducer> {
+        if let ProducerSlot::Open(producer) = self.slots.get_mut(&producer_id)? { Some(producer) } else { None }
+    }
+
+    /// Returns a producer that is open or closing.
+    #[inline]
+    fn attached(&mut self, producer_id: u64) -> Option<&mut OpenProducer> {
+        match self.slots.get_mut(&producer_id)? {
+            ProducerSlot::Open(producer) | ProducerSlot::Closing(Closing { producer, .. }) => Some(producer),
+            ProducerSlot::Opening { .. } => None,
+        }
+    }
+
+    /// Closes an open producer. `answer` is sent after the outcome of its last publish.
+    pub(super) fn begin_closing(&mut self, producer_id: u64, answer: Command) {
+        let Some(ProducerSlot::Open(mut producer)) = self.slots.remove(&producer_id) else { return };
+        producer.handle.request_close();
+        self.slots.insert(producer_id, ProducerSlot::Closing(Closing { producer, answer: Box::new(answer) }));
+    }
+
     /// Returns what replaces the sequence ids in a producer's next receipt.
-    pub(super) fn source_receipt(&self, producer_id: u64) -> Option<(u64, u64)> {
+    pub(super) fn source_receipt(&mut self, producer_id: u64) -> Option<(u64, u64)> {
         if !self.has_source_receipts {
             return None;
         }
-        let in_flight = match self.slots.get(&producer_id)? {
-            ProducerSlot::Open(open) => &open.in_flight,
-            ProducerSlot::Closing(closing) => &closing.in_flight,
-            ProducerSlot::Opening { .. } => return None,
-        };
-        *in_flight.source_receipts.as_ref()?.0.front()?
+        *self.attached(producer_id)?.source_receipts.as_ref()?.0.front()?
     }
 
     pub(super) fn was_closed_recently(&self, producer_id: u64) -> bool {
@@ -299,33 +304,13 @@ impl Producers {
     pub(super) fn ignore_sends(&mut self, producer_id: u64) {
         self.closed_recently[0].insert(producer_id);
     }
-
-    /// Handles a producer that the broker has closed. Returns the tenant, the count and the bytes of its publishes that
-    /// will never be answered.
-    pub(super) fn closed_by_broker(&mut self, producer_id: u64) -> (TenantSlot, usize, usize) {
-        self.ignore_sends(producer_id);
-        let in_flight = match self.slots.get_mut(&producer_id) {
-            Some(ProducerSlot::Open(open)) => {
-                let in_flight = std::mem::take(&mut open.in_flight);
-                self.slots.remove(&producer_id);
-                in_flight
-            }
-            // No more publishes will be answered, but the client's CLOSE_PRODUCER still needs its response.
-            Some(ProducerSlot::Closing(closing)) => std::mem::take(&mut closing.in_flight),
-            Some(ProducerSlot::Opening { .. }) | None => InFlight::default(),
-        };
-        if in_flight.is_non_persistent {
-            self.non_persistent -= in_flight.sizes.len();
-        }
-        in_flight.total()
-    }
 }
 
 impl Consumers {
     pub(super) fn begin(&mut self, consumer_id: u64) -> Attempt {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
-        self.slots.insert(consumer_id, ConsumerSlot::Opening { attempt, early_close: None });
+        self.slots.insert(consumer_id, ConsumerSlot::Opening { attempt });
         attempt
     }
 
@@ -363,42 +348,115 @@ impl Consumers {
 impl Connection {
     /// Records that a shard has answered the producer's oldest publish. Call it after that answer has been encoded.
     pub(super) fn on_publish_answered(&mut self, producer_id: u64) {
-        let (in_flight, closing) = match self.producers.slots.get_mut(&producer_id) {
-            Some(ProducerSlot::Open(open)) => (&mut open.in_flight, false),
-            Some(ProducerSlot::Closing(closing)) => (&mut closing.in_flight, true),
-            // The publish was already settled when the producer was removed.
-            Some(ProducerSlot::Opening { .. }) | None => return,
-        };
-        if let Some(bytes) = in_flight.pop() {
-            self.producers.non_persistent -= usize::from(in_flight.is_non_persistent);
-            let tenant = in_flight.tenant;
-            self.settle(tenant, 1, bytes);
-        }
-        if closing {
-            self.finish_closing(producer_id);
-        }
-    }
-
-    /// Closes an open producer. `answer` is sent after the outcome of its last publish.
-    pub(super) fn begin_closing(&mut self, producer_id: u64, answer: Command) {
-        let Some(ProducerSlot::Open(open)) = self.producers.slots.remove(&producer_id) else { return };
-        let closing = Closing { in_flight: open.in_flight, closed: None };
-        self.producers.slots.insert(producer_id, ProducerSlot::Closing(closing));
-        self.start(async move {
-            open.handle.close().await;
-            RequestOutcome::ProducerClosed { producer_id, answer }
-        });
-    }
-
-    /// Completes the close of a producer once none of its publishes is pending. A client must receive the outcome of
-    /// its messages before it learns that the producer is closed.
-    pub(super) fn finish_closing(&mut self, producer_id: u64) {
-        if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id)
-            && closing.in_flight.sizes.is_empty()
-            && let Some(answer) = closing.closed.take()
+        if let Some(producer) = self.producers.attached(producer_id)
+            && producer.on_outcome()
         {
-            self.producers.slots.remove(&producer_id);
-            self.answer_in_order(answer);
+            let is_non_persistent = producer.created.is_non_persistent;
+            self.settle(1, is_non_persistent);
+        }
+    }
+
+    /// Handles the last item of a producer. The client resends the publishes that have no answer.
+    pub(super) fn on_producer_closed(
+        &mut self,
+        producer_id: u64,
+        moved: Option<Box<Moved>>,
+        is_sealed: bool,
+    ) -> Result<(), CloseReason> {
+        // The client may have reused the id while the close was in the outbox.
+        let Some(producer) = self.producers.attached(producer_id).filter(|one| one.handle.is_closed()) else {
+            return Ok(());
+        };
+        let unanswered = producer.unanswered.len();
+        let is_non_persistent = producer.created.is_non_persistent;
+        self.settle(unanswered, is_non_persistent);
+        self.discard_held_publishes(producer_id);
+        if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.remove(&producer_id) {
+            self.answer(*closing.answer);
+            return Ok(());
+        }
+        self.producers.ignore_sends(producer_id);
+        self.check_closable()?;
+        match moved {
+            Some(moved) => {
+                let broker = self.shared.broker.clone();
+                self.start(async move {
+                    RequestOutcome::ProducerMoved { producer_id, to: broker.owner_after(*moved).await }
+                });
+            }
+            None if is_sealed && self.session.peer().is_some_and(|peer| peer.is_java()) => {
+                self.await_close(producer_id)
+            }
+            None => self.answer(replies::close_producer(producer_id, None)),
+        }
+        Ok(())
+    }
+
+    /// Handles the last item of a consumer.
+    pub(super) fn on_consumer_closed(
+        &mut self,
+        consumer_id: u64,
+        moved: Option<Box<Moved>>,
+        reconnect: ReconnectHint,
+    ) -> Result<(), CloseReason> {
+        // As for a producer.
+        if !self.consumers.open(consumer_id).is_some_and(|consumer| consumer.endpoint.is_closed()) {
+            return Ok(());
+        }
+        self.consumers.slots.remove(&consumer_id);
+        self.check_closable()?;
+        if let Some(moved) = moved {
+            let broker = self.shared.broker.clone();
+            self.start(
+                async move { RequestOutcome::ConsumerMoved { consumer_id, to: broker.owner_after(*moved).await } },
+            );
+            return Ok(());
+        }
+        let at_once = reconnect == ReconnectHint::AtOnce
+            && self.session.peer().is_some_and(|peer| peer.may_reconnect_immediately());
+        let config = self.shared.broker.config();
+        let urls = at_once.then(|| (config.service_url.clone(), config.service_url_tls.clone()));
+        self.answer(replies::close_consumer(consumer_id, urls));
+        Ok(())
+    }
+
+    /// Fails if the client can learn of the close of a producer or consumer only by losing its connection.
+    fn check_closable(&self) -> Result<(), CloseReason> {
+        let version = self.session.peer().map_or(0, |peer| peer.protocol_version);
+        if version < CLOSE_BY_BROKER { Err(CloseReason::TooOldToCloseResource(version)) } else { Ok(()) }
+    }
+
+    fn on_producer_opened(
+        &mut self,
+        producer_id: u64,
+        terms: &ProducerTerms,
+        handle: Producer,
+        created: ProducerCreated,
+    ) {
+        let resends = if self.publish_pause.is_for_broker() {
+            terms.says_resends
+        } else {
+            // A producer with exclusive access could lose that by a close.
+            created.topic_epoch.is_none() && self.check_closable().is_ok()
+        };
+        let has_source_receipts = created.is_replicator && !created.is_non_persistent && self.sends_source_positions();
+        self.producers.has_source_receipts |= has_source_receipts;
+        let is_in_debt = !handle.debt().remaining_wait().is_zero();
+        let tenant = self.transport.tenant_slot(terms.topic.tenant());
+        let producer = OpenProducer {
+            handle,
+            created,
+            has_refused: false,
+            releases_due: terms.releases_due,
+            resends,
+            tenant,
+            unanswered: VecDeque::new(),
+            memory: self.transport.charge_memory(0),
+            source_receipts: has_source_receipts.then(Box::default),
+        };
+        self.producers.slots.insert(producer_id, ProducerSlot::Open(producer));
+        if is_in_debt {
+            self.wait_for_debt(producer_id);
         }
     }
 
@@ -411,30 +469,17 @@ impl Connection {
                 self.answer(command);
             }
             RequestOutcome::ConsumerAnswer(command) => self.answer_in_order(command),
-            RequestOutcome::ProducerOpened { producer_id, request_id, attempt, topic, releases_due, result } => {
+            RequestOutcome::ProducerOpened { producer_id, request_id, attempt, terms, result } => {
                 let is_current = self.producers.is_opening(producer_id, attempt);
                 match (is_current, result) {
                     (true, Ok((handle, created))) => {
                         self.answer(replies::producer_success(request_id, &created));
-                        let mut in_flight = InFlight::new(self.transport.tenant_slot(topic.tenant()), &created);
-                        if created.is_replicator && !created.is_non_persistent && self.sends_source_positions() {
-                            (in_flight.source_receipts, self.producers.has_source_receipts) =
-                                (Some(Box::default()), true);
-                        }
-                        if releases_due {
-                            // The handle has these limits too.
-                            self.set_limits(producer_id, Arc::new([]));
-                        }
-                        let open = OpenProducer { handle, created, has_refused: false, releases_due, in_flight };
-                        let before = self.producers.slots.insert(producer_id, ProducerSlot::Open(open));
-                        if let Some(ProducerSlot::Opening { early_close: Some(close), .. }) = before {
-                            self.encode_outgoing(*close)?;
-                        }
+                        self.on_producer_opened(producer_id, &terms, handle, created);
                     }
                     (true, Err(reason)) => {
-                        self.discard_held_publishes(producer_id);
                         self.producers.slots.remove(&producer_id);
-                        self.answer(replies::refused(request_id, reason));
+                        // The address of the cluster to which the topic has migrated must come first.
+                        self.answer_in_order(replies::refused(request_id, reason));
                     }
                     // The client has closed the producer in the meantime. Dropping the handle closes it in the broker.
                     (false, _) => {}
@@ -459,12 +504,6 @@ impl Connection {
                 let urls = to.map(|owner| (owner.service_url, owner.service_url_tls));
                 self.answer(replies::close_consumer(consumer_id, urls));
             }
-            RequestOutcome::ProducerClosed { producer_id, answer } => {
-                if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id) {
-                    closing.closed = Some(answer);
-                }
-                self.finish_closing(producer_id);
-            }
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result } => {
                 let is_current = matches!(
                     self.consumers.slots.get(&consumer_id),
@@ -473,10 +512,7 @@ impl Connection {
                 match (is_current, result) {
                     (true, Ok(handle)) => {
                         self.answer(replies::success(request_id));
-                        let before = self.consumers.slots.insert(consumer_id, ConsumerSlot::Open(handle.into()));
-                        if let Some(ConsumerSlot::Opening { early_close: Some(close), .. }) = before {
-                            self.encode_outgoing(*close)?;
-                        }
+                        self.consumers.slots.insert(consumer_id, ConsumerSlot::Open(handle.into()));
                     }
                     (true, Err(reason)) => {
                         self.consumers.slots.remove(&consumer_id);

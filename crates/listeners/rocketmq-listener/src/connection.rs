@@ -76,8 +76,6 @@ pub(crate) struct Connection {
 struct Finished {
     /// What it has counted for in `running_bytes`.
     bytes: usize,
-    /// What it has charged to the publish buffer.
-    charged_bytes: usize,
     /// `None` if the request was one-way.
     response: Option<Command>,
 }
@@ -455,8 +453,7 @@ impl Connection {
         // All requests of the server are one-way, so a response answers nothing.
         let Some((client, _)) = self.client.as_ref().filter(|_| !request.is_response) else { return };
         let request_bytes = request.fields.len_bytes() + request.remark.len() + request.body.len();
-        let charged_bytes = if request.body.is_empty() { 0 } else { request_bytes };
-        self.transport.charge_memory(charged_bytes);
+        let memory = (!request.body.is_empty()).then(|| self.transport.charge_memory(request_bytes));
         let (client, bytes) = (Rc::clone(client), request_bytes + REQUEST_OVERHEAD_BYTES);
         self.is_sending = sending::is_send(request.code);
         self.running_bytes += bytes;
@@ -467,7 +464,8 @@ impl Connection {
             });
             let Command { format, opaque, is_one_way, .. } = request;
             let response = (!is_one_way).then_some(Command { format, opaque, is_response: true, ..response });
-            Finished { bytes, charged_bytes, response }
+            drop(memory);
+            Finished { bytes, response }
         }));
     }
 
@@ -477,8 +475,7 @@ impl Connection {
         client.publisher.borrow_mut().collect_receipts();
         let finished = self.running.poll_next_unpin(cx);
         self.transport.set_account(&client.origin.account.borrow());
-        if let Poll::Ready(Some(Finished { bytes, charged_bytes, response })) = finished {
-            self.transport.release_memory(charged_bytes);
+        if let Poll::Ready(Some(Finished { bytes, response })) = finished {
             self.running_bytes -= bytes;
             response.into_iter().for_each(|response| self.write(response));
             return Poll::Ready(());

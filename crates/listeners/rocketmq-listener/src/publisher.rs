@@ -34,7 +34,8 @@ impl<T> Publisher<T> {
     /// Returns a publisher with every permission, for messages whose senders have been checked.
     pub(crate) fn internal(gateway: &Gateway) -> Self {
         let peer = Peer { client_version: Some("RocketMQ-broker".into()), ..Peer::default() };
-        Self::new(gateway, gateway.broker().internal_session().session(), peer, gateway.broker().new_outbox())
+        let links = Links::for_task(gateway, gateway.broker().internal_session().session(), peer);
+        Publisher { links, producers: HashMap::default() }
     }
 
     /// Returns the producer for an existing partition on any broker.

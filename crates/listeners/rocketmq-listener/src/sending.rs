@@ -8,7 +8,6 @@ use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::Bytes;
 use futures_util::future::Either;
 use gateway::now_ms;
-use gateway::reclaiming::{LONG_WAIT, give_way};
 use prost::Message as _;
 use tokio::sync::MutexGuard;
 
@@ -32,9 +31,6 @@ const VERSION_5: i32 = 412;
 
 /// What a held message leaves of the maximum size, so that it fits into every envelope on its way.
 const ENVELOPE_BYTES: usize = 2048;
-
-/// How often a send that waits for a rate limit checks whether the limit has been raised.
-const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The properties that ask for a delay.
 const DELAY_LEVEL: &str = "DELAY";
@@ -200,19 +196,8 @@ pub(crate) async fn send_back(client: &Client, request: &Command) -> Result<Comm
 
 /// Waits for the debt of the connection's earlier messages to a tenant. The caller holds [`Client::send_order`].
 async fn wait_for_rate_limits(client: &Client, tenant: &str, terms: Terms) -> Result<(), Refusal> {
-    loop {
-        let wait = client.publisher.borrow().links.remaining_wait(tenant);
-        if wait.is_zero() {
-            return Ok(());
-        }
-        let reclaimed = async { give_way(client.origin.network.publish_buffer().share(tenant)).await };
-        // Neither branch has anything to lose.
-        runtime::select! {
-            biased;
-            () = reclaimed, if terms.is_retried && wait >= LONG_WAIT => return Err(BrokerError::gave_way().into()),
-            () = tokio::time::sleep(wait.min(RATE_CHECK_INTERVAL)) => {}
-        }
-    }
+    let paid = client.publisher.borrow().links.wait_for_debt(tenant, terms.is_retried);
+    Ok(paid.await?)
 }
 
 /// Makes an entry durable, and returns its offset if it is in its partition and this broker owns that. The next send of

@@ -2,7 +2,7 @@
 //!
 //! A sender charges its limits for what it has sent ([`SenderThrottle`], [`Limit`]) and gets the time until which it is
 //! throttled. Nothing is rejected and nothing has to be retried: a batch or message that is larger than the remaining
-//! allowance creates debt, which is waited out exactly. [`ThrottledQueues`] holds what arrives meanwhile.
+//! allowance creates debt, which is waited out exactly.
 //! [`AttemptLimiter`] is for operations that are rejected instead of delayed. [`TrafficCounters`] only counts.
 //! [`aligned_pause`] paces periodic work.
 //!
@@ -13,13 +13,12 @@
 //! # Where to change what
 //!
 //! - The precision of a limit: `meter`, and `limit` for limits that threads share.
-//! - How long a sender is throttled: `throttle`. What waits meanwhile, and in which order: `queues`.
+//! - How long a sender is throttled: `throttle`.
 
 mod attempts;
 mod limit;
 mod meter;
 mod pacing;
-mod queues;
 mod rate;
 #[cfg(test)]
 mod simulated;
@@ -29,7 +28,6 @@ mod traffic_counters;
 pub use attempts::AttemptLimiter;
 pub use limit::{Charged, Limit};
 pub use pacing::aligned_pause;
-pub use queues::ThrottledQueues;
 pub use rate::{Rate, Rates};
 pub use throttle::SenderThrottle;
 pub use traffic_counters::{COUNTER_WINDOW, Counts, TrafficCounter, TrafficCounters};

@@ -52,18 +52,12 @@ impl SenderThrottle {
         self.limits.iter().map(|limit| limit.capacity(now, later)).fold((u64::MAX, u64::MAX), least)
     }
 
-    /// Returns the end of the most recent wait, which may be in the past.
-    pub(crate) fn until(&self) -> Duration {
-        self.throttled_until
-    }
-
-    /// Returns whether the sender has no limits.
-    pub(crate) fn is_unlimited(&self) -> bool {
-        self.limits.is_empty()
+    pub fn limits(&self) -> &Arc<[Arc<Limit>]> {
+        &self.limits
     }
 
     /// Counts a wait in all of the sender's limits.
-    pub(crate) fn record_wait(&self) {
+    pub fn record_wait(&self) {
         self.limits.iter().for_each(|limit| limit.record_wait());
     }
 

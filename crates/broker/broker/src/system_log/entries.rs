@@ -73,19 +73,7 @@ impl NextEntry {
             uncompressed_size: Some(batch.len() as u32),
             ..MessageMetadata::default()
         };
-        let payload = PayloadBlock::build(&metadata, &batch).into_bytes();
-        Publish {
-            sequence_id,
-            highest_sequence_id: None,
-            messages,
-            payload_crc: crc32c::crc32c(&payload),
-            payload,
-            is_chunk: false,
-            transaction: None,
-            sequencing: Default::default(),
-            times: None,
-            deliver_at_ms: 0,
-        }
+        Publish { messages, ..Publish::single(sequence_id, PayloadBlock::build(&metadata, &batch).into_bytes()) }
     }
 }
 

@@ -14,14 +14,18 @@ use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::BackgroundJob;
 use tenancy::{NamespaceEphemeralData, Owner};
-use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Peer, SubscriptionType};
+use topics::ConsumerHandle;
 
 use super::events::{Schemas, StoredEvent};
 use super::followed::{FollowedNamespace, Progress};
 use super::{TopicPolicyStore, change_events_topic};
+use crate::attaching::compacted_reader;
 use crate::own_outbox::OwnOutbox;
 use crate::peer_client::ScopedClient;
 use crate::system_events::position;
+
+/// The name of the local reader in the statistics.
+const READER_NAME: &str = "topic-policies";
 
 /// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,7 +75,8 @@ impl TopicPolicyStore {
     /// Asks the topic's owner for the position of the last event, without reading any.
     async fn last_event(&self, topic: &TopicName) -> Result<Position, BrokerError> {
         let (_, Owner::Other(owner)) = self.owners.owner(topic).await? else {
-            let consumer = self.clients.subscribe(reader(topic, &self.shards.new_outbox())).await?;
+            let consumer =
+                self.clients.subscribe(compacted_reader(topic, READER_NAME, &self.shards.new_outbox())).await?;
             return Ok(consumer.last_message_id().await?.position);
         };
         let client = self.peers.client_of(&owner)?;
@@ -203,7 +208,7 @@ enum EventSource {
 impl EventSource {
     async fn local(store: &TopicPolicyStore, topic: &TopicName) -> Result<Self, BrokerError> {
         let outbox = OwnOutbox::new(store.shards.new_outbox());
-        let consumer = store.clients.subscribe(reader(topic, outbox.outbox())).await?;
+        let consumer = store.clients.subscribe(compacted_reader(topic, READER_NAME, outbox.outbox())).await?;
         consumer.flow(PERMITS);
         Ok(EventSource::Local { consumer, outbox })
     }
@@ -268,33 +273,4 @@ impl EventSource {
 fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) -> BrokerError {
     let message = format!("cannot read the topic at {}: {}", owner.native_url, ErrorChain(error));
     BrokerError::new(BrokerErrorKind::Unknown, message)
-}
-
-/// Builds the request for a non-durable consumer that reads the topic from the beginning.
-fn reader(topic: &TopicName, outbox: &Arc<Outbox>) -> NewConsumer {
-    NewConsumer {
-        topic: topic.clone(),
-        subscription: format!("__system_reader-{}", outbox.id()),
-        sub_type: SubscriptionType::Exclusive,
-        consumer_id: 0,
-        name: "topic-policies".to_owned(),
-        priority_level: 0,
-        durable: false,
-        start_at: Some(Position::EARLIEST),
-        initial_position: InitialPosition::Earliest,
-        start_rollback: None,
-        // Older events may be in the compacted part only.
-        read_compacted: true,
-        force_topic_creation: false,
-        consumer_epoch: None,
-        key_shared: Default::default(),
-        metadata: Default::default(),
-        options: Default::default(),
-        schema: None,
-        takes_any_schema: true,
-        replicated: false,
-        subscription_properties: Default::default(),
-        peer: Peer::default(),
-        outbox: outbox.clone(),
-    }
 }

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use topics::{
-    AccessMode, Ack, AckId, AckIds, AckRequest, ConsumerHandle, EntryChoice, InitialPosition, NewConsumer, NewProducer,
-    Outbox, Peer, ProducerHandle, ProducerOutcome, Publish, SubscriptionRequest, SubscriptionType, TopicRequest,
-    Unacked,
+    Ack, AckId, AckIds, AckRequest, ConsumerHandle, EntryChoice, InitialPosition, NewConsumer, Outbox, ProducerHandle,
+    Publish, SubscriptionRequest, SubscriptionType, TopicRequest, Unacked,
 };
 
+use crate::attaching::{attach_consumer, attach_writer, new_consumer};
 use crate::catalog::Creation;
 use crate::own_outbox::{OwnOutbox, Receipt};
+use crate::publishing::shared_producer;
 use crate::routing::TopicRouter;
 
 /// A log with a single writer, which reads it back when it starts. The cursor tracks which records are still needed.
@@ -49,13 +50,15 @@ impl RecordLog {
         cursor: &str,
     ) -> Result<OpenedLog, BrokerError> {
         // Create the cursor first: without one, no entry is retained.
-        let ask = |reply| TopicRequest::Subscribe { request: Box::new(reader(topic, cursor, &outbox)), reply };
-        let consumer = router.ask_topic(topic, Creation::Always, ask).await?;
-        let ask = |reply| TopicRequest::CreateProducer { request: Box::new(writer(topic, &outbox)), reply };
-        let producer = match router.ask_topic(topic, Creation::Never, ask).await? {
-            ProducerOutcome::Created(producer, _) => producer,
-            ProducerOutcome::NameTaken { error, .. } => return Err(error),
+        let reader = NewConsumer {
+            sub_type: SubscriptionType::Exclusive,
+            name: "transactions".to_owned(),
+            initial_position: InitialPosition::Earliest,
+            ..new_consumer(topic.clone(), cursor, &outbox)
         };
+        let consumer = attach_consumer(router, reader, Creation::Always).await?;
+        let writer = shared_producer(topic.clone(), Arc::clone(&outbox));
+        let (producer, _) = attach_writer(router, writer, Creation::Never).await?;
         let log = RecordLog {
             producer,
             consumer,
@@ -110,20 +113,8 @@ impl RecordLog {
     }
 
     fn send(&mut self, record: Vec<u8>) {
-        let payload = Bytes::from(record);
         self.written += 1;
-        self.producer.send(Publish {
-            sequence_id: self.written,
-            highest_sequence_id: None,
-            messages: 1,
-            payload_crc: crc32c::crc32c(&payload),
-            payload,
-            is_chunk: false,
-            sequencing: Default::default(),
-            times: None,
-            deliver_at_ms: 0,
-            transaction: None,
-        });
+        self.producer.send(Publish::single(self.written, record.into()));
     }
 
     /// Waits until the next record is durable and returns its position. Cancel-safe.
@@ -142,53 +133,5 @@ impl RecordLog {
     pub(super) fn forget(&self, records: impl IntoIterator<Item = Position>) {
         let ids = records.into_iter().map(|position| AckId { position, ack_set: None }).collect();
         self.consumer.ack(AckRequest { ack: Ack::Individual(AckIds::Many(ids)), request_id: None });
-    }
-}
-
-fn reader(topic: &TopicName, cursor: &str, outbox: &Arc<Outbox>) -> NewConsumer {
-    NewConsumer {
-        topic: topic.clone(),
-        subscription: cursor.to_owned(),
-        sub_type: SubscriptionType::Exclusive,
-        consumer_id: 0,
-        name: "transactions".to_owned(),
-        priority_level: 0,
-        durable: true,
-        start_at: None,
-        initial_position: InitialPosition::Earliest,
-        start_rollback: None,
-        read_compacted: false,
-        force_topic_creation: true,
-        consumer_epoch: None,
-        key_shared: Default::default(),
-        metadata: Default::default(),
-        options: Default::default(),
-        schema: None,
-        takes_any_schema: true,
-        replicated: false,
-        subscription_properties: Default::default(),
-        peer: Peer::default(),
-        outbox: outbox.clone(),
-    }
-}
-
-fn writer(topic: &TopicName, outbox: &Arc<Outbox>) -> NewProducer {
-    NewProducer {
-        topic: topic.clone(),
-        producer_id: 0,
-        name: None,
-        epoch: 0,
-        user_provided_name: false,
-        access_mode: AccessMode::Shared,
-        topic_epoch: None,
-        encrypted: false,
-        metadata: Default::default(),
-        options: Default::default(),
-        schema: None,
-        initial_subscription: None,
-        supports_partial_producer: false,
-        queued: None,
-        peer: Peer::default(),
-        outbox: outbox.clone(),
     }
 }

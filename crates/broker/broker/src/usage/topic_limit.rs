@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, LimitedResource, TenantLimiters};
+use broker_types::{BrokerError, LimitedResource, TenantLimiters};
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use runtime::clock::since_start;
@@ -68,12 +68,7 @@ impl TopicLimits {
         let Admitted { bound, recent, refused } = &mut *admitted.lock().await;
         let now = since_start();
         recent.retain(|_, (_, at)| now < *at + CREATED_WITHIN);
-        let refusal = || {
-            BrokerError::new(
-                BrokerErrorKind::TooManyRequests,
-                LimitedResource::Topics.reached_by(topic.tenant(), limit),
-            )
-        };
+        let refusal = || BrokerError::tenant_limit(LimitedResource::Topics, topic.tenant(), limit);
         if let Some((fewest, refusing_limit, at)) = *refused
             && partitions >= fewest
             && limit == refusing_limit

@@ -188,7 +188,7 @@ async fn a_failed_message_is_accepted_when_it_is_resent() {
     let mut failed = 0;
     loop {
         match client.next().await {
-            Outgoing::SendError { kind: BrokerErrorKind::Persistence, .. } => failed += 1,
+            Outgoing::SendError { error: BrokerError { kind: BrokerErrorKind::Persistence, .. }, .. } => failed += 1,
             Outgoing::CloseProducer { .. } => break,
             other => panic!("expected errors, got {other:?}"),
         }
@@ -244,7 +244,9 @@ async fn duplicates_are_answered_in_order() {
     assert_eq!(receipts(&mut client, 3).await, "1 0= 2");
     // The second 2 arrived while the outcome of the first was still unknown.
     match client.next().await {
-        Outgoing::SendError { sequence_id: 2, kind: BrokerErrorKind::Persistence, .. } => {}
+        Outgoing::SendError {
+            sequence_id: 2, error: BrokerError { kind: BrokerErrorKind::Persistence, .. }, ..
+        } => {}
         other => panic!("expected an error, got {other:?}"),
     }
     broker.shutdown().await;

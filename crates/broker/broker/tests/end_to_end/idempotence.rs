@@ -32,7 +32,7 @@ async fn answers(client: &mut Client, count: usize) -> Vec<Result<u64, BrokerErr
     for _ in 0..count {
         answers.push(match client.next().await {
             Outgoing::Receipt { first_index, .. } => Ok(first_index.unwrap()),
-            Outgoing::SendError { kind, .. } => Err(kind),
+            Outgoing::SendError { error, .. } => Err(error.kind),
             other => panic!("expected an answer, got {other:?}"),
         });
     }

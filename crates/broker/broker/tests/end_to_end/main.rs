@@ -187,7 +187,11 @@ async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost(
     env.bookie.fail_next_adds(1);
     producer.send(publish(1, b"b", None));
     match client.next().await {
-        Outgoing::SendError { sequence_id: 1, kind: BrokerErrorKind::Persistence, .. } => {}
+        Outgoing::SendError {
+            sequence_id: 1,
+            error: broker::BrokerError { kind: BrokerErrorKind::Persistence, .. },
+            ..
+        } => {}
         other => panic!("expected an error, got {other:?}"),
     }
     assert!(matches!(client.next().await, Outgoing::CloseProducer { producer_id: 1, .. }));

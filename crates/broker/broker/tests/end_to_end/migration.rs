@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broker::api::{Broker, ClusterUrl, MigratedClient, Outgoing, SubscriptionType};
+use broker::api::{Broker, ClientId, ClusterUrl, Outgoing, SubscriptionType};
 use broker::{BrokerConfig, BrokerErrorKind};
 
 use crate::TOPIC;
@@ -32,14 +32,14 @@ async fn refused_producer(broker: &Broker, name: &str, producer: Option<&str>) -
     client.outbox.take(&mut sent);
     match &sent[..] {
         [] => None,
-        [Outgoing::Migrated { client: MigratedClient::Producer(1), to }] => to.broker_service_url.clone(),
+        [Outgoing::Migrated { client: ClientId::Producer(1), to }] => to.broker_service_url.clone(),
         other => panic!("{other:?}"),
     }
 }
 
 async fn expect_redirected(consumer: &mut Client) {
     let migrated = consumer.next().await;
-    assert!(matches!(migrated, Outgoing::Migrated { client: MigratedClient::Consumer(1), .. }), "{migrated:?}");
+    assert!(matches!(migrated, Outgoing::Migrated { client: ClientId::Consumer(1), .. }), "{migrated:?}");
     assert!(matches!(consumer.next().await, Outgoing::CloseConsumer { .. }));
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broker::api::{Ack, AckId, AckRequest, Broker, NamespaceName, Outgoing, Policies, ResourceGroup, SubscriptionType};
+use broker::api::{Ack, AckId, AckRequest, Broker, NamespaceName, Policies, ResourceGroup, SubscriptionType};
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, RatesConfig};
 use rate_limit::{Rate, Rates};
 use serde_json::{Value, json};
@@ -198,15 +198,13 @@ async fn listeners_are_notified_of_the_limits_of_their_producers() {
     let rates = RatesConfig { publish: messages(1), ..Default::default() };
     let broker = env.start_with(config(rates)).await;
     let mut client = Client::new(&broker);
-    let _producer = client.produce_to(TOPIC).await.unwrap();
-    let limits = async |client: &mut Client| match client.next().await {
-        Outgoing::Limits { producer_id: 1, limits } => limits.len(),
-        other => panic!("expected limits, got {other:?}"),
-    };
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let first = producer.debt.limits().unwrap();
     // The topic's own limiter is included too, because it counts throttled publishes.
-    assert_eq!(limits(&mut client).await, 2);
+    assert_eq!(first.len(), 2);
     set(&broker, "publishMaxMessageRate", json!({ "publishThrottlingRateInMsg": 5 })).await;
-    assert_eq!(limits(&mut client).await, 2);
+    let changed = async || producer.debt.limits().filter(|limits| !std::sync::Arc::ptr_eq(limits, &first));
+    assert_eq!(eventually("the limits change", changed).await.len(), 2);
     assert_eq!(broker.topic_stats(&topic(TOPIC)).await.unwrap().publish_rate_limited_times, 0);
     broker.shutdown().await;
 }

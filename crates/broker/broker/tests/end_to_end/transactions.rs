@@ -133,7 +133,13 @@ async fn readers_wait_for_open_transactions_to_end() {
     assert_eq!(end(&broker, 1, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
     producer.send(entry("1x"));
     let refused = writer.next().await;
-    assert!(matches!(refused, Outgoing::SendError { kind: BrokerErrorKind::NotAllowed, .. }), "{refused:?}");
+    assert!(
+        matches!(
+            refused,
+            Outgoing::SendError { error: broker::BrokerError { kind: BrokerErrorKind::NotAllowed, .. }, .. }
+        ),
+        "{refused:?}"
+    );
     broker.shutdown().await;
 }
 

@@ -9,12 +9,11 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use broker_types::BrokerErrorKind;
+use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use managed_ledger::Position;
 use parking_lot::Mutex;
 use policies::ClusterUrl;
-use rate_limit::Limit;
 use tenant_budget::Share;
 use tokio::sync::oneshot;
 
@@ -36,11 +35,11 @@ pub enum Outgoing {
         /// the stored batch. `None` for other duplicates and on a non-persistent topic.
         first_index: Option<u64>,
     },
+    /// The publish is refused, or its outcome is unknown if the error is [transient](BrokerError::is_transient).
     SendError {
         producer_id: u64,
         sequence_id: u64,
-        kind: BrokerErrorKind,
-        message: Arc<str>,
+        error: BrokerError,
     },
     Message(OutgoingMessage),
     /// The answer to an acknowledgement with a request id; the acknowledgement is durable when there is no error.
@@ -49,7 +48,7 @@ pub enum Outgoing {
         request_id: u64,
         error: Option<(BrokerErrorKind, Arc<str>)>,
     },
-    /// The broker closes the producer on its own initiative.
+    /// The last item of a producer, and the outcome of its unanswered publishes; see [`Endpoint`](crate::Endpoint).
     CloseProducer {
         producer_id: u64,
         /// Set if the producer is closed because its topic is moving.
@@ -57,7 +56,7 @@ pub enum Outgoing {
         /// Whether its segment has been sealed, so that a new layout follows.
         is_sealed: bool,
     },
-    /// The broker closes the consumer on its own initiative.
+    /// The last item of a consumer.
     CloseConsumer {
         consumer_id: u64,
         reconnect: ReconnectHint,
@@ -73,20 +72,14 @@ pub enum Outgoing {
     },
     /// The topic has moved to another cluster, where the client must reconnect once it is closed or refused.
     Migrated {
-        client: MigratedClient,
+        client: ClientId,
         to: Arc<ClusterUrl>,
-    },
-    /// From now on, the listener charges the producer's publishes to these rate limits and pauses them while a limit is
-    /// exceeded. An empty list means no throttling.
-    Limits {
-        producer_id: u64,
-        limits: Arc<[Arc<Limit>]>,
     },
 }
 
-/// The id of a producer or consumer that is sent to another cluster.
+/// The id that a producer or consumer has in its outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MigratedClient {
+pub enum ClientId {
     Producer(u64),
     Consumer(u64),
 }

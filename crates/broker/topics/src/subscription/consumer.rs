@@ -7,6 +7,7 @@ use managed_ledger::Position;
 
 use super::rotation::LastTurn;
 use super::selector::Slot;
+use crate::endpoint::Closer;
 use crate::options::Passive;
 use crate::outbound::{OutSlot, Outboxes};
 use crate::producing::Peer;
@@ -21,6 +22,8 @@ pub(crate) struct Consumer {
     pub consumer_id: u64,
     /// The shard's handle for the outbox (send queue) of the consumer's connection.
     pub slot: OutSlot,
+    /// Tells the owner when this value is dropped. Flush `slot` before that.
+    pub closer: Option<Closer>,
     pub name: Arc<str>,
     /// The priority level; 0 is the highest.
     pub priority: i32,
@@ -106,6 +109,7 @@ impl Consumer {
             key,
             consumer_id,
             slot,
+            closer: None,
             name,
             priority,
             epoch: None,

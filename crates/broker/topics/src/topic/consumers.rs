@@ -165,8 +165,12 @@ impl Topic {
         let key = ctx.key();
         request.outbox.set_tenant(self.name.tenant());
         let slot = ctx.out.register(&request.outbox);
+        let (mut handle, closer) = ConsumerHandle::new(&request, ctx.env.mailbox.clone());
+        handle.topic = self.key;
+        handle.consumer = key;
         let mut consumer =
             Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);
+        consumer.closer = Some(closer);
         consumer.reads_uncommitted = request.options.reads_uncommitted;
         consumer.resumes = !subscription.durable && request.options.resumes;
         let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| consumer.resumes);
@@ -200,14 +204,7 @@ impl Topic {
             });
         }
         self.request_timer(due_ms);
-        Ok(ConsumerHandle {
-            mailbox: ctx.env.mailbox.clone(),
-            topic: self.key,
-            consumer: key,
-            consumer_id: request.consumer_id,
-            outbox: request.outbox,
-            closed: false,
-        })
+        Ok(handle)
     }
 
     /// Rewinds the subscription by `rollback`, which closes its other consumers, and then adds the consumer. If the
@@ -317,11 +314,14 @@ impl Topic {
         }
     }
 
-    /// Takes a consumer out of its subscription.
+    /// Takes a consumer out of its subscription, and closes it.
     fn remove_consumer(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(name) = self.consuming.consumers.remove(&key) else { return };
         let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else { return };
         taken_back(subscription, Some(key), None, "the consumer left", ctx);
+        if let Some(consumer) = subscription.consumer(key) {
+            ctx.out.flush_slot(consumer.slot);
+        }
         if let Some(slot) = subscription.leave(key, failover_name(&self.name).as_str(), ctx.now.monotonic_ms, ctx.out) {
             ctx.out.release(slot);
         }
@@ -335,14 +335,11 @@ impl Topic {
     pub(super) fn close_stalling_consumers(&mut self, ctx: &mut ShardContext<'_>) {
         let mut closed = Vec::new();
         for subscription in self.consuming.subscriptions.values() {
-            for &Consumer { key, slot, consumer_id, ref name, .. } in subscription.stalling_consumers(ctx.now.unix_ms) {
+            for &Consumer { key, ref name, .. } in subscription.stalling_consumers(ctx.now.unix_ms) {
                 tracing::warn!(
                     topic = %self.name, subscription = %subscription.name, consumer = %name,
                     "a batch with several keys waits for a consumer that acknowledges nothing; its messages go to another one"
                 );
-                ctx.out
-                    .push(slot, Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None });
-                ctx.out.flush_slot(slot);
                 self.consuming.disconnected.insert(name);
                 closed.push(key);
             }
@@ -360,11 +357,11 @@ impl Topic {
     pub(super) fn close_consumers(&mut self, name: &Arc<str>, reconnect: ReconnectHint, ctx: &mut ShardContext<'_>) {
         let moved = self.moved().filter(|_| self.is_handed_over);
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        for &Consumer { key, slot, consumer_id, .. } in subscription.consumers().iter() {
-            ctx.out.push(slot, Outgoing::CloseConsumer { consumer_id, reconnect, moved: moved.clone() });
-            // The close must precede the reply to the request that caused it, which may be sent at once on another
-            // thread.
+        for &Consumer { key, slot, consumer_id, ref closer, .. } in subscription.consumers().iter() {
             ctx.out.flush_slot(slot);
+            if let Some(closer) = closer {
+                closer.close_with(Outgoing::CloseConsumer { consumer_id, reconnect, moved: moved.clone() });
+            }
             self.consuming.consumers.remove(&key);
             ctx.out.release(slot);
         }
@@ -437,7 +434,9 @@ impl Topic {
                     let message = "Unconnected or shared consumer attempting to unsubscribe";
                     return drop(reply.send(refused(BrokerErrorKind::Metadata, message)));
                 }
-                // No `CloseConsumer` is needed: the consumer's own connection requested this.
+                if let Some(closer) = subscription.consumer(key).and_then(|consumer| consumer.closer.as_ref()) {
+                    closer.dismiss();
+                }
                 self.remove_consumer(key, ctx);
                 self.delete_cursor(&name, Reason::Requested, reply, ctx);
             }

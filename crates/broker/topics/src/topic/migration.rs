@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::subscriptions::refused;
 use super::{Env, ShardContext, State, Topic, TopicLog};
 use crate::mailbox::Reply;
-use crate::outbound::{MigratedClient, Outgoing};
+use crate::outbound::{ClientId, Outgoing};
 use crate::producing::NewProducer;
 
 /// The managed ledger property that is `true` once a migration has begun.
@@ -58,7 +58,7 @@ impl Migration {
         };
         if let Some(to) = ctx.env.migration_target.clone().filter(|_| is_migrated && !is_replicator && is_copied()) {
             let slot = ctx.out.register(&request.outbox);
-            ctx.out.push(slot, Outgoing::Migrated { client: MigratedClient::Producer(request.producer_id), to });
+            ctx.out.push(slot, Outgoing::Migrated { client: ClientId::Producer(request.producer_id), to });
             // A client forgets a producer when its request fails, so the address must arrive first.
             ctx.out.flush_slot(slot);
             ctx.out.release(slot);
@@ -107,7 +107,7 @@ impl Topic {
         for subscription in self.consuming.subscriptions.values().filter(|one| !one.consumers().is_empty()) {
             if self.ledger.backlog_entries(subscription.cursor) == 0 && !subscription.has_trimmed_backlog() {
                 for consumer in subscription.consumers().iter() {
-                    let client = MigratedClient::Consumer(consumer.consumer_id);
+                    let client = ClientId::Consumer(consumer.consumer_id);
                     ctx.out.push(consumer.slot, Outgoing::Migrated { client, to: to.clone() });
                 }
                 drained.push(subscription.name.clone());

@@ -845,7 +845,7 @@ impl Topic {
             State::Open | State::Interrupted(_) | State::DisconnectingProducers => {
                 self.state = State::Draining { replies: vec![reply], until_ms: ctx.now.monotonic_ms + DRAIN_MS };
                 (self.fetching, self.retention) = (None, LogRetention::default());
-                self.refuse_all_waiting_producers();
+                self.publishing.access.close(&self.name);
                 if self.publishing.pending.is_empty() {
                     self.disconnect_producers(ctx);
                 }
@@ -878,14 +878,9 @@ impl Topic {
     }
 
     fn disconnect_all(&mut self, ctx: &mut ShardContext<'_>) {
-        self.refuse_all_waiting_producers();
+        self.publishing.access.close(&self.name);
         self.disconnect_producers(ctx);
         self.disconnect_all_consumers(ctx);
-    }
-
-    fn refuse_all_waiting_producers(&mut self) {
-        let message = format!("Topic {} is already fenced", self.name);
-        self.publishing.access.refuse_waiting(&BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
     }
 
     fn disconnect_all_consumers(&mut self, ctx: &mut ShardContext<'_>) {

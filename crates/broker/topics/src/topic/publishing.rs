@@ -29,6 +29,7 @@ use super::tenant_storage::stores_copies;
 use super::tokens::TokenOwner;
 use super::traced::AnsweredPublish;
 use super::{Rates, ShardContext, State, Topic, answer};
+use crate::endpoint::{Closer, Debt};
 use crate::formats::time_index::ALL_NOTED;
 use crate::idempotence::Sequencing;
 use crate::moves::{MoveEnd, Moved};
@@ -39,6 +40,7 @@ use crate::producing::{
 };
 
 pub(super) use self::access::EPOCH_PROPERTY;
+pub(super) use self::by_size::splits_by_size;
 
 /// Generates producer names of the form `<cluster>-<instance>-<counter>`.
 pub struct ProducerNames {
@@ -62,6 +64,8 @@ pub(super) struct Producer {
     pub producer_id: u64,
     /// The shard's handle for the outbox (send queue) of the producer's connection.
     pub slot: OutSlot,
+    closer: Closer,
+    pub debt: Arc<Debt>,
     pub name: Arc<str>,
     /// The client's attempt counter. A higher epoch replaces the same producer on the same connection.
     pub epoch: u64,
@@ -258,6 +262,7 @@ impl Topic {
                     Ok(ProducerOutcome::NameTaken { request, by, error })
                 };
             }
+            producer.closer.dismiss();
             self.remove_producer(old, ctx);
         } else if max.is_some_and(|max| !is_replicator && self.publishing.local_producers().count() >= max as usize) {
             let message = format!("Topic '{}' reached max producers limit", self.name);
@@ -273,9 +278,16 @@ impl Topic {
             log.expect_adds(ctx.effects);
         }
         let key = ctx.key();
+        let (mut handle, closer) = ProducerHandle::new(&request, ctx.env.mailbox.clone());
+        handle.topic = self.key;
+        handle.producer = key;
+        handle.debt = Arc::new(Debt::new(ctx.env.shard));
+        handle.debt.set_limits(self.throttling.producer_limits());
         let producer = Producer {
             producer_id: request.producer_id,
             slot: ctx.out.register(&request.outbox),
+            closer,
+            debt: Arc::clone(&handle.debt),
             name: name.clone(),
             epoch: request.epoch,
             access_mode: request.access_mode,
@@ -300,8 +312,6 @@ impl Topic {
         self.publishing.by_name.insert(name.clone(), key);
         // The producer may leave again before the next tick.
         self.maintenance.idleness.note_producer();
-        self.throttling.send_limits(key, &self.publishing, ctx);
-        let handle = ProducerHandle { mailbox: ctx.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
         let created = ProducerCreated {
             // The listener fills this in.
             schema_version: None,
@@ -311,7 +321,6 @@ impl Topic {
             encryption_required,
             is_non_persistent: self.ledger.managed().is_none(),
             is_replicator,
-            limits: self.throttling.producer_limits(),
         };
         Ok(ProducerOutcome::Created(handle, created))
     }
@@ -329,33 +338,35 @@ impl Topic {
         }
         let max = self.policies.max_message_bytes.map_or(usize::MAX, |max| max as usize);
         if publish.payload.len() > max && !publish.is_chunk && !self.publishing.is_copy_within(key, &publish, max) {
-            return self.refuse_publish(key, &publish, "Exceed maximum message size", ctx);
+            return self.refuse_publish(key, &publish, BrokerError::too_large(), ctx);
         }
         let delayed = &self.policies.delayed_delivery;
         if let Some(max) = delayed.max_delay.filter(|max| delayed.is_enabled && delay_of(&publish.payload) > Some(*max))
         {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
-            return self.refuse_publish(key, &publish, &why, ctx);
+            return self.refuse_publish(key, &publish, not_allowed(why), ctx);
         }
         if let Some(id) = publish.transaction {
             if self.sealing.refuses_transactions(ctx) {
-                return self.refuse_publish(key, &publish, broker_types::NO_MIXED_TRANSACTIONS, ctx);
+                return self.refuse_publish(key, &publish, not_allowed(broker_types::NO_MIXED_TRANSACTIONS), ctx);
             }
             if let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx)) {
-                return self.refuse_publish(key, &publish, &why, ctx);
+                return self.refuse_publish(key, &publish, not_allowed(why), ctx);
             }
         }
         let token = self.tokens.next(TokenOwner::Publishing);
         let sent_messages = publish.messages.max(1);
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         if producer.has_refused {
-            return self.refuse_publish(key, &publish, "an earlier message of this producer was refused", ctx);
+            let why = "an earlier message of this producer was refused";
+            return self.refuse_publish(key, &publish, not_allowed(why), ctx);
         }
         if !producer.has_published
             && let Some(end) = producer.options.only_after
             && (self.ledger.last_confirmed() > end || !self.publishing.pending.is_empty())
         {
-            return self.refuse_publish(key, &publish, "the topic has a later message than this producer expects", ctx);
+            let why = "the topic has a later message than this producer expects";
+            return self.refuse_publish(key, &publish, not_allowed(why), ctx);
         }
         if producer.is_replicator && self.ledger.shadow_source().is_some() {
             let receipt = shadows::take_announcement(producer, &publish, &mut self.ledger, ctx);
@@ -411,7 +422,7 @@ impl Topic {
     }
 
     /// Rejects a publish. The producer gets the error in order with its other responses.
-    pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: &str, ctx: &mut ShardContext<'_>) {
+    pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: BrokerError, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get(&key) else { return };
         let traced = AnsweredPublish {
             token: 0,
@@ -421,13 +432,16 @@ impl Topic {
             bytes: publish.payload.len(),
             since_us: ctx.now.monotonic_us,
         };
-        self.traces.refused(traced, &publish.payload, why, ctx);
+        self.traces.refused(traced, &publish.payload, &why.message, ctx);
         let refusal = Outgoing::SendError {
             producer_id: producer.producer_id,
             sequence_id: publish.sequence_id,
             // After this error, Pulsar's replicator reconnects and sends everything again in order.
-            kind: if producer.is_replicator { BrokerErrorKind::Persistence } else { BrokerErrorKind::NotAllowed },
-            message: why.into(),
+            error: if producer.is_replicator {
+                BrokerError::new(BrokerErrorKind::Persistence, why.message)
+            } else {
+                why
+            },
         };
         self.answer_in_order(key, refusal, ctx);
     }
@@ -516,8 +530,7 @@ impl Topic {
         let failure = Outgoing::SendError {
             producer_id: producer.producer_id,
             sequence_id: publish.sequence_id,
-            kind,
-            message: ErrorChain(error).to_string().into(),
+            error: BrokerError::new(kind, ErrorChain(error).to_string()),
         };
         ctx.out.push(producer.slot, failure);
         self.producer_answered(publish.producer, ctx);
@@ -527,8 +540,8 @@ impl Topic {
     pub(super) fn answer_in_order(&mut self, key: u64, answer: Outgoing, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
-        if let Outgoing::SendError { kind, .. } = &answer {
-            let is_final = matches!(kind, BrokerErrorKind::NotAllowed);
+        if let Outgoing::SendError { error, .. } = &answer {
+            let is_final = error.kind == BrokerErrorKind::NotAllowed;
             producer.has_refused |= producer.is_replicator || producer.options.is_gapless && is_final;
         }
         let after = self.publishing.last_token().unwrap_or(0);
@@ -576,12 +589,16 @@ impl Topic {
         }
     }
 
+    /// Removes a producer, and closes it.
     fn remove_producer(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.remove(&key) else { return };
         if self.publishing.by_name.get(&producer.name) == Some(&key) {
             self.publishing.by_name.remove(&producer.name);
         }
+        ctx.out.flush_slot(producer.slot);
         ctx.out.release(producer.slot);
+        drop(producer.closer);
+        producer.debt.set_limits(None);
         self.followers.deduplication.producer_left(&producer.name, ctx.now.monotonic_ms);
         if let ProducerState::Closing(reply) = producer.state {
             answer(reply);
@@ -611,8 +628,13 @@ impl Topic {
             let is_sealed =
                 self.terminating && self.is_serving() && self.sealing.is_in_layout(&self.ledger) && follows_layout;
             let close = Outgoing::CloseProducer { producer_id: producer.producer_id, moved: moved.clone(), is_sealed };
-            ctx.out.push(producer.slot, close);
+            ctx.out.flush_slot(producer.slot);
+            producer.closer.close_with(close);
             self.remove_producer(key, ctx);
         }
     }
+}
+
+fn not_allowed(why: impl Into<String>) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotAllowed, why)
 }

@@ -18,7 +18,6 @@ use super::tenant_storage::SizeNotes;
 use super::{ShardContext, Topic, TopicLog};
 use crate::consuming::NewConsumer;
 use crate::fetching::Traffic;
-use crate::outbound::Outgoing;
 use crate::subscription::Subscription;
 
 /// The rate limits of a topic.
@@ -172,10 +171,7 @@ impl Throttling {
         }
         if limits.len() + limiters.producer_limits.len() > 0 {
             limiters.producer_limits = limits.into();
-            for producer in publishing.producers.values() {
-                let limits = limiters.producer_limits.clone();
-                ctx.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
-            }
+            publishing.producers.values().for_each(|producer| producer.debt.set_limits(self.producer_limits()));
         }
     }
 
@@ -234,15 +230,6 @@ impl Throttling {
     /// The publish rate limits of the topic's producers, if there are any.
     pub(super) fn producer_limits(&self) -> Option<Arc<[Arc<Limit>]>> {
         self.limiters.as_ref().map(|limiters| &limiters.producer_limits).filter(|limits| !limits.is_empty()).cloned()
-    }
-
-    /// Sends a new producer's rate limits to its listener.
-    pub(super) fn send_limits(&self, producer: u64, publishing: &Publishing, ctx: &mut ShardContext<'_>) {
-        if let Some((limits, producer)) = self.producer_limits().zip(publishing.producers.get(&producer)) {
-            ctx.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
-            // The limits must arrive before the client is told that it may publish.
-            ctx.out.flush_slot(producer.slot);
-        }
     }
 
     /// How often a producer had to wait.

@@ -56,7 +56,7 @@ fn every_wait_of_a_producer_that_its_topic_has_closed_ends_with_a_transient_erro
         let (producer, _) = broker.session(Caller::default()).create_producer(request).await.unwrap();
         fixture.check("PUT /admin/v2/persistent/public/default/t/unload => 204").await;
         let publishes = validate(&producer, vec![(MessageMetadata::default(), Vec::new())], None).unwrap();
-        publishes.into_iter().for_each(|publish| producer.send_uncharged(publish));
+        publishes.into_iter().for_each(|publish| _ = producer.send(publish));
 
         assert!(outbox.receipt().await.unwrap_err().is_transient());
         assert!(outbox.receipt().now_or_never().unwrap().unwrap_err().is_transient());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::work_queue::Return;
-use broker::api::{Access, BrokerError, BrokerErrorKind, Session, TopicName};
+use broker::api::{Access, BrokerError, BrokerErrorKind, PUBLISH_OVERHEAD_BYTES, Session, TopicName};
 use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
 use network::{Closed, LONG_MESSAGE};
@@ -35,9 +35,6 @@ use crate::routing::Routed;
 use crate::steering::Steering;
 use crate::vhost::VirtualHost;
 use crate::{delaying, sweeping};
-
-/// What a buffered or unconfirmed publish takes in addition to its bytes.
-const PUBLISH_OVERHEAD_BYTES: usize = 512;
 
 /// What a decoded value of a header takes in addition to its bytes.
 const VALUE_OVERHEAD_BYTES: usize = 192;
@@ -410,7 +407,7 @@ impl Connection {
     pub(super) fn store_copies(&mut self) {
         while let Some(mut fanout) = self.fanouts.pop_front() {
             let bytes = size_of_message(&fanout.message) + PUBLISH_OVERHEAD_BYTES;
-            while self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
+            while self.links.unconfirmed_bytes() < MAX_UNCONFIRMED_BYTES
                 && let Some(queue) = fanout.queues.as_slice().first()
             {
                 if self.pacing.must_ask(bytes) {
@@ -546,13 +543,10 @@ impl Connection {
         // Only a nack makes a client publish again. A dead letter that fails would close its channel.
         let is_confirmed = |channel| self.channels.get(&channel).is_some_and(|of| matches!(of.mode, Mode::Confirming));
         self.links.set_retried(matches!(purpose, Purpose::Publish { channel, .. } if is_confirmed(channel)));
-        let stored_bytes = match queue {
+        match queue {
             Some(queue) => queue.publish(&mut self.links, producer, message, token),
             None => self.links.publish(producer, message, token),
-        };
-        let bytes = stored_bytes + PUBLISH_OVERHEAD_BYTES;
-        self.unconfirmed_bytes += bytes;
-        self.transport.charge_memory(bytes);
+        }
     }
 
     fn replaces_delivery(&self, dead_letter: u64) -> bool {
@@ -580,6 +574,7 @@ impl Connection {
         if open > 0 && open.is_multiple_of(MAX_OPEN) {
             self.close_idle_producers();
         }
+        self.links.charge_to(self.transport.charge_memory(0));
         let id = match queue {
             Some(queue) => queue.open_producer(&mut self.links),
             None => self.links.producer(topic.clone(), ProducerOptions::default()),
@@ -604,9 +599,7 @@ impl Connection {
             !self.producers.is_empty() || !self.exchange_producers.is_empty() || !self.dead_letter_producers.is_empty();
     }
 
-    pub(super) fn on_published(&mut self, token: Token, bytes: usize, failure: Option<BrokerError>) {
-        self.unconfirmed_bytes -= bytes + PUBLISH_OVERHEAD_BYTES;
-        self.transport.release_memory(bytes + PUBLISH_OVERHEAD_BYTES);
+    pub(super) fn on_published(&mut self, token: Token, failure: Option<BrokerError>) {
         if let Some(queue) = &token.queue
             && (token.has_expiration || queue.current().arguments.needs_sweeping())
         {
@@ -650,9 +643,8 @@ impl Connection {
                 Some(_) => consumer.feed.requeue(message_id, Some(message), Return::FAILURE),
             }
         }
-        if let Some(BrokerError { kind, message, .. }) = dying.failure {
-            let error = BrokerError::new(kind, format!("cannot store a dead letter: {message}"));
-            self.fail_channel(dying.channel, error.into());
+        if let Some(error) = dying.failure {
+            self.fail_channel(dying.channel, error.about("cannot store a dead letter").into());
         }
     }
 

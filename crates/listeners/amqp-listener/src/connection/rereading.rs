@@ -26,7 +26,7 @@ impl StoredBody {
         let broker = gateway.broker();
         // The owner of a migrated topic serves the old messages only to the reader of a named protocol.
         let peer = Peer { client_version: Some("AMQP".into()), ..Peer::default() };
-        let mut links = Links::<()>::new(gateway, session, peer, broker.new_outbox());
+        let mut links = Links::<()>::for_task(gateway, session, peer);
         links.subscribe(NewConsumer {
             sub_type: SubscriptionType::Exclusive,
             durable: false,
@@ -37,8 +37,7 @@ impl StoredBody {
         while let Ok(event) = timeout(TIMEOUT, links.event()).await {
             match event {
                 LinkEvent::Subscribed { consumer, .. } => links.flow(consumer, 1),
-                LinkEvent::Entry { entry, weight, .. } => {
-                    links.outbox().written(weight);
+                LinkEvent::Entry { entry, .. } => {
                     if entry.position == self.position
                         && let Unpacked::Messages(mut messages) =
                             gateway::unpack(&entry.entry, max_unpacked_bytes(broker))

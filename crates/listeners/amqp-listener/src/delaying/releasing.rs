@@ -60,7 +60,7 @@ struct Writer {
 pub(super) async fn run(vhost: Arc<VirtualHost>) {
     let (broker, waiting) = (vhost.broker(), &vhost.delays.waiting);
     let session = broker.internal_session().session();
-    let mut links = Links::<()>::new(&vhost.gateway, session, Peer::default(), broker.new_outbox()).for_due_messages();
+    let mut links = Links::<()>::for_task(&vhost.gateway, session, Peer::default()).for_due_messages();
     let consumer = links.subscribe(NewConsumer {
         name: broker.config().broker_id.clone(),
         initial_position: InitialPosition::Earliest,

@@ -81,7 +81,7 @@ impl Call {
         mut ready: u64,
     ) -> Result<String, Exception> {
         let broker = vhost.broker();
-        let mut links = Links::<()>::new(&vhost.gateway, self.session.clone(), Peer::default(), broker.new_outbox());
+        let mut links = Links::<()>::for_task(&vhost.gateway, self.session.clone(), Peer::default());
         let request = queue.new_consumer(GET, links.outbox());
         let consumer =
             links.subscribe(NewConsumer { name: "amqp-management".to_owned(), force_topic_creation: false, ..request });

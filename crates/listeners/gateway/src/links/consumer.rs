@@ -1,12 +1,11 @@
 //! The consumer link: it subscribes again until it is closed or refused.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckRequest, BrokerError, BrokerErrorKind, Command, Consumer, ConsumerCommand, InitialPosition,
-    KeySharedPolicy, NewConsumer, Outbox, OutgoingMessage, Peer, Position, Redeliver, SubscriptionType, TopicName,
+    Ack, AckRequest, BrokerError, BrokerErrorKind, Command, Consumer, ConsumerCommand, InitialPosition, NewConsumer,
+    OutgoingMessage, Position, Redeliver,
 };
 use futures_util::future::BoxFuture;
 use runtime::TaskKind;
@@ -48,35 +47,6 @@ enum State {
         acks: Vec<AckRequest>,
     },
     Open(Opened<Consumer, RemoteConsumer>),
-}
-
-/// Returns the request for a consumer of a durable Shared subscription that starts at the latest message, takes any
-/// schema, and creates its topic if that is allowed.
-pub fn new_consumer(topic: TopicName, subscription: impl Into<String>, outbox: &Arc<Outbox>) -> NewConsumer {
-    NewConsumer {
-        topic,
-        subscription: subscription.into(),
-        sub_type: SubscriptionType::Shared,
-        consumer_id: 0,
-        name: String::new(),
-        priority_level: 0,
-        durable: true,
-        replicated: false,
-        start_at: None,
-        initial_position: InitialPosition::Latest,
-        start_rollback: None,
-        read_compacted: false,
-        force_topic_creation: true,
-        consumer_epoch: None,
-        key_shared: KeySharedPolicy::default(),
-        metadata: BTreeMap::new(),
-        options: Default::default(),
-        schema: None,
-        takes_any_schema: true,
-        subscription_properties: BTreeMap::new(),
-        peer: Peer::default(),
-        outbox: outbox.clone(),
-    }
 }
 
 impl<T> Links<T> {

@@ -5,11 +5,10 @@ use std::time::Duration;
 use broker::api::{Access, BrokerErrorKind, TopicName};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use runtime::random;
 use tokio::time::{Instant, timeout_at};
 
 use super::opening::{PATIENCE, persist};
-use super::producer::{open, wait_for_rate_limits};
+use super::producer::{open, random_name};
 use super::{Incarnation, Links, Opened};
 
 /// A connection with more producers is not searched for each of its messages.
@@ -48,12 +47,13 @@ impl<T> Links<T> {
             let Ok(partitions) = context.gateway.partitions(&topic, false).await else { return };
             let partition = &partitions[partition % partitions.len()];
             // No link has this id, so whatever the topic sends to it is ignored.
-            let (id, name) = (Incarnation::first(0), format!("gateway-{:024x}", random::value::<u128>() >> 32));
+            let id = Incarnation::first(0);
+            let name = random_name();
             let held = [BrokerErrorKind::ProducerBusy, BrokerErrorKind::ProducerBlockedQuotaExceeded];
             let admitted = async {
                 let opened = persist(Duration::ZERO, None, &held, || open(&context, id, partition, &name, true)).await;
                 if let Ok((Opened::Local(producer), _)) = &opened {
-                    wait_for_rate_limits(producer).await;
+                    producer.debt().paid().await;
                 }
             };
             if timeout_at(Instant::now() + PATIENCE, admitted).await.is_err() {

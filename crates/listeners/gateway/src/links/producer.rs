@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Access, BrokerError, BrokerErrorKind, NewProducer, Position, Producer, ProducerCreated, PublishHeader, Session,
-    TopicName, shared_producer,
+    Access, BrokerError, BrokerErrorKind, Debt, NewProducer, PUBLISH_OVERHEAD_BYTES, Position, Producer,
+    ProducerCreated, PublishHeader, PublishMemory, Session, TopicName, shared_producer,
 };
 use pulsar_proto::PayloadBlock;
-use rate_limit::Limit;
 use runtime::{TaskKind, random};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::opening::{FIRST_DELAY, PATIENCE, Task, persist};
 use super::relayed::{Admission, Relayed};
@@ -21,7 +20,6 @@ use super::remote::RemoteProducer;
 use super::send_queue::SendQueue;
 use super::{Context, Incarnation, LinkEvent, Links, Notice, Opened, ProducerId};
 use crate::Message;
-use crate::reclaiming::LONG_WAIT;
 
 /// For how long after the start of an opening [`Links::check_producer`] waits for it.
 const CHECK_PATIENCE: Duration = Duration::from_secs(3);
@@ -48,8 +46,8 @@ pub(super) struct ProducerLink<T> {
     stores_copies: bool,
     /// Whether [`Links::set_retried`] holds for every publish since the queue was last empty.
     is_retried: bool,
-    /// The bytes and the first error of the answered chunks of a message whose last chunk is unanswered.
-    answered_chunks: Option<Box<(usize, Option<BrokerError>)>>,
+    /// The first error of the answered chunks of a message whose last chunk is unanswered.
+    chunk_error: Option<Box<BrokerError>>,
     incarnation: Incarnation,
     state: State,
     queue: SendQueue<Unconfirmed<T>, Answer>,
@@ -82,8 +80,6 @@ enum State {
     Closed,
     Opening {
         _task: Task,
-        /// Rate limits that have overtaken the outcome of the opening.
-        limits: Option<Arc<[Arc<Limit>]>>,
         /// Pass a refusal to the callers of [`Links::check_producer`].
         checks: Vec<oneshot::Sender<BrokerError>>,
     },
@@ -103,7 +99,7 @@ impl<T> Links<T> {
             session: None,
             stores_copies: false,
             is_retried: false,
-            answered_chunks: None,
+            chunk_error: None,
             incarnation: Incarnation::first(id),
             state: State::Closed,
             queue: SendQueue::new(),
@@ -154,18 +150,18 @@ impl<T> Links<T> {
         }
     }
 
-    /// Publishes one message, and returns the size of its entry. Exactly one [`LinkEvent::Published`] follows.
+    /// Publishes one message. Exactly one [`LinkEvent::Published`] follows.
     ///
     /// The entry is sent again after a move or a storage error, so it may be stored twice unless the topic
     /// deduplicates. The caller must bound what is unconfirmed.
-    pub fn publish(&mut self, producer: ProducerId, message: &Message, token: T) -> usize {
+    pub fn publish(&mut self, producer: ProducerId, message: &Message, token: T) {
         self.publish_with(producer, token, |name, sequence_id| {
             (PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() }, message.pack(name, sequence_id))
-        })
+        });
     }
 
     /// Like [`Self::publish`], but a message above `maxMessageSize` is stored as chunks, which have one outcome.
-    pub fn publish_in_chunks(&mut self, producer: ProducerId, message: &Message, token: T) -> usize {
+    pub fn publish_in_chunks(&mut self, producer: ProducerId, message: &Message, token: T) {
         let max_bytes = self.context.gateway.broker.config().max_message_bytes;
         let Some(link) = self.producers.get_mut(&producer) else { return self.publish(producer, message, token) };
         let sequence_id = link.next_sequence_id;
@@ -173,13 +169,12 @@ impl<T> Links<T> {
         metadata.replicate_to.extend(link.is_internal.then(|| "__local__".to_owned()));
         let mut chunks = message.pack_in_chunks(metadata, max_bytes);
         let last = chunks.pop().expect("a message has at least one entry");
-        let bytes: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
-        link.note_publish(&self.context);
         for block in chunks {
-            link.queue.push(sequence_id, Unconfirmed { block, messages: 1, is_chunk: false, token: None });
+            let chunk = Unconfirmed { block, messages: 1, is_chunk: false, token: None };
+            link.push(sequence_id, chunk, &self.context, &mut self.memory);
         }
         let header = PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() };
-        bytes + self.publish_with(producer, token, |_, _| (header, last))
+        self.publish_with(producer, token, |_, _| (header, last));
     }
 
     /// Like [`Self::publish`], for an entry that the caller builds from the producer's name and the next sequence id.
@@ -189,30 +184,27 @@ impl<T> Links<T> {
         producer: ProducerId,
         token: T,
         build: impl FnOnce(&str, u64) -> (PublishHeader, PayloadBlock),
-    ) -> usize {
+    ) {
         self.unconfirmed += 1;
         let Some(link) = self.producers.get_mut(&producer) else {
             let result = Err(BrokerError::new(BrokerErrorKind::NotAllowed, "the producer is closed"));
-            self.events.push_back(LinkEvent::Published { producer, token, bytes: 0, first_index: None, result });
-            self.outbox().wake();
-            return 0;
+            self.events.push_back(LinkEvent::Published { producer, token, first_index: None, result });
+            return self.outbox().wake();
         };
         let (PublishHeader { sequence_id, messages, is_chunk, .. }, block) = build(&link.name, link.next_sequence_id);
         link.next_sequence_id = sequence_id.saturating_add(u64::from(messages));
-        let bytes = block.bytes().len();
-        link.note_publish(&self.context);
-        link.queue.push(sequence_id, Unconfirmed { block, messages, is_chunk, token: Some(token) });
+        let publish = Unconfirmed { block, messages, is_chunk, token: Some(token) };
+        link.push(sequence_id, publish, &self.context, &mut self.memory);
         match link.state {
             State::Closed => link.open(&self.context, Duration::ZERO),
             State::Opening { .. } => {}
             State::Open(_) => {
                 self.throttle = self.throttle.max(link.send());
-                if link.report(&mut self.events) {
+                if link.report(&mut self.events, &mut self.memory) {
                     self.outbox().wake();
                 }
             }
         }
-        bytes
     }
 
     /// Returns the topic or partition of each producer that is open.
@@ -223,17 +215,31 @@ impl<T> Links<T> {
     /// Returns how long the client must still wait before it publishes to a tenant, at the present rates of the limits.
     /// It is for callers that do not use [`Self::take_throttle`].
     pub fn remaining_wait(&self, tenant: &str) -> Duration {
-        // The producers of a client that has never exceeded a limit are not searched for each message.
-        if self.throttle.is_zero() {
-            return Duration::ZERO;
-        }
-        let of_tenant = self.producers.values().filter(|link| link.topic.tenant() == tenant);
-        of_tenant.filter_map(|link| link.local()).map(Producer::remaining_wait).max().unwrap_or_default()
+        self.debts(tenant).map(|debt| debt.remaining_wait()).max().unwrap_or_default()
     }
 
-    /// Returns the longest wait that the rate limits of this broker ask of any producer.
-    pub(crate) fn debt(&self) -> Duration {
-        self.producers.values().filter_map(|link| link.local()).map(Producer::remaining_wait).max().unwrap_or_default()
+    /// Returns a future that ends when [`Self::remaining_wait`] has passed. It fails if the caller's message must give way,
+    /// which only one that `is_retried` by its client does.
+    pub fn wait_for_debt(
+        &self,
+        tenant: &str,
+        is_retried: bool,
+    ) -> impl Future<Output = Result<(), BrokerError>> + use<T> {
+        let unpaid = self.debts(tenant).filter(|debt| !debt.remaining_wait().is_zero());
+        let share = || is_retried.then(|| self.context.publish_buffer.share(tenant));
+        let waits = Vec::from_iter(unpaid.map(|debt| Arc::clone(debt).wait(share())));
+        async move {
+            for wait in waits {
+                Box::pin(wait).await?;
+            }
+            Ok(())
+        }
+    }
+
+    fn debts(&self, tenant: &str) -> impl Iterator<Item = &Arc<Debt>> {
+        // The producers of a client that has never exceeded a limit are not searched for each message.
+        let searched = (!self.throttle.is_zero()).then(|| self.producers.values()).into_iter().flatten();
+        searched.filter(move |link| link.topic.tenant() == tenant).filter_map(|link| Some(link.local()?.debt()))
     }
 
     /// Closes a producer unless it has unanswered publishes, and returns whether it is closed.
@@ -260,15 +266,15 @@ impl<T> Links<T> {
         match opened {
             Ok(opened) => {
                 link.deadline.take_if(|_| link.queue.is_empty());
-                if let (State::Opening { limits: Some(limits), .. }, Opened::Local(producer)) = (&link.state, &opened) {
-                    producer.set_limits(limits.clone());
+                if let Opened::Local(producer) = &opened {
+                    self.throttle = self.throttle.max(producer.debt().remaining_wait());
                 }
                 link.state = State::Open(opened);
                 self.throttle = self.throttle.max(link.send());
             }
             Err(error) => link.give_up(&error),
         }
-        link.report(&mut self.events);
+        link.report(&mut self.events, &mut self.memory);
     }
 
     pub(super) fn on_answer(&mut self, id: Incarnation, sequence_id: u64, answer: Answer) {
@@ -282,7 +288,7 @@ impl<T> Links<T> {
                 link.queue.answer(sequence_id, answer);
             }
         }
-        link.report(&mut self.events);
+        link.report(&mut self.events, &mut self.memory);
     }
 
     pub(super) fn on_producer_closed(&mut self, id: Incarnation) {
@@ -307,16 +313,7 @@ impl<T> Links<T> {
         // Otherwise the same publishes would travel back and forth for as long as the debt lasts.
         let context = Context { opens_without_debt: true, ..self.context.clone() };
         link.interrupt(&context, &BrokerError::gave_way());
-        link.report(&mut self.events);
-    }
-
-    pub(super) fn on_limits(&mut self, id: Incarnation, new: Arc<[Arc<Limit>]>) {
-        let link = self.producers.get_mut(&ProducerId(id.link())).filter(|link| link.incarnation == id);
-        match link.map(|link| &mut link.state) {
-            Some(State::Opening { limits, .. }) => *limits = Some(new),
-            Some(State::Open(Opened::Local(producer))) => producer.set_limits(new),
-            None | Some(State::Closed | State::Open(Opened::Remote(_))) => {}
-        }
+        link.report(&mut self.events, &mut self.memory);
     }
 }
 
@@ -329,10 +326,11 @@ impl<T> ProducerLink<T> {
         self.queue.shrink();
     }
 
-    /// Call it before a publish is queued.
     #[inline]
-    fn note_publish(&mut self, context: &Context) {
+    fn push(&mut self, sequence_id: u64, publish: Unconfirmed<T>, context: &Context, memory: &mut PublishMemory) {
         self.is_retried = context.is_retried && (self.is_retried || self.queue.is_empty());
+        memory.add(PUBLISH_OVERHEAD_BYTES + publish.block.bytes().len());
+        self.queue.push(sequence_id, publish);
     }
 
     /// Sends what is unsent, and returns how long the rate limits ask the client to wait.
@@ -354,17 +352,19 @@ impl<T> ProducerLink<T> {
     }
 
     /// Passes on the outcomes that are due, and returns whether there were any.
-    fn report(&mut self, events: &mut VecDeque<LinkEvent<T>>) -> bool {
-        let (producer, before) = (ProducerId(self.incarnation.link()), events.len());
+    fn report(&mut self, events: &mut VecDeque<LinkEvent<T>>, memory: &mut PublishMemory) -> bool {
+        let producer = ProducerId(self.incarnation.link());
+        let before = events.len();
         while let Some((Unconfirmed { block, token, .. }, answer)) = self.queue.pop() {
+            memory.remove(PUBLISH_OVERHEAD_BYTES + block.bytes().len());
             let first_index = answer.as_ref().ok().and_then(|(_, index)| *index);
-            let (mut bytes, mut result) = (block.bytes().len(), answer.map(|(position, _)| position));
-            if let Some((earlier_bytes, error)) = self.answered_chunks.take().map(|chunks| *chunks) {
-                (bytes, result) = (bytes + earlier_bytes, error.map_or(result, Err));
-            }
+            let result = match self.chunk_error.take() {
+                Some(error) => Err(*error),
+                None => answer.map(|(position, _)| position),
+            };
             match token {
-                Some(token) => events.push_back(LinkEvent::Published { producer, token, bytes, first_index, result }),
-                None => self.answered_chunks = Some(Box::new((bytes, result.err()))),
+                Some(token) => events.push_back(LinkEvent::Published { producer, token, first_index, result }),
+                None => self.chunk_error = result.err().map(Box::new),
             }
         }
         events.len() > before
@@ -379,13 +379,16 @@ impl<T> ProducerLink<T> {
     }
 
     fn give_up(&mut self, why: &BrokerError) {
-        (self.state, self.incarnation, self.deadline) = (State::Closed, self.incarnation.next(), None);
+        self.state = State::Closed;
+        self.incarnation = self.incarnation.next();
+        self.deadline = None;
         self.queue.fail(|| Err(why.clone()));
     }
 
     fn open(&mut self, context: &Context, delay: Duration) {
         // The previous producer must free the name first.
-        (self.state, self.incarnation) = (State::Closed, self.incarnation.next());
+        self.state = State::Closed;
+        self.incarnation = self.incarnation.next();
         self.queue.interrupt();
         let deadline =
             *self.deadline.get_or_insert_with(|| Instant::now() + context.inbox.overdue.patience_for(&self.topic));
@@ -429,10 +432,11 @@ impl<T> ProducerLink<T> {
                 if let Ok((Opened::Local(producer), _)) = &opened
                     && !context.releases_due
                 {
-                    if producer.remaining_wait() >= LONG_WAIT {
+                    if producer.debt().is_blocked() {
                         blocked.send_replace(Some(Blocked::ByPolicy));
                     }
-                    wait_for_rate_limits(producer).await;
+                    // A client gains nothing by connecting again.
+                    producer.debt().paid().await;
                 }
                 opened
             };
@@ -444,7 +448,7 @@ impl<T> ProducerLink<T> {
             };
             context.inbox.push(Notice::Producer(id, opened.map(|(producer, _)| producer)));
         });
-        self.state = State::Opening { _task: task, limits: None, checks: Vec::new() };
+        self.state = State::Opening { _task: task, checks: Vec::new() };
     }
 }
 
@@ -479,14 +483,6 @@ async fn report_reclaims(
             share.reclaimed().await;
         }
         context.inbox.push(Notice::Reclaimed(id));
-    }
-}
-
-/// Waits for the debt that a new producer's rate limits have, so that a client gains nothing by connecting again.
-pub(super) async fn wait_for_rate_limits(producer: &Producer) {
-    // The limits may be raised meanwhile.
-    while !producer.remaining_wait().is_zero() {
-        sleep(producer.remaining_wait().min(Duration::from_secs(1))).await;
     }
 }
 

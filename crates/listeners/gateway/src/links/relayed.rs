@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    BrokerError, BrokerErrorKind, OwnOutbox, Peer, Position, Producer, PublishHeader, PublishOptions, Schema, Session,
-    TopicName,
+    BrokerError, BrokerErrorKind, Peer, Position, Producer, PublishHeader, PublishOptions, Schema, Session, TopicName,
 };
 use futures_util::future::try_join_all;
 use pulsar_proto::PayloadBlock;
@@ -46,10 +45,11 @@ impl Gateway {
         schema: Option<Schema>,
         build: impl FnOnce(Option<i64>) -> Result<PayloadBlock, BrokerError>,
     ) -> Result<Position, BrokerError> {
-        let outbox = OwnOutbox::new(self.broker.new_outbox());
-        let links = Links::new(self, session, Peer::default(), outbox.outbox().clone());
+        let links = Links::for_task(self, session, Peer::default());
         let mut links = links.relaying(Relayed { schema, ..Relayed::default() });
-        let (producer, admission) = links.open_producers(vec![topic], &random_name()).await?.remove(0);
+        let (producer, admission) = links.open_producers(vec![topic.clone()], &random_name()).await?.remove(0);
+        // Otherwise requests of one message each would pass every rate limit.
+        links.wait_for_debt(topic.tenant(), false).await?;
         let block = build(admission.schema_version)?;
         links.publish_with(producer, (), |_, _| (PublishHeader { messages: 1, ..PublishHeader::default() }, block));
         loop {

@@ -101,9 +101,11 @@ impl RemoteProducer {
                     position: position.map_or(Position::EARLIEST, |(ledger, entry)| Position::new(ledger, entry)),
                     first_index: None,
                 },
-                RawEvent::Refused { sequence_id, code, message } => {
-                    Outgoing::SendError { producer_id, sequence_id, kind: kind_of(code), message: message.into() }
-                }
+                RawEvent::Refused { sequence_id, code, message } => Outgoing::SendError {
+                    producer_id,
+                    sequence_id,
+                    error: BrokerError::of_peer(kind_of(code), message),
+                },
                 RawEvent::Closed => closed(),
             };
             pass_on(&inbox, item);
@@ -354,7 +356,7 @@ fn message_id(position: Position) -> MessageIdData {
 
 fn error_of(error: RequestError) -> BrokerError {
     match error {
-        RequestError::Refused { code, message } => BrokerError::new(kind_of(code), message),
+        RequestError::Refused { code, message } => BrokerError::of_peer(kind_of(code), message),
         other => BrokerError::new(BrokerErrorKind::ServiceNotReady, ErrorChain(&other).to_string()),
     }
 }

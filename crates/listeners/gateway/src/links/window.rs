@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::api::{Pool, Share, TopicName};
+use broker::api::{PUBLISH_OVERHEAD_BYTES, Pool, Share, TopicName, give_way};
 use bytes::Bytes;
 use client::RawProducer;
 use parking_lot::Mutex;
@@ -21,16 +21,12 @@ use rustc_hash::FxHashMap;
 use super::opening::Task;
 use super::remote::OwnerClient;
 use super::{Inbox, Incarnation, Notice};
-use crate::reclaiming::give_way;
 
 /// A window is as large as what its topic has answered in the last [`PERIOD`], within these bounds. Its last frame may
 /// exceed it.
 const MIN_BYTES: usize = 256 << 10;
 const MAX_BYTES: usize = 2 << 20;
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// What the owner charges for a publish besides its frame.
-const OVERHEAD_BYTES: usize = 512;
 
 /// The capacity that the queues of a producer keep while nothing of it is unanswered.
 const IDLE_CAPACITY: usize = 16;
@@ -191,7 +187,7 @@ impl State {
             let key = self.turns.pop_front().expect("there is a turn");
             let queue = self.queues.get_mut(&key).expect("a turn is removed with its producer");
             let frame = queue.waiting.pop_front().expect("only a producer with waiting frames has a turn");
-            let bytes = frame.len() + OVERHEAD_BYTES;
+            let bytes = frame.len() + PUBLISH_OVERHEAD_BYTES;
             self.unanswered_bytes += bytes;
             queue.unanswered.push_back(bytes);
             queue.raw.send(frame);
@@ -238,7 +234,7 @@ impl State {
 
 /// Tells the links of a held topic each time that their publishes should give way.
 async fn report_reclaims(window: Weak<Window>, share: Share) {
-    give_way(share.clone()).await;
+    give_way(&share).await;
     while let Some(links) = window.upgrade().map(|window| window.busy_links()) {
         // This is outside the lock, because dropping an inbox may close a producer.
         for (inbox, id) in links {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, AckReceipt, BrokerError, BrokerErrorKind, CoarseCharge, Command, Consumer, ConsumerCommand,
-    HashRange, InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, Purpose,
-    ReconnectHint, Redeliver, Session, SubscriptionType, unpinned,
+    HashRange, InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, Purpose, Redeliver,
+    Session, SubscriptionType, unpinned,
 };
 use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId};
 use broker::stats::Progress;
@@ -102,7 +102,7 @@ pub(super) async fn start(
     layouts: LayoutWatch,
 ) -> Result<Consumer, BrokerError> {
     check(&request).map_err(|why| refusal(&request.topic, why))?;
-    let (consumer_id, mut pauses) = (request.consumer_id, BUSY_PAUSES_MS.into_iter());
+    let mut pauses = BUSY_PAUSES_MS.into_iter();
     let mut relay = loop {
         let pause_ms = match (Relay::open(gateway, session, request.clone(), layouts.clone()).await, pauses.next()) {
             (Err(error), Some(pause_ms)) if error.kind == BrokerErrorKind::ConsumerBusy => pause_ms,
@@ -110,8 +110,8 @@ pub(super) async fn start(
         };
         sleep(Duration::from_millis(pause_ms + random::value::<u64>() % pause_ms)).await;
     };
-    let consumer = session.relayed_consumer(relay.client.mailbox.clone(), &relay.request);
-    relay.client.close = Some(Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None });
+    let (consumer, closer) = session.relayed_consumer(&relay.request, relay.client.mailbox.clone());
+    relay.client.closer = Some(closer);
     runtime::spawn(TaskKind::Job("relay of a consumer"), async move {
         let last = relay.run().await;
         drop(relay);
@@ -215,7 +215,8 @@ impl Relay {
                 }
                 match self.on_command(command).await {
                     Some(LastRequest::Close(reply)) => {
-                        (closing, self.client.close, self.permits) = (Some(reply), None, 0)
+                        closing = Some(reply);
+                        self.permits = 0;
                     }
                     Some(last) => return Ok(last),
                     None => {}

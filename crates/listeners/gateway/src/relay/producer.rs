@@ -23,7 +23,7 @@ use broker::api::{
 use broker::scalable::{HashRange, Journal, Layout, LayoutWatch, Segment, SegmentId, StoredIds};
 use broker::stats::StatsDetail;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{OptionFuture, try_join_all};
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 use runtime::{TaskKind, random};
@@ -33,12 +33,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::pieces::{Chunked, Cuts, Piece, Place, cut, uncut};
 use super::{ClientEnd, current, refusal};
 use crate::links::{PATIENCE, Relayed};
-use crate::reclaiming::{LONG_WAIT, give_way};
 use crate::{Gateway, LinkEvent, Links, ProducerId, now_ms};
 
 /// No publish is cut while pieces of this weight are unconfirmed. The listener has charged the publishes themselves.
 const WINDOW_BYTES: usize = 1 << 20;
-const PIECE_OVERHEAD_BYTES: usize = 512;
 
 /// The time after which sealed segments are tried again without a new layout, because a change may have been given up.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -75,8 +73,6 @@ struct Relay {
     first: u64,
     /// How many of `unanswered` have been cut for the current layout.
     sent: usize,
-    window_bytes: usize,
-    paused_until: Instant,
     /// Why a piece has failed. Nothing is sent while this is set.
     failure: Option<BrokerError>,
     /// The latest chunked messages, each with the segment that has its chunks, or `None` if one is missing.
@@ -165,8 +161,6 @@ pub(super) async fn start(
         unanswered: VecDeque::new(),
         first: 0,
         sent: 0,
-        window_bytes: 0,
-        paused_until: Instant::now(),
         failure: None,
         chunked: VecDeque::new(),
         mixes_keys: false,
@@ -190,8 +184,6 @@ pub(super) async fn start(
         }
         relay.journalling = Journalling::Unneeded(None);
     }
-    // A client gains nothing by connecting again.
-    relay.paused_until = Instant::now() + relay.links.debt();
     let created = ProducerCreated {
         name: relay.name.clone(),
         schema_version,
@@ -201,11 +193,9 @@ pub(super) async fn start(
         encryption_required: false,
         is_non_persistent: false,
         is_replicator: false,
-        limits: None,
     };
-    let producer = session.relayed_producer(relay.client.mailbox.clone(), &created);
-    relay.client.close =
-        Some(Outgoing::CloseProducer { producer_id: relay.request.producer_id, moved: None, is_sealed: false });
+    let (producer, closer) = session.relayed_producer(&relay.request, relay.client.mailbox.clone(), &created);
+    relay.client.closer = Some(closer);
     let pauses = gateway.pauses.clone();
     runtime::spawn(TaskKind::Job("relay of a producer"), async move {
         let closed = relay.finish().await;
@@ -302,7 +292,7 @@ impl Relay {
                         publish.messages,
                     )),
                     Command::CloseProducer { reply: None, .. } if self.deduplicates && self.active.len() > 1 => {
-                        (self.client.close, self.finishes_until) = (None, Some(Instant::now() + PATIENCE));
+                        self.finishes_until = Some(Instant::now() + PATIENCE);
                     }
                     Command::CloseProducer { reply: None, .. } => return Ok(None),
                     Command::CloseProducer { reply, .. } => closing = reply,
@@ -310,8 +300,8 @@ impl Relay {
                 }
             }
             // All failures must be known before anything is sent: a link that has given up would open again.
-            while let Some(LinkEvent::Published { token, bytes, result, .. }) = self.links.next_event() {
-                self.on_outcome(token, bytes, result);
+            while let Some(LinkEvent::Published { token, result, .. }) = self.links.next_event() {
+                self.on_outcome(token, result);
             }
             // Without an open link, nothing keeps a successor from using the same sequence ids.
             if let Some(until) = self.finishes_until
@@ -341,37 +331,31 @@ impl Relay {
                 continue;
             }
             if (closing.is_some() || self.finishes_until.is_some()) && self.unanswered.is_empty() {
-                self.client.close = None;
                 return Ok(closing);
             }
             self.client.pass_probes(&self.links);
             let is_answered = matches!(self.journalling, Journalling::Before(end) if end <= self.first);
             let idle_at = journal.idle_at().filter(|_| is_answered);
-            let is_blocked = self.has_unsent() && self.shorten_pause() >= LONG_WAIT && self.may_give_way();
-            let (buffer, tenant) = (self.links.session().broker().publish_buffer(), self.request.topic.tenant());
+            let may_give_way = self.may_give_way() && closing.is_none();
+            let paid = self.has_unsent().then(|| self.links.wait_for_debt(self.request.topic.tenant(), may_give_way));
             // Each branch is cancel-safe, and the loop looks at everything.
             runtime::select! {
                 () = self.client.mailbox.posted() => {}
                 () = self.links.outbox().ready() => {}
-                () = sleep_until(self.paused_until), if self.has_unsent() => {}
-                () = async { give_way(buffer.share(tenant)).await }, if is_blocked && closing.is_none() => {
-                    self.failure = Some(BrokerError::gave_way());
-                }
-                () = sleep_until(self.finishes_until.unwrap_or(self.paused_until)), if self.finishes_until.is_some() => {}
-                () = sleep_until(idle_at.unwrap_or(self.paused_until)), if idle_at.is_some() => journal.clear_idle().await,
+                Some(paid) = OptionFuture::from(paid) => self.failure = paid.err(),
+                Some(()) = OptionFuture::from(self.finishes_until.map(sleep_until)) => {}
+                Some(()) = OptionFuture::from(idle_at.map(sleep_until)) => journal.clear_idle().await,
             }
         }
     }
 
     fn has_unsent(&self) -> bool {
-        self.failure.is_none() && self.sent < self.unanswered.len() && self.window_bytes < WINDOW_BYTES
+        self.failure.is_none() && self.sent < self.unanswered.len() && self.links.unconfirmed_bytes() < WINDOW_BYTES
     }
 
-    /// Follows a rate limit that has been raised, and returns what is left of the pause.
-    fn shorten_pause(&mut self) -> Duration {
-        let now = Instant::now();
-        self.paused_until = self.paused_until.min(now + self.links.debt());
-        self.paused_until.saturating_duration_since(now)
+    fn is_in_debt(&self) -> bool {
+        !matches!(self.journalling, Journalling::Replaying)
+            && !self.links.remaining_wait(self.request.topic.tenant()).is_zero()
     }
 
     /// Whether the client would send the unanswered publishes again. Those of a journal would be replayed instead, and
@@ -448,8 +432,8 @@ impl Relay {
                     block,
                 });
                 while self.links.unconfirmed() > 0 {
-                    if let LinkEvent::Published { token, bytes, result, .. } = self.links.event().await {
-                        self.on_outcome(token, bytes, result);
+                    if let LinkEvent::Published { token, result, .. } = self.links.event().await {
+                        self.on_outcome(token, result);
                     }
                 }
                 if self.failure.is_some() || self.unanswered[self.sent].outcome.is_err() {
@@ -470,7 +454,7 @@ impl Relay {
 
     /// `cuts` is known if the policy has just been looked up.
     fn send(&mut self, cuts: Option<Cuts>) -> Result<(), Missing> {
-        while self.has_unsent() && self.paused_until <= Instant::now() {
+        while self.has_unsent() && !self.is_in_debt() {
             let follows_unconfirmed = self.links.unconfirmed() > 0;
             if let Journalling::Before(end) = self.journalling
                 && self.deduplicates
@@ -504,10 +488,6 @@ impl Relay {
                 Err(why) => self.unanswered[self.sent].outcome = Err(refusal(&self.request.topic, why)),
             }
             self.sent += 1;
-            let throttle = self.links.take_throttle();
-            if !matches!(self.journalling, Journalling::Replaying) {
-                self.paused_until = Instant::now() + throttle;
-            }
         }
         Ok(())
     }
@@ -562,18 +542,11 @@ impl Relay {
         let header = PublishHeader { sequence_id, messages, is_chunk, ..PublishHeader::default() };
         let token = (self.first + self.sent as u64, indexes);
         self.links.set_retried(self.may_give_way());
-        let bytes = self.links.publish_with(self.active[&segment], token, |_, _| (header, block));
-        self.window_bytes += bytes + PIECE_OVERHEAD_BYTES;
+        self.links.publish_with(self.active[&segment], token, |_, _| (header, block));
         self.unanswered[self.sent].pieces += 1;
     }
 
-    fn on_outcome(
-        &mut self,
-        (number, indexes): (u64, Vec<usize>),
-        bytes: usize,
-        result: Result<Position, BrokerError>,
-    ) {
-        self.window_bytes -= bytes + PIECE_OVERHEAD_BYTES;
+    fn on_outcome(&mut self, (number, indexes): (u64, Vec<usize>), result: Result<Position, BrokerError>) {
         let of = &mut self.unanswered[(number - self.first) as usize];
         match result {
             Err(error) if error.kind != BrokerErrorKind::NotAllowed => {
@@ -603,7 +576,7 @@ impl Relay {
                 Err(error) => {
                     let kind =
                         if arrived.elapsed() < PROMPT_REFUSAL { BrokerErrorKind::InvalidArgument } else { error.kind };
-                    Outgoing::SendError { producer_id, sequence_id, kind, message: error.message.into() }
+                    Outgoing::SendError { producer_id, sequence_id, error: BrokerError::new(kind, error.message) }
                 }
             });
         }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use broker::api::time_index::TimeRange;
@@ -56,8 +56,6 @@ pub(super) struct Target {
     pub(super) partition: Arc<Partition>,
     pub(super) topic: Arc<Topic>,
     pub(super) shard: usize,
-    /// The broker has closed the producer, and would not answer it any more.
-    pub(super) is_closed: AtomicBool,
     /// The bytes of the unanswered batches, if the topic has a window.
     pub(super) sent_bytes: AtomicUsize,
     name: String,
@@ -304,7 +302,6 @@ impl Target {
             shard: cx.broker().shard_with(producer.mailbox()).unwrap_or_default(),
             producer,
             partition: records.partitions.get(cx, &topic, name, key.index),
-            is_closed: AtomicBool::new(false),
             sent_bytes: AtomicUsize::new(0),
             name: created.name,
             next_sequence: AtomicU64::new(0),

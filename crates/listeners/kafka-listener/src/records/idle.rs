@@ -78,7 +78,7 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
         match load_if_changed(broker.log_rules(), &partition, rested_bytes).await {
             Ok(None) => continue,
             Ok(Some(bytes)) => _ = resting.insert(partition, (since_start() + rest(rules, minutes), bytes)),
-            Err(error) => result = Err(BrokerError::new(error.kind, format!("{partition}: {error}"))),
+            Err(error) => result = Err(error.about(&partition)),
         }
         sleep(LOAD_PAUSE).await;
     }

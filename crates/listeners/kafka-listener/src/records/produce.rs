@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Outbox, Outgoing, Pool, TopicName};
+use broker::api::{BrokerError, BrokerErrorKind, Debt, Outbox, Outgoing, TopicName};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::{self, ApiKey};
 use kafka_protocol::protocol::StrBytes;
 use runtime::HashMap;
 use runtime::clock::since_start;
-use rustc_hash::FxHashMap;
+use rustc_hash::FxHashSet;
 
 use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
 use super::failed_batches::{FailedBatches, behind_failure};
@@ -34,10 +34,6 @@ const FIRST_VERSION: i16 = 3;
 /// have to wait for longer is refused with an error that they retry.
 const MAX_THROTTLE: Duration = Duration::from_secs(5);
 
-/// A batch that must wait this long is blocked. It is refused when a smaller tenant waits for the publish buffer, and its
-/// client pauses for the debt.
-const LONG_WAIT: Duration = Duration::from_millis(200);
-
 /// The pause between the attempts of a producer that a backlog quota holds.
 const QUOTA_PAUSE: Duration = Duration::from_secs(1);
 
@@ -46,20 +42,17 @@ pub(super) struct Producing {
     outbox: Arc<Outbox>,
     taken: Vec<Outgoing>,
     by_key: HashMap<PartitionKey, Arc<Target>>,
-    by_id: FxHashMap<u64, Arc<Target>>,
     /// The unanswered requests, oldest first. The first `submitted` have been passed on.
     requests: VecDeque<Request>,
     submitted: usize,
     /// Prepares the parts of the first request that has not been passed on.
     preparing: Option<BoxFuture<'static, Option<Vec<Part>>>>,
-    /// Ends when that request must give way, while it is blocked; see [`LONG_WAIT`].
-    reclaimed: Option<BoxFuture<'static, ()>>,
-    /// What topics have said about the producers that `preparing` is opening.
-    early: Vec<Outgoing>,
+    /// The wait of that request for a debt. If it gives way, its client pauses for the debt.
+    paying: Option<BoxFuture<'static, Result<(), BrokerError>>>,
     next_ticket: u64,
     failed: FailedBatches,
-    /// The ids of the producers that a batch with acks=0 has left with a debt above [`MAX_THROTTLE`].
-    in_debt: Vec<u64>,
+    /// The debts above [`MAX_THROTTLE`] that batches with acks=0 have left.
+    debts: Vec<Arc<Debt>>,
 }
 
 struct Request {
@@ -111,15 +104,12 @@ pub(crate) fn permitted_topic(state: &ConnectionState, start: &[u8]) -> Option<B
 }
 
 /// Leaves the next request in the socket while the debt of a batch with acks=0 lasts. Such a client cannot be told to
-/// retry, so its request would wait in the publish buffer. Call it before [`poll_oldest`], because it takes answers.
+/// retry, so its request would wait in the publish buffer.
 pub(super) fn extend_throttle(state: &mut ConnectionState) {
-    let Some(producing) = state.areas.records.producing.as_mut().filter(|one| !one.in_debt.is_empty()) else { return };
-    // Changed limits arrive in the outbox.
-    producing.take_answers();
-    let waits = producing.in_debt.iter().filter_map(|id| Some(producing.by_id.get(id)?.producer.remaining_wait()));
-    match waits.max().filter(|wait| !wait.is_zero()) {
-        Some(wait) => state.throttle(wait.min(MAX_THROTTLE)),
-        None => producing.in_debt.clear(),
+    let Some(producing) = state.areas.records.producing.as_mut() else { return };
+    producing.debts.retain(|debt| !debt.remaining_wait().is_zero());
+    if let Some(wait) = producing.debts.iter().map(|debt| debt.remaining_wait()).max() {
+        state.throttle(wait.min(MAX_THROTTLE));
     }
 }
 
@@ -137,15 +127,13 @@ impl Producing {
             outbox,
             taken: Vec::new(),
             by_key: HashMap::default(),
-            by_id: FxHashMap::default(),
             requests: VecDeque::new(),
             submitted: 0,
             preparing: None,
-            reclaimed: None,
-            early: Vec::new(),
+            paying: None,
             next_ticket: 0,
             failed: FailedBatches::default(),
-            in_debt: Vec::new(),
+            debts: Vec::new(),
         }
     }
 
@@ -213,33 +201,31 @@ impl Producing {
                     continue;
                 }
             }
-            match self.requests[self.submitted].wait_for_rate_limits() {
-                None => self.submit_next(state, MAX_THROTTLE),
-                Some(wait) if wait >= LONG_WAIT && self.must_give_way(state.shared.broker.publish_buffer(), cx) => {
-                    self.submit_next(state, Duration::ZERO);
-                }
-                Some(wait) => {
-                    // The end of the pause polls the connection again.
-                    state.throttle(wait);
-                    break;
-                }
+            match self.poll_debts(state, cx) {
+                Poll::Ready(Ok(())) => self.submit_next(state, MAX_THROTTLE),
+                Poll::Ready(Err(_)) => self.submit_next(state, Duration::ZERO),
+                Poll::Pending => break,
             }
         }
         Ok(())
     }
 
-    /// Whether the next request is refused instead of waiting. Otherwise the task is woken when it is.
-    #[cold]
-    fn must_give_way(&mut self, buffer: &Pool, cx: &mut Context<'_>) -> bool {
+    /// Ready when the next request has waited for its rate limits, or must give way. The socket is not read meanwhile.
+    fn poll_debts(&mut self, state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Result<(), BrokerError>> {
         let request = &self.requests[self.submitted];
-        let target = request.parts.iter().find_map(|part| part.target.as_ref());
-        let Some(target) = target.filter(|_| request.wants_answer) else { return false };
-        let share = buffer.share(target.partition.name.tenant());
-        if share.is_reclaimed() {
-            return true;
+        while let Some((target, wait)) = request.longest_wait() {
+            let paying = self.paying.get_or_insert_with(|| {
+                let share = || state.shared.broker.publish_buffer().share(target.partition.name.tenant());
+                Box::pin(Arc::clone(target.producer.debt()).wait(request.wants_answer.then(share)))
+            });
+            let Poll::Ready(paid) = paying.as_mut().poll(cx) else {
+                state.throttle(wait.min(MAX_THROTTLE));
+                return Poll::Pending;
+            };
+            self.paying = None;
+            paid?;
         }
-        let reclaimed = self.reclaimed.get_or_insert_with(|| Box::pin(async move { share.reclaimed().await }));
-        reclaimed.as_mut().poll(cx).is_ready()
+        Poll::Ready(Ok(()))
     }
 
     /// Whether the last request that was passed on has filled the window of one of its partitions.
@@ -255,20 +241,17 @@ impl Producing {
         let request = &self.requests[self.submitted];
         // A producer has the ticket of the part that opened it as its id.
         let targets = request.parts.iter().filter_map(|part| part.target.as_ref());
-        for target in targets.filter(|target| target.id >= request.first_ticket) {
-            if let Some(replaced) = self.by_key.insert(target.key.clone(), Arc::clone(target)) {
-                self.by_id.remove(&replaced.id);
-            }
-            self.by_id.insert(target.id, Arc::clone(target));
+        // The close of one that has been closed meanwhile may have been taken already.
+        for target in targets.filter(|target| target.id >= request.first_ticket && !target.producer.is_closed()) {
+            self.by_key.insert(target.key.clone(), Arc::clone(target));
         }
-        std::mem::take(&mut self.early).into_iter().for_each(|answer| self.on_answer(answer));
     }
 
     /// A batch is refused if its producer has more debt than `max_debt`.
     fn submit_next(&mut self, state: &mut ConnectionState, max_debt: Duration) {
         let request = &mut self.requests[self.submitted];
         self.submitted += 1;
-        self.reclaimed = None;
+        self.paying = None;
         // The memory that is charged for the frame now stands for the converted batches, so nothing may pin the frame.
         (request.call.client_id, request.transactional_id) = (StrBytes::default(), None);
         for part in &mut request.parts {
@@ -276,10 +259,10 @@ impl Producing {
                 part.key.clone_from(&target.key);
             }
             part.stage = match (std::mem::replace(&mut part.stage, Stage::Sent), &part.target) {
-                (Stage::Ready(_), Some(target)) if target.is_closed.load(Relaxed) => Stage::failed(Failure::moved()),
+                (Stage::Ready(_), Some(target)) if target.producer.is_closed() => Stage::failed(Failure::moved()),
                 (Stage::Ready(_), _) if follows_failure(&mut self.failed, part) => Stage::failed(behind_failure()),
-                (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > max_debt => {
-                    request.throttle = request.throttle.max(target.producer.remaining_wait().min(MAX_THROTTLE));
+                (Stage::Ready(_), Some(target)) if target.producer.debt().remaining_wait() > max_debt => {
+                    request.throttle = request.throttle.max(target.producer.debt().remaining_wait().min(MAX_THROTTLE));
                     Stage::failed(Failure::new(
                         HELD_BY_QUOTA,
                         "the publish rate is exceeded: send the batch again later",
@@ -289,7 +272,7 @@ impl Producing {
                     let wait = target.producer.send(publish);
                     request.throttle = request.throttle.max(wait.min(MAX_THROTTLE));
                     if wait > MAX_THROTTLE && !request.wants_answer {
-                        self.in_debt.push(target.id);
+                        self.debts.push(Arc::clone(target.producer.debt()));
                     }
                     request.unanswered += 1;
                     if target.topic.config.window_bytes.is_some() {
@@ -317,47 +300,33 @@ impl Producing {
         let mut taken = std::mem::take(&mut self.taken);
         self.outbox.take(&mut taken);
         self.outbox.written(taken.iter().map(Outgoing::weight).sum());
-        taken.drain(..).for_each(|answer| self.on_answer(answer));
-        self.taken = taken;
-    }
-
-    fn on_answer(&mut self, answer: Outgoing) {
-        let opening_from = self.preparing.as_ref().and(self.requests.get(self.submitted)).map(|next| next.first_ticket);
-        match answer {
-            Outgoing::Receipt { sequence_id, first_index, .. } => {
-                self.settle(sequence_id, Stage::Stored { base_offset: first_index.map_or(-1, |index| index as i64) });
-            }
-            Outgoing::SendError { sequence_id, kind, message, .. } => {
-                self.settle(sequence_id, Stage::failed(send_refusal(kind, &message)));
-            }
-            Outgoing::Limits { producer_id, .. } | Outgoing::CloseProducer { producer_id, .. }
-                if opening_from.is_some_and(|first| producer_id >= first) =>
-            {
-                self.early.push(answer);
-            }
-            Outgoing::Limits { producer_id, limits } => {
-                if let Some(target) = self.by_id.get(&producer_id) {
-                    target.producer.set_limits(limits);
+        let mut closed = FxHashSet::default();
+        for item in taken.drain(..) {
+            match item {
+                Outgoing::Receipt { sequence_id, first_index, .. } => {
+                    let base_offset = first_index.map_or(-1, |index| index as i64);
+                    self.settle(sequence_id, Stage::Stored { base_offset });
                 }
+                Outgoing::SendError { sequence_id, error, .. } => {
+                    self.settle(sequence_id, Stage::failed(send_refusal(error)));
+                }
+                Outgoing::CloseProducer { producer_id, .. } => {
+                    self.on_closed(producer_id);
+                    closed.insert(producer_id);
+                }
+                // The rest is for consumers, or sends a client to another cluster, which Kafka's protocol cannot.
+                _ => {}
             }
-            Outgoing::CloseProducer { producer_id, .. } => self.on_closed(producer_id),
-            // Kafka has no way to send a client to another cluster. The producer is closed next.
-            Outgoing::Migrated { .. } => {}
-            Outgoing::Message(_)
-            | Outgoing::AckResponse { .. }
-            | Outgoing::CloseConsumer { .. }
-            | Outgoing::ActiveConsumerChange { .. }
-            | Outgoing::ReachedEnd { .. } => {}
+        }
+        self.taken = taken;
+        if !closed.is_empty() {
+            self.by_key.retain(|_, target| !closed.contains(&target.id));
         }
     }
 
-    /// Forgets a producer that the broker has closed. What it has not answered, it has not stored.
+    /// Fails the batches that a closed producer has not answered, with an error that clients retry.
     #[cold]
     fn on_closed(&mut self, id: u64) {
-        if let Some(target) = self.by_id.remove(&id) {
-            target.is_closed.store(true, Relaxed);
-            self.by_key.remove(&target.key);
-        }
         let parts = self.requests.iter().flat_map(|request| &request.parts);
         let own = parts.filter(|part| part.target.as_ref().is_some_and(|target| target.id == id));
         for ticket in own.map(|part| part.ticket).collect::<Vec<_>>() {
@@ -392,12 +361,13 @@ impl Drop for Producing {
 }
 
 impl Request {
-    /// Returns how long the request waits for the debt of its producers before it is looked at again. A client that wants
-    /// no answer could not be told to retry, so its request waits for any debt.
-    fn wait_for_rate_limits(&self) -> Option<Duration> {
-        let waits = self.parts.iter().filter_map(|part| Some(part.target.as_ref()?.producer.remaining_wait()));
-        let longest = waits.filter(|wait| *wait <= MAX_THROTTLE || !self.wants_answer).max()?;
-        (!longest.is_zero()).then_some(longest.min(MAX_THROTTLE))
+    /// Returns the longest debt for which the request waits, and its producer. A client that wants no answer could not be
+    /// told to retry, so its request waits for any debt.
+    fn longest_wait(&self) -> Option<(&Target, Duration)> {
+        let targets = self.parts.iter().filter_map(|part| part.target.as_deref());
+        let waits = targets.map(|target| (target, target.producer.debt().remaining_wait()));
+        let awaited = waits.filter(|(_, wait)| !wait.is_zero() && (*wait <= MAX_THROTTLE || !self.wants_answer));
+        awaited.max_by_key(|(_, wait)| *wait)
     }
 
     fn into_reply(self) -> Reply {
@@ -412,16 +382,16 @@ impl Request {
 }
 
 #[cold]
-fn send_refusal(kind: BrokerErrorKind, message: &str) -> Refusal {
-    let code = match kind {
+fn send_refusal(error: BrokerError) -> Refusal {
+    let code = match error.kind {
         BrokerErrorKind::ProducerFenced => Code::InvalidProducerEpoch,
         BrokerErrorKind::PreconditionFailed => Code::OutOfOrderSequenceNumber,
-        BrokerErrorKind::NotAllowed if message == "Exceed maximum message size" => Code::MessageTooLarge,
+        BrokerErrorKind::NotAllowed if error.is_too_large() => Code::MessageTooLarge,
         // The other reason for which a topic refuses a batch of a Kafka client is the state of its transaction.
         BrokerErrorKind::NotAllowed => Code::InvalidTxnState,
-        _ => return BrokerError::new(kind, message).into(),
+        _ => return error.into(),
     };
-    Refusal::new(code, message)
+    Refusal::new(code, error.message)
 }
 
 #[cold]

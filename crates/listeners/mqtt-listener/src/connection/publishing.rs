@@ -454,18 +454,19 @@ impl Connection {
             Box::new(ToRetain { update, _memory: account.lease(message.entry.len()), message })
         });
         let links = &mut self.links;
-        let producer =
-            *route.producers[partition].get_or_insert_with(|| links.producer(topic(), ProducerOptions::default()));
+        let producer = *route.producers[partition].get_or_insert_with(|| {
+            links.charge_to(self.transport.charge_memory(0));
+            links.producer(topic(), ProducerOptions::default())
+        });
         let number = publishing.answered + publishing.pending.len() as u64;
         publishing.pending_at_least_once += usize::from(id != 0);
         publishing.pending.push_back(Pending { id, bytes, retain, outcome: None });
         links.set_retried(id != 0);
-        self.transport.charge_memory(links.publish(producer, &message, number));
+        links.publish(producer, &message, number);
         Ok(())
     }
 
-    pub(super) fn on_published(&mut self, number: u64, bytes: usize, result: Result<(), BrokerError>) {
-        self.transport.release_memory(bytes);
+    pub(super) fn on_published(&mut self, number: u64, result: Result<(), BrokerError>) {
         if let Err(BrokerError { kind: BrokerErrorKind::TopicNotFound | BrokerErrorKind::NotAllowed, .. }) = &result {
             self.publishing.routes.values_mut().for_each(|route| route.is_outdated = true);
         }

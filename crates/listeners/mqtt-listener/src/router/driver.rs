@@ -10,7 +10,7 @@ use broker::api::{
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use gateway::{Bounds, ConsumerId, LinkEvent, new_consumer};
+use gateway::{Bounds, ConsumerId, LinkEvent, Links, new_consumer};
 use pulsar_proto::EntryFacts;
 use runtime::{HashMap, HashSet, random};
 use tokio::sync::{mpsc, oneshot};
@@ -19,7 +19,7 @@ use tracing::debug;
 
 use super::backlog::start_after;
 use super::inbox::SharedEntry;
-use super::reading::{OwnLinks, for_each_path};
+use super::reading::{for_each_path, own_links};
 use super::table::{Audience, Link, Member, Permission, Table};
 use super::{holder_name, may_any_keep};
 use crate::connection::permits_among;
@@ -48,7 +48,7 @@ pub(super) type Question = (ConsumerId, oneshot::Sender<BoxFuture<'static, Optio
 
 struct Driver {
     shared: Arc<Shared>,
-    own: OwnLinks,
+    links: Links<()>,
     consumers: HashMap<ConsumerId, Consumer>,
     opening: HashSet<ConsumerId>,
     /// The readers that have got entries since the last tick.
@@ -82,17 +82,18 @@ enum Step {
 /// Runs until the router is stopped.
 pub(super) async fn run(shared: Arc<Shared>, mut questions: mpsc::UnboundedReceiver<Question>) {
     let (consumers, opening, busy, failed, steps, paths, matched) = Default::default();
-    let (own, router) = (OwnLinks::new(&shared), &shared.router);
+    let links = own_links(&shared);
+    let router = &shared.router;
     // The router reads for all tenants, so it must not wait for the share of one.
-    own.links.outbox().set_tenant(NO_TENANT);
+    links.outbox().set_tenant(NO_TENANT);
     let mut driver =
-        Driver { shared: Arc::clone(&shared), own, consumers, opening, busy, failed, steps, paths, matched };
+        Driver { shared: Arc::clone(&shared), links, consumers, opening, busy, failed, steps, paths, matched };
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         // Each turn wakes all who wait, so it answers all questions.
         while let Ok((consumer, reply)) = questions.try_recv() {
-            drop(reply.send(driver.own.links.bounds(consumer)));
+            drop(reply.send(driver.links.bounds(consumer)));
         }
         driver.reconcile(&mut router.table.lock());
         router.progress.notify_waiters();
@@ -101,16 +102,16 @@ pub(super) async fn run(shared: Arc<Shared>, mut questions: mpsc::UnboundedRecei
         runtime::select! {
             _ = tick.tick() => driver.on_tick(),
             question = questions.recv() => match question {
-                Some((consumer, reply)) => drop(reply.send(driver.own.links.bounds(consumer))),
+                Some((consumer, reply)) => drop(reply.send(driver.links.bounds(consumer))),
                 None => return,
             },
             Some((topic, step)) = driver.steps.next() => driver.on_step(&mut router.table.lock(), topic, step),
             () = router.wake.notified() => {}
-            event = driver.own.links.event() => {
+            event = driver.links.event() => {
                 let mut rules = shared.rules();
                 driver.on_event(event, &mut rules);
                 for count in 1..=EVENTS_PER_TURN {
-                    let Some(event) = driver.own.links.next_event() else { break };
+                    let Some(event) = driver.links.next_event() else { break };
                     driver.on_event(event, &mut rules);
                     if count == EVENTS_PER_TURN {
                         tokio::task::yield_now().await;
@@ -149,7 +150,7 @@ impl Driver {
             self.reconcile_reader(table, &topic);
         }
         // A topic asks this when another consumer wants a holder.
-        self.own.links.outbox().take_probes().into_iter().for_each(|probe| _ = probe.send(()));
+        self.links.outbox().take_probes().into_iter().for_each(|probe| _ = probe.send(()));
     }
 
     fn reconcile_tap(&mut self, table: &mut Table, topic: &TopicName, audience: Audience) -> Option<()> {
@@ -214,11 +215,11 @@ impl Driver {
                 // A session that comes to the router can lower the floor.
                 let position = durable.min(kept.floor(through));
                 if position > kept.acknowledged {
-                    self.own.links.ack(*consumer, Ack::Cumulative(AckId { position, ack_set: None }), None);
+                    self.links.ack(*consumer, Ack::Cumulative(AckId { position, ack_set: None }), None);
                     kept.acknowledged = position;
                 }
                 for ranges in kept.releases.take().chunks(RANGES_PER_ACK) {
-                    self.own.links.ack(*consumer, Ack::Ranges(ranges.to_vec()), None);
+                    self.links.ack(*consumer, Ack::Ranges(ranges.to_vec()), None);
                 }
             }
             _ => {}
@@ -247,7 +248,7 @@ impl Driver {
             }
             Link::Open(consumer) if !source.is_locating && source.taps.iter().any(|tap| tap.through.is_none()) => {
                 source.is_locating = true;
-                let bounds = self.own.links.bounds(consumer);
+                let bounds = self.links.bounds(consumer);
                 self.start(topic, async move {
                     let bounds = bounds.await;
                     if bounds.is_none() {
@@ -269,13 +270,13 @@ impl Driver {
             initial_position: InitialPosition::Earliest,
             force_topic_creation: false,
             options: SubscribeOptions { passive: Some(Passive::Always), ..Default::default() },
-            ..new_consumer(topic.clone(), name, self.own.links.outbox())
+            ..new_consumer(topic.clone(), name, self.links.outbox())
         }
     }
 
     fn open(&mut self, request: NewConsumer, holds: Option<Audience>) -> Link {
         let (path, topic) = (path_of(&request.topic).unwrap_or_default(), request.topic.clone());
-        let id = self.own.links.subscribe(request);
+        let id = self.links.subscribe(request);
         self.consumers.insert(id, Consumer { topic, path, holds, permits: 0, used_permits: 0, unacknowledged: None });
         self.opening.insert(id);
         Link::Opening(id)
@@ -284,7 +285,7 @@ impl Driver {
     fn close(&mut self, consumer: ConsumerId) {
         self.consumers.remove(&consumer);
         self.opening.remove(&consumer);
-        self.own.links.close_consumer(consumer);
+        self.links.close_consumer(consumer);
     }
 
     fn start(&mut self, topic: &TopicName, step: impl Future<Output = Step> + Send + 'static) {
@@ -329,7 +330,7 @@ impl Driver {
             LinkEvent::Entry { consumer, entry, weight } => {
                 self.shared.rule_store.refresh(rules);
                 self.on_entry(consumer, &entry, weight, rules);
-                self.own.links.outbox().written(weight);
+                self.links.outbox().written(weight);
             }
             LinkEvent::ConsumerFailed { consumer, error } => _ = self.on_failed(consumer, error),
             LinkEvent::Published { .. } | LinkEvent::Acked { .. } => {}
@@ -350,7 +351,7 @@ impl Driver {
         } else {
             let least = if table.rules.is_target(&consumer.topic) { TARGET_PERMITS } else { 0 };
             (consumer.permits, consumer.used_permits) = (permits_among(table.sources.len()).max(least), 0);
-            self.own.links.flow(id, consumer.permits);
+            self.links.flow(id, consumer.permits);
             table.sources.get_mut(&consumer.topic)?.may_exist = true;
         }
         None
@@ -362,7 +363,7 @@ impl Driver {
             (message, &consumer.topic, &self.shared.router.table);
         consumer.used_permits = consumer.used_permits.saturating_add(EntryFacts::of(entry).messages);
         if consumer.used_permits >= consumer.permits / 2 {
-            self.own.links.flow(id, std::mem::take(&mut consumer.used_permits));
+            self.links.flow(id, std::mem::take(&mut consumer.used_permits));
         }
         if consumer.unacknowledged.replace(*position).is_none() {
             self.busy.push(id);
@@ -433,7 +434,7 @@ impl Driver {
         (self.paths, self.matched) = Default::default();
         for id in self.busy.drain(..) {
             if let Some(position) = self.consumers.get_mut(&id).and_then(|consumer| consumer.unacknowledged.take()) {
-                self.own.links.ack(id, Ack::Cumulative(AckId { position, ack_set: None }), None);
+                self.links.ack(id, Ack::Cumulative(AckId { position, ack_set: None }), None);
             }
         }
         let table = &mut *self.shared.router.table.lock();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, BrokerError, InitialPosition, NewConsumer, Outbox, OwnOutbox, Peer, Position, SubscriptionFlag,
-    SubscriptionType, TopicName, unpinned,
+    Ack, AckId, BrokerError, InitialPosition, NewConsumer, Outbox, Peer, Position, SubscriptionFlag, SubscriptionType,
+    TopicName, unpinned,
 };
 use bytes::Bytes;
 use gateway::{Bounds, ConsumerId, LinkEvent, Links, Unpacked, new_consumer};
@@ -37,13 +37,6 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// A connection has had fewer unacknowledged entries than this, so it has acknowledged none after them.
 const MAX_UNACKNOWLEDGED: usize = 4096;
 
-/// Consumers with the broker's own permissions, and with an outbox that no client can fill.
-pub(super) struct OwnLinks {
-    /// Declared before the outbox that it uses.
-    pub(super) links: Links<()>,
-    _outbox: OwnOutbox,
-}
-
 /// The reading of one span, a page at a time. Between pages, nothing is on its way.
 pub(crate) struct Scan {
     pub(crate) topic: TopicName,
@@ -62,7 +55,7 @@ pub(crate) struct Scan {
 }
 
 struct Cursor {
-    own: OwnLinks,
+    links: Links<()>,
     id: ConsumerId,
     /// The permits that the topic has. A batch can overdraw them.
     permits: i64,
@@ -122,13 +115,10 @@ pub(crate) async fn read_subscription(
     Ok(backlog)
 }
 
-impl OwnLinks {
-    pub(super) fn new(shared: &Shared) -> OwnLinks {
-        let (outbox, session) =
-            (OwnOutbox::new(shared.broker.new_outbox()), shared.broker.internal_session().session());
-        let peer = Peer { client_version: Some("MQTT".into()), ..Peer::default() };
-        OwnLinks { links: Links::new(&shared.gateway, session, peer, Arc::clone(outbox.outbox())), _outbox: outbox }
-    }
+/// Returns links with the broker's own permissions, and with an outbox that no client can fill.
+pub(super) fn own_links(shared: &Shared) -> Links<()> {
+    let peer = Peer { client_version: Some("MQTT".into()), ..Peer::default() };
+    Links::for_task(&shared.gateway, shared.broker.internal_session().session(), peer)
 }
 
 impl Scan {
@@ -240,36 +230,36 @@ impl Scan {
 
 impl Cursor {
     async fn open(shared: &Shared, request: impl FnOnce(&Arc<Outbox>) -> NewConsumer) -> Result<Cursor, BrokerError> {
-        let mut own = OwnLinks::new(shared);
-        let id = own.links.subscribe(request(own.links.outbox()));
-        match own.links.event().await {
+        let mut links = own_links(shared);
+        let id = links.subscribe(request(links.outbox()));
+        match links.event().await {
             LinkEvent::ConsumerFailed { error, .. } => Err(error),
-            _ => Ok(Cursor { own, id, permits: 0 }),
+            _ => Ok(Cursor { links, id, permits: 0 }),
         }
     }
 
     async fn bounds(&mut self) -> Result<Bounds, BrokerError> {
-        self.own.links.bounds(self.id).await.ok_or_else(|| unavailable("the topic is moving"))
+        self.links.bounds(self.id).await.ok_or_else(|| unavailable("the topic is moving"))
     }
 
     fn skip_through(&mut self, position: Position) {
-        self.own.links.ack(self.id, Ack::Cumulative(AckId { position, ack_set: None }), None);
+        self.links.ack(self.id, Ack::Cumulative(AckId { position, ack_set: None }), None);
     }
 
     /// Gives the topic permits unless it has some.
     fn ask_for(&mut self, permits: i64) {
         if self.permits <= 0 {
-            self.own.links.flow(self.id, u32::try_from(permits - self.permits).unwrap_or(u32::MAX));
+            self.links.flow(self.id, u32::try_from(permits - self.permits).unwrap_or(u32::MAX));
             self.permits = permits;
         }
     }
 
     /// Returns the next entry with its weight, or `None` after [`SILENCE`].
     async fn next(&mut self) -> Result<Option<(Position, Bytes, usize)>, BrokerError> {
-        match timeout(SILENCE, self.own.links.event()).await {
+        match timeout(SILENCE, self.links.event()).await {
             Err(_) => Ok(None),
             Ok(LinkEvent::Entry { entry, weight, .. }) => {
-                self.own.links.outbox().written(weight);
+                self.links.outbox().written(weight);
                 self.permits -= i64::from(EntryFacts::of(&entry.entry).messages);
                 Ok(Some((entry.position, entry.entry, weight)))
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::discarding::Reason;
-use broker::api::{InitialPosition, NO_TENANT, OwnOutbox, Peer, SubscriptionType};
+use broker::api::{InitialPosition, NO_TENANT, Peer, SubscriptionType};
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -189,14 +189,14 @@ impl Session {
     /// Returns a future that creates a subscription by opening a consumer, and returns its argument if that must be
     /// tried again.
     fn reserve(&self, (new, start): Reservation) -> BoxFuture<'static, Option<Reservation>> {
-        let (outbox, session) = (OwnOutbox::new(self.shared.broker.new_outbox()), self.shared.session_of(self.roles()));
-        let mut links = Links::<()>::new(&self.shared.gateway, session, Peer::default(), outbox.outbox().clone());
+        let session = self.shared.session_of(self.roles());
+        let mut links = Links::<()>::for_task(&self.shared.gateway, session, Peer::default());
         let group = self.shared.rules().group_of(&new.subscription.filter, &new.topic);
         let (name, sub_type) = match &group {
             Some(group) => (group.to_string(), SubscriptionType::Shared),
             None => (self.subscription_name(), SubscriptionType::Exclusive),
         };
-        let mut request = new_consumer(new.topic.clone(), name, outbox.outbox());
+        let mut request = new_consumer(new.topic.clone(), name, links.outbox());
         (request.sub_type, request.initial_position) = (sub_type, start);
         if group.is_none() {
             request.subscription_properties =
@@ -205,7 +205,7 @@ impl Session {
         subscription_names::subscribe(&self.shared, &mut links, request, group.as_ref());
         let open = async move {
             let event = links.event().await;
-            drop((links, outbox));
+            drop(links);
             matches!(event, LinkEvent::ConsumerFailed { error, .. } if error.is_transient()).then_some((new, start))
         };
         open.boxed()

@@ -47,7 +47,7 @@ impl Session {
         let request = Request::Lend(Lend { name: Some(key.into()), connection, host, connect, roles });
         let ask = || async {
             match calls::ask_owner_once(shared, &slot.topic, &request).await {
-                Err(error) if error.message.contains(calls::UNKNOWN_REQUEST) => Ok(Answer::default()),
+                Err(error) if error.is_unknown_request() => Ok(Answer::default()),
                 outcome => outcome,
             }
         };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{BrokerError, Feature, OwnOutbox, Peer};
+use broker::api::{BrokerError, Feature, Peer};
 use futures_util::future::BoxFuture;
 use gateway::{LinkEvent, Links, ProducerOptions, now_ms};
 use mqtt_proto::Publish;
@@ -205,8 +205,7 @@ async fn publish(
     let (destination, retain) = (Destination::find(shared, &rules, &session, &publish.topic).await?, publish.retain);
     let _update = retain.then(|| shared.retaining.begin(&destination.scope, &destination.path));
     let mut message = shared.settings.mapping.to_message(publish, origin, now_ms());
-    let outbox = OwnOutbox::new(shared.broker.new_outbox());
-    let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.outbox().clone());
+    let mut links = Links::for_task(&shared.gateway, session, Peer::default());
     let mapped =
         rules.of_path(&destination.scope, &destination.path).map(|rule| (rule.partitioning, &*destination.path));
     let topic = destination.topics[destination.place(&mut message, mapped, origin)].clone();

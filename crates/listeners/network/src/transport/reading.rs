@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
+use broker::api::PublishMemory;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -39,7 +40,9 @@ pub struct TenantSlot(u32);
 /// What a connection has charged to one tenant.
 struct Holding {
     account: PublishAccount,
-    /// Bytes of unanswered publishes, apart from those with a [`Lease`].
+    /// Its total is that of the unanswered publishes, apart from those with a [`Lease`].
+    memory: PublishMemory,
+    /// What that total was at the last update of the account.
     charged: usize,
 }
 
@@ -48,12 +51,8 @@ pub(super) struct Reading<F> {
     input: Input<F>,
     /// Indexed by [`TenantSlot`]. It is empty until the connection needs memory.
     holdings: Vec<Holding>,
-    /// The holding that the next two fields and new large frames refer to.
+    /// The holding that new charges and new large frames refer to.
     current: TenantSlot,
-    /// Bytes to charge to the budget at the next update.
-    uncharged: usize,
-    /// Bytes to release from the budget at the next update.
-    unreleased: usize,
     /// The memory for the large frame that is being read.
     frame: Option<Box<FrameRoom>>,
     /// The memory of the last large frame, until the next update.
@@ -72,14 +71,18 @@ pub(super) struct Reading<F> {
     paused_since_tick: bool,
 }
 
+impl Holding {
+    fn new(account: PublishAccount) -> Self {
+        Self { account, memory: PublishMemory::default(), charged: 0 }
+    }
+}
+
 impl<F: Framing> Reading<F> {
     pub(super) fn new() -> Self {
         Self {
             input: Input::new(),
             holdings: Vec::new(),
             current: TenantSlot::default(),
-            uncharged: 0,
-            unreleased: 0,
             frame: None,
             finished_frame: None,
             small_read: None,
@@ -249,7 +252,7 @@ impl<F: Framing> Transport<F> {
     pub fn tenant_slot(&mut self, tenant: &str) -> TenantSlot {
         let at = self.reading.holdings.iter().position(|holding| holding.account.tenant() == tenant);
         let at = at.unwrap_or_else(|| {
-            self.reading.holdings.push(Holding { account: self.network.account(tenant), charged: 0 });
+            self.reading.holdings.push(Holding::new(self.network.account(tenant)));
             self.reading.holdings.len() - 1
         });
         let slot = TenantSlot(at as u32);
@@ -257,19 +260,18 @@ impl<F: Framing> Transport<F> {
         slot
     }
 
-    /// Makes the following charges and releases refer to this tenant.
+    /// Makes the following charges refer to this tenant.
     #[inline]
     pub fn select_tenant(&mut self, slot: TenantSlot) {
-        if slot != self.reading.current {
-            self.update_budget();
-            self.reading.current = slot;
-        }
+        self.reading.current = slot;
     }
 
-    /// Records that a publish has been read and will hold `bytes` of memory. If a [`Lease`] has held it until now, pass
-    /// that to [`Self::release_lease`] afterwards.
-    pub fn charge_memory(&mut self, bytes: usize) {
-        self.reading.uncharged += bytes;
+    /// Returns memory that is charged to the selected tenant for as long as the connection's task keeps it. If a [`Lease`]
+    /// has held these bytes until now, pass that to [`Self::release_lease`] afterwards.
+    #[inline]
+    #[must_use]
+    pub fn charge_memory(&mut self, bytes: usize) -> PublishMemory {
+        self.holding().memory.beside(bytes)
     }
 
     /// Ends a lease whose memory the connection has charged itself. The charge is applied first, because a waiting
@@ -279,23 +281,13 @@ impl<F: Framing> Transport<F> {
         drop(lease);
     }
 
-    /// Records that `bytes` of publish memory have been freed.
-    pub fn release_memory(&mut self, bytes: usize) {
-        self.reading.unreleased += bytes;
-    }
-
     /// Applies the recorded charges and releases to the shared budget, which is thus not updated for every message.
     /// The event loop calls it before it waits.
     #[inline]
     pub fn update_budget(&mut self) {
-        let (added, released) = (self.reading.uncharged, self.reading.unreleased);
-        if added > 0 || released > 0 {
-            (self.reading.uncharged, self.reading.unreleased) = (0, 0);
-            let holding = self.holding();
-            let held = holding.charged + added;
-            assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
-            holding.charged = held - released;
-            holding.account.update(added, released);
+        for holding in &mut self.reading.holdings {
+            let total = holding.memory.total();
+            holding.account.update(total, std::mem::replace(&mut holding.charged, total));
         }
         self.reading.finished_frame = None;
     }
@@ -360,7 +352,7 @@ impl<F: Framing> Transport<F> {
     #[inline]
     fn holding(&mut self) -> &mut Holding {
         if self.reading.holdings.is_empty() {
-            self.reading.holdings = vec![Holding { account: self.network.account(NO_TENANT), charged: 0 }];
+            self.reading.holdings = vec![Holding::new(self.network.account(NO_TENANT))];
         }
         &mut self.reading.holdings[self.reading.current.0 as usize]
     }

@@ -6,7 +6,7 @@ use broker::api::{
     Access, AccessMode, BrokerError, BrokerErrorKind, DroppedPublish, NewProducer, Producer, ProducerSequence,
     PublishHeader, PublishOptions, PublishRefusal, REST_PRODUCER, ValidPublish,
 };
-use gateway::reclaiming::LONG_WAIT;
+use gateway::reclaiming::{RESENDS, WITHOUT_DEBT};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::transaction::TxnId;
 use pulsar_proto::{NO_REQUEST, PayloadBlock};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
 use super::super::replies;
-use super::super::resources::{PUBLISH_OVERHEAD, ProducerSlot, RequestOutcome, still_opening};
+use super::super::resources::{ProducerSlot, ProducerTerms, RequestOutcome, still_opening};
 use super::properties;
 use super::schemas::schema_of;
 
@@ -41,15 +41,13 @@ impl Connection {
             }
             Some(ProducerSlot::Opening { .. }) | None => return Err(CloseReason::NoProducer(producer_id)),
         };
-        self.transport.select_tenant(open.in_flight.tenant);
-        if is_full && open.created.is_non_persistent && !self.publish_pause.holds(producer_id) {
+        self.transport.select_tenant(open.tenant);
+        let is_non_persistent = open.created.is_non_persistent;
+        if is_full && is_non_persistent && !self.publish_pause.holds(producer_id) {
             let messages = u32::try_from(send.num_messages()).unwrap_or(0);
             let highest_sequence_id = send.highest_sequence_id;
-            open.in_flight.push(PUBLISH_OVERHEAD as u32);
-            open.handle.drop_message(DroppedPublish { sequence_id, highest_sequence_id, messages });
-            self.producers.non_persistent += 1;
-            self.published();
-            self.transport.charge_memory(PUBLISH_OVERHEAD);
+            open.drop_message(DroppedPublish { sequence_id, highest_sequence_id, messages });
+            self.published(is_non_persistent);
             return Ok(());
         }
         let publish = match transaction {
@@ -60,15 +58,14 @@ impl Connection {
             Err(why) => Err((ServerError::NotAllowedError, why.to_owned())),
         };
         match publish {
+            Ok(publish) if self.publish_pause.must_hold(producer_id, open, publish.payload.len()) => {
+                self.hold(producer_id, publish);
+            }
             Ok(publish) => {
-                let bytes = PUBLISH_OVERHEAD + publish.payload.len();
-                if let Some(publish) = self.publish_pause.admit_or_hold(producer_id, publish, &mut self.transport) {
-                    open.send(publish);
-                    self.producers.non_persistent += usize::from(open.created.is_non_persistent);
-                    self.published();
-                    self.transport.charge_memory(bytes);
-                } else {
-                    self.note_wait(producer_id);
+                let wait = open.send(publish);
+                self.published(is_non_persistent);
+                if !wait.is_zero() {
+                    self.wait_for_debt(producer_id);
                 }
             }
             Err((error, message)) => {
@@ -134,7 +131,9 @@ impl Connection {
         };
         let has_transactions = request.txn_enabled();
         let mut metadata = properties(std::mem::take(&mut request.metadata));
-        let refuses_debt = self.publish_pause.note_producer(producer_id, &mut metadata);
+        let resends = if self.publish_pause.is_for_broker() { metadata.remove(RESENDS) } else { None };
+        let says_resends = resends.is_some();
+        let refuses_debt = resends.is_some_and(|value| value == WITHOUT_DEBT);
         let mut new = NewProducer {
             topic,
             producer_id,
@@ -176,7 +175,7 @@ impl Connection {
                     Box::pin(session.broker().transactions().announce_transactions(&new.topic)).await?;
                 }
                 let (producer, created) = shared.gateway.create_producer(&session, new).await?;
-                if refuses_debt && producer.remaining_wait() >= LONG_WAIT {
+                if refuses_debt && producer.debt().is_blocked() {
                     let why = "the publish rate of the topic is exceeded";
                     return Err(BrokerError::new(BrokerErrorKind::ProducerBlockedQuotaExceeded, why));
                 }
@@ -186,7 +185,8 @@ impl Connection {
             runtime::select! {
                 biased;
                 result = created => {
-                    RequestOutcome::ProducerOpened { producer_id, request_id, attempt, topic, releases_due, result }
+                    let terms = ProducerTerms { topic, releases_due, says_resends };
+                    RequestOutcome::ProducerOpened { producer_id, request_id, attempt, terms, result }
                 }
                 _ = cancelled => RequestOutcome::Nothing,
             }
@@ -205,7 +205,7 @@ impl Connection {
         }
         self.forward_all_publishes(producer_id);
         match self.producers.slots.get(&producer_id) {
-            Some(ProducerSlot::Open(_)) => self.begin_closing(producer_id, replies::success(request_id)),
+            Some(ProducerSlot::Open(_)) => self.producers.begin_closing(producer_id, replies::success(request_id)),
             Some(ProducerSlot::Closing(_)) => self.answer(replies::success(request_id)),
             // A producer that is still opening has its request cancelled, or is closed as soon as it opens. An unknown
             // producer is already closed.

@@ -338,6 +338,32 @@ fn receipts_come_before_a_topic_is_unloaded() {
     });
 }
 
+#[test]
+fn a_close_is_answered_although_a_closing_topic_has_ignored_the_last_publish() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut other = Client::handshake(fixture.address).await;
+        other.open_producer(1, "t").await;
+        other.publish(1, 0, b"x").await;
+        assert_eq!(other.next_type().await, Some(Type::SendReceipt));
+        let mut client = Client::handshake(fixture.address).await;
+        client.open_producer(1, "t").await;
+        // The topic keeps its producers until this publish is answered.
+        fixture.bookie.hold_adds();
+        other.publish(1, 1, b"x").await;
+        until("it waits", async || fixture.bookie.held_adds() == 1).await;
+        let closing = async {
+            while takes_producers(&mut client).await {}
+            client.publish(1, 0, b"ignored").await;
+            let close = proto::CommandCloseProducer { producer_id: 1, request_id: 9, ..Default::default() };
+            client.send_command(Command::CloseProducer(close)).await;
+            assert_eq!(client.next_type().await, Some(Type::Success));
+            fixture.bookie.resume_adds();
+        };
+        tokio::join!(fixture.unload("t"), closing);
+        until("all memory is free", async || fixture.network.used_bytes() == 0).await;
+    });
+}
+
 /// Whether the topic accepts a new producer. It does not once it is closing.
 async fn takes_producers(client: &mut Client) -> bool {
     client.send_command(producer(2, "t")).await;

@@ -3,13 +3,12 @@
 //! The letters that wait are the backlog of a subscription. Invariant: an entry is acknowledged only when the copies of
 //! all its messages are durable, so an interrupted replay may repeat a letter and never loses one.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::DEAD_LETTER_SUBSCRIPTION;
 use broker::api::{
     Access, Ack, AckId, AckIds, BrokerError, BrokerErrorKind, Domain, Fetch, FetchedEntry, InitialPosition,
-    IsolationLevel, LogHandle, Outbox, Peer, Position, PublishHeader, Session, TopicName, is_system,
+    IsolationLevel, LogHandle, Peer, Position, PublishHeader, Session, TopicName, is_system,
 };
 use gateway::{
     ConsumerId, Gateway, LinkEvent, Links, Message, MessageCopy, ProducerId, ProducerOptions, QUEUE_SUBSCRIPTION,
@@ -61,7 +60,6 @@ struct Letter {
 struct Replay<'a> {
     gateway: &'a Gateway,
     links: Links<()>,
-    outbox: Arc<Outbox>,
     consumer: ConsumerId,
     producers: HashMap<TopicName, ProducerId>,
 }
@@ -192,12 +190,11 @@ impl Backlog {
 impl<'a> Replay<'a> {
     /// The consumer gets no permits. It only acknowledges.
     async fn open(gateway: &'a Gateway, backlog: &Backlog) -> Result<Replay<'a>, BrokerError> {
-        let outbox = gateway.broker().new_outbox();
-        let mut links = Links::new(gateway, backlog.session.clone(), Peer::default(), Arc::clone(&outbox));
-        let mut request = new_consumer(backlog.topic.clone(), backlog.subscription.clone(), &outbox);
+        let mut links = Links::for_task(gateway, backlog.session.clone(), Peer::default());
+        let mut request = new_consumer(backlog.topic.clone(), backlog.subscription.clone(), links.outbox());
         (request.initial_position, request.force_topic_creation) = (InitialPosition::Earliest, false);
         let consumer = links.subscribe(request);
-        let mut replay = Replay { gateway, links, outbox, consumer, producers: HashMap::default() };
+        let mut replay = Replay { gateway, links, consumer, producers: HashMap::default() };
         match replay.links.event().await {
             LinkEvent::ConsumerFailed { error, .. } => Err(error),
             _ => Ok(replay),
@@ -248,12 +245,6 @@ impl<'a> Replay<'a> {
                 Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, why))
             }
         }
-    }
-}
-
-impl Drop for Replay<'_> {
-    fn drop(&mut self) {
-        self.outbox.close();
     }
 }
 

@@ -22,6 +22,7 @@ use crate::idempotence::{ProducerSequence, ProducerState, Sequencing};
 use crate::mailbox::Reply;
 use crate::outbound::Outgoing;
 use crate::producing::Publish;
+use crate::topic::publishing::splits_by_size;
 use crate::topic::tokens::TokenOwner;
 use crate::topic::{ShardContext, Topic};
 
@@ -314,7 +315,7 @@ impl Topic {
         if self.followers.idempotence.is_tracking()
             || matches!(publish.sequencing, Sequencing::Idempotent(_))
             || self.splits_by_key(&publish)
-            || Self::splits_by_size(&publish, ctx)
+            || splits_by_size(&publish, ctx)
         {
             self.publish_in_sequence(key, publish, ctx);
         } else {
@@ -362,7 +363,7 @@ impl Topic {
         }
         let splits_by_key = self.splits_by_key(&publish);
         let must_wait = splits_by_key && !self.publishing.has_room_for_pieces();
-        let splits = splits_by_key || Self::splits_by_size(&publish, ctx);
+        let splits = splits_by_key || splits_by_size(&publish, ctx);
         let Some(state) = &mut self.followers.idempotence.state else { return self.publish_whole(key, publish, ctx) };
         state.has_split |= splits;
         if must_wait || state.held.iter().any(|(other, _)| *other == key) {
@@ -391,7 +392,8 @@ impl Topic {
         else {
             return self.publish_whole(key, publish, ctx);
         };
-        let refusal = |kind, why: String| Outgoing::SendError { producer_id, sequence_id, kind, message: why.into() };
+        let refusal =
+            |kind, why: String| Outgoing::SendError { producer_id, sequence_id, error: BrokerError::new(kind, why) };
         let ProducerSequence { producer, epoch, first } = sequence;
         let answer = match (&state.step, state.producers.classify(sequence, messages)) {
             (Step::Creating | Step::Reading(_) | Step::Removing, _) | (Step::On, Verdict::Undecided) => {

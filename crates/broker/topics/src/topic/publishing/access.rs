@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use pulsar_proto::TopicName;
 use small_collections::OnDemand;
 
 use crate::mailbox::Reply;
@@ -109,6 +110,12 @@ impl Access {
             ),
             _ => Ok(()),
         }
+    }
+
+    /// Like [`Self::refuse_waiting`], because the topic is closing.
+    pub(in crate::topic) fn close(&mut self, topic: &TopicName) {
+        let message = format!("Topic {topic} is already fenced");
+        self.refuse_waiting(&BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
     }
 
     /// Rejects all producers that are waiting for exclusive access.

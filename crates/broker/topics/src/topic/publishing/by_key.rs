@@ -88,13 +88,13 @@ impl Topic {
         let is_allowed = self.policies.max_message_bytes.is_none_or(|max| publish.payload.len() <= max as usize);
         let max_bytes = ctx.env.config.max_message_bytes;
         let pieces = match is_allowed {
-            true if Self::splits_by_size(publish, ctx) => by_size::split(publish, max_bytes),
+            true if by_size::splits_by_size(publish, ctx) => by_size::split(publish, max_bytes),
             true if publish.messages <= MAX_MESSAGES => split(publish, max_bytes),
             true | false => None,
         };
         pieces
             .filter(|all| {
-                (all.len() > 1 || Self::splits_by_size(publish, ctx))
+                (all.len() > 1 || by_size::splits_by_size(publish, ctx))
                     && all.iter().all(|one| one.block.len() <= max_bytes)
             })
             .unwrap_or_default()
@@ -112,7 +112,7 @@ impl Topic {
         if let Some(id) = publish.transaction
             && let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx))
         {
-            self.refuse_publish(key, publish, &why, ctx);
+            self.refuse_publish(key, publish, super::not_allowed(why), ctx);
             return Vec::new();
         }
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return Vec::new() };

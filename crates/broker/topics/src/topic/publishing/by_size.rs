@@ -4,6 +4,7 @@
 //! Each chunk takes an offset, and its message has that of the last one. The producer is told only the first offset of
 //! its batch, so the offsets of the messages must be consecutive. All other chunks therefore come before the first piece.
 
+use broker_types::BrokerError;
 use prost::Message as _;
 use pulsar_proto::batch::{BatchReader, BatchedMessage};
 use pulsar_proto::proto::{CompressionType, MessageMetadata};
@@ -31,17 +32,17 @@ const SIZE_BYTES: usize = 4;
 /// The property of a batch whose messages have the publish time as their Kafka timestamp.
 const APPEND_TIME: &str = "__kafka_timestamp_type";
 
-impl Topic {
-    #[inline]
-    pub(in crate::topic) fn splits_by_size(publish: &Publish, ctx: &ShardContext<'_>) -> bool {
-        publish.sequencing != Sequencing::ByName
-            && publish.payload.len() > ctx.env.config.max_message_bytes + BLOCK_HEAD_BYTES
-    }
+#[inline]
+pub(in crate::topic) fn splits_by_size(publish: &Publish, ctx: &ShardContext<'_>) -> bool {
+    publish.sequencing != Sequencing::ByName
+        && publish.payload.len() > ctx.env.config.max_message_bytes + BLOCK_HEAD_BYTES
+}
 
+impl Topic {
     /// Publishes a batch that has not been split, unless it is too large for that.
     pub(in crate::topic) fn publish_whole(&mut self, key: u64, publish: Publish, ctx: &mut ShardContext<'_>) {
-        if Self::splits_by_size(&publish, ctx) {
-            return self.refuse_publish(key, &publish, "Exceed maximum message size", ctx);
+        if splits_by_size(&publish, ctx) {
+            return self.refuse_publish(key, &publish, BrokerError::too_large(), ctx);
         }
         self.publish(key, publish, ctx);
     }

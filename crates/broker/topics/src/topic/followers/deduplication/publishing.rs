@@ -65,8 +65,10 @@ impl Deduplication {
             Verdict::Undecided => Some(Outgoing::SendError {
                 producer_id,
                 sequence_id,
-                kind: BrokerErrorKind::Persistence,
-                message: "the message was sent before, and it is not known yet whether it is stored".into(),
+                error: BrokerError::new(
+                    BrokerErrorKind::Persistence,
+                    "the message was sent before, and it is not known yet whether it is stored",
+                ),
             }),
         }
     }

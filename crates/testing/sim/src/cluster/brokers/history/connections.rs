@@ -172,6 +172,10 @@ impl History<'_> {
         let Some(conn) = self.connections.get_mut(&connection) else { return };
         let reply = match result {
             Ok(handle) => {
+                match &handle {
+                    Opened::Producer(producer) => producer.endpoint.answered(),
+                    Opened::Consumer(consumer) => consumer.endpoint.answered(),
+                }
                 conn.handle = Some(handle);
                 let topic = self.links[connection.link].topic;
                 if self.model.served(topic, conn.incarnation) {
@@ -277,10 +281,7 @@ impl History<'_> {
                 }
             }
             Outgoing::SendError { .. } => self.sim.count("publish failed"),
-            Outgoing::ActiveConsumerChange { .. }
-            | Outgoing::ReachedEnd { .. }
-            | Outgoing::Migrated { .. }
-            | Outgoing::Limits { .. } => {}
+            Outgoing::ActiveConsumerChange { .. } | Outgoing::ReachedEnd { .. } | Outgoing::Migrated { .. } => {}
         }
         Ok(())
     }

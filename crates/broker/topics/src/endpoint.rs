@@ -1,0 +1,165 @@
+//! What a topic and the owner of one producer or consumer share: whether it is closed, and its debt.
+//!
+//! The answer to an opening is the result of a future, and everything later is an item in the owner's outbox. The
+//! [`Endpoint`] orders the two, so that no owner has to:
+//!
+//! - Exactly one close ends the items of a producer or consumer, unless its owner has let go of the handle.
+//! - That close enters the outbox only after the answer has been taken, and after all receipts and messages.
+//! - It is the outcome of each publish that has no other. Such a publish may or may not be stored.
+
+mod debt;
+mod memory;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+pub use self::debt::{Debt, LONG_WAIT, give_way};
+pub use self::memory::{PUBLISH_OVERHEAD_BYTES, PublishMemory};
+use crate::outbound::{ClientId, Outbox, Outgoing, ReconnectHint};
+
+/// The owner's end, which is part of its handle. Dropping it tells the topic that no close is wanted.
+pub struct Endpoint(Arc<Shared>);
+
+/// The end of the topic, or of a relay that stands in for it. Dropping it closes the producer or consumer, so no path
+/// can leave the owner waiting. Whatever must precede the close has to be in the outbox by then.
+pub struct Closer(Arc<Shared>);
+
+struct Shared {
+    client: ClientId,
+    outbox: Arc<Outbox>,
+    /// Set before the close enters the outbox.
+    is_closed: AtomicBool,
+    phase: Mutex<Phase<Box<Outgoing>>>,
+}
+
+/// Decides when a close, of type `C`, is passed on.
+enum Phase<C> {
+    Opening,
+    /// The topic has closed it, and the owner has not taken the answer yet.
+    ClosedEarly(C),
+    Open,
+    Ended,
+}
+
+enum Event<C> {
+    Answered,
+    Closed(C),
+    /// The owner wants no close.
+    Left,
+}
+
+impl Endpoint {
+    pub(crate) fn new(client: ClientId, outbox: Arc<Outbox>) -> (Endpoint, Closer) {
+        let phase = Mutex::new(Phase::Opening);
+        let shared = Arc::new(Shared { client, outbox, is_closed: AtomicBool::new(false), phase });
+        (Endpoint(Arc::clone(&shared)), Closer(shared))
+    }
+
+    /// Lets the close pass. The future of an opening calls it as its last step.
+    pub fn answered(&self) {
+        self.0.on_event(Event::Answered);
+    }
+
+    /// Whether the topic has closed it. An owner that has read its outbox between the answer and this call may have
+    /// passed over the close.
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn outbox(&self) -> &Arc<Outbox> {
+        &self.0.outbox
+    }
+
+    pub(crate) fn leave(&self) {
+        self.0.on_event(Event::Left);
+    }
+}
+
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+impl Closer {
+    /// Closes with a notice that says more than that of a drop.
+    pub(crate) fn close_with(&self, notice: Outgoing) {
+        self.0.is_closed.store(true, Ordering::Release);
+        self.0.on_event(Event::Closed(Box::new(notice)));
+    }
+
+    /// Sends no close, because a request of the owner has ended the producer or consumer, and that is answered instead.
+    pub(crate) fn dismiss(&self) {
+        self.0.on_event(Event::Left);
+    }
+}
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        self.close_with(match self.0.client {
+            ClientId::Producer(producer_id) => Outgoing::CloseProducer { producer_id, moved: None, is_sealed: false },
+            ClientId::Consumer(consumer_id) => {
+                Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None }
+            }
+        });
+    }
+}
+
+impl Shared {
+    fn on_event(&self, event: Event<Box<Outgoing>>) {
+        let due = self.phase.lock().on_event(event);
+        if let Some(close) = due {
+            self.outbox.push_all(&mut vec![*close]);
+        }
+    }
+}
+
+impl<C> Phase<C> {
+    /// Returns the close if it is due.
+    fn on_event(&mut self, event: Event<C>) -> Option<C> {
+        *self = match (std::mem::replace(self, Phase::Ended), event) {
+            (Phase::Open, Event::Closed(close)) | (Phase::ClosedEarly(close), Event::Answered) => return Some(close),
+            (Phase::Opening | Phase::Open, Event::Answered) => Phase::Open,
+            // The first close counts.
+            (Phase::Opening, Event::Closed(close)) | (Phase::ClosedEarly(close), Event::Closed(_)) => {
+                Phase::ClosedEarly(close)
+            }
+            (Phase::Ended, _) | (_, Event::Left) => Phase::Ended,
+        };
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `a`: the answer is taken; `l`: the owner leaves; a digit: a close. The result has the close that each event passes on.
+    fn check(events: &str, expected: &str) {
+        let mut phase = Phase::Opening;
+        let event = |letter| match letter {
+            'a' => Event::Answered,
+            'l' => Event::Left,
+            digit => Event::Closed(digit),
+        };
+        let passed: String = events.chars().map(|letter| phase.on_event(event(letter)).unwrap_or('.')).collect();
+        assert_eq!(passed, expected, "{events}");
+    }
+
+    #[test]
+    fn only_the_first_close_is_passed_on_and_never_before_the_answer() {
+        check("a12l", ".1..");
+        check("12a3", "..1.");
+        check("1a2a", ".1..");
+    }
+
+    #[test]
+    fn an_owner_that_has_left_gets_no_close() {
+        check("al1", "...");
+        check("1la", "...");
+        check("la1", "...");
+    }
+}
