@@ -58,6 +58,9 @@ pub(super) trait Client {
 
     /// Returns the next messages, and acknowledges them now or in the next call.
     async fn receive(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>>;
+
+    /// Says goodbye, if the client does more for that than to drop its connections.
+    async fn close(&mut self) {}
 }
 
 impl Protocol {

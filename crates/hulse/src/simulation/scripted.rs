@@ -9,6 +9,7 @@ mod closed_topics;
 mod conditions;
 mod cut_off;
 mod due_messages;
+mod endpoints;
 mod final_answers;
 mod full_disks;
 mod homes;

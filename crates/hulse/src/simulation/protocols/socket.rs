@@ -13,7 +13,8 @@ use tls::tokio_rustls::client::TlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 thread_local! {
-    static ACCESS: RefCell<Option<Access>> = const { RefCell::new(None) };
+    static TLS: RefCell<Option<ClientTls>> = const { RefCell::new(None) };
+    static TOKEN: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// What the clients of all protocols need for servers with TLS and authentication.
@@ -31,15 +32,21 @@ pub(crate) enum Socket {
 impl Access {
     /// Applies to all clients of this history that connect from now on.
     pub(crate) fn set(self) {
-        ACCESS.set(Some(self));
+        TLS.set(Some(self.tls));
+        Access::set_token(self.token);
+    }
+
+    /// Like [`Self::set`], for servers without TLS.
+    pub(crate) fn set_token(token: String) {
+        TOKEN.set(Some(token));
     }
 
     pub(crate) fn tls() -> Option<ClientTls> {
-        ACCESS.with_borrow(|access| Some(access.as_ref()?.tls.clone()))
+        TLS.with_borrow(Clone::clone)
     }
 
     pub(crate) fn token() -> Option<String> {
-        ACCESS.with_borrow(|access| Some(access.as_ref()?.token.clone()))
+        TOKEN.with_borrow(Clone::clone)
     }
 
     pub(crate) fn web_scheme() -> &'static str {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{PUBACK, open, packet, read_body, text};
+use super::{PUBACK, PUBCOMP, PUBREC, PUBREL, open, packet, read_body, text};
 use crate::simulation::protocols::{Attempt, Socket, expect, poll_byte};
 
 /// The first bytes of packets. The two kinds of `PUBLISH` have QoS 0.
@@ -26,6 +26,17 @@ impl FallibleDevice {
         self.0.write_all(&packet(0x33, &[&text(name), &[0, 1], payload.as_bytes()])).await?;
         let (first, body) = self.read().await?;
         expect(first == PUBACK, body)
+    }
+
+    /// Returns when the exchange of a message with QoS 2 is complete.
+    pub(crate) async fn publish_exactly_once(&mut self, name: &str, payload: &[u8]) -> Attempt<()> {
+        let publish = packet(0x34, &[&text(name), &[0, 1], payload]);
+        for (request, answer) in [(publish, PUBREC), (packet(PUBREL, &[&[0, 1]]), PUBCOMP)] {
+            self.0.write_all(&request).await?;
+            let (first, body) = self.read().await?;
+            expect(first == answer, body)?;
+        }
+        Ok(())
     }
 
     /// Subscribes at QoS 0, perhaps again, and returns the payload of the retained message.
