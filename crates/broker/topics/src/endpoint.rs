@@ -92,7 +92,7 @@ impl Closer {
     }
 
     /// Sends no close, because a request of the owner has ended the producer or consumer, and that is answered instead.
-    pub(crate) fn dismiss(&self) {
+    pub fn dismiss(&self) {
         self.0.on_event(Event::Left);
     }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckReceipt, BrokerError, BrokerErrorKind, CoarseCharge, Command, Consumer, ConsumerCommand,
-    HashRange, InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, Purpose, Redeliver,
-    Session, SubscriptionType, unpinned,
+    Ack, AckId, AckIds, AckReceipt, BrokerError, BrokerErrorKind, Closer, CoarseCharge, Command, Consumer,
+    ConsumerCommand, HashRange, InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position,
+    Purpose, Redeliver, Session, SubscriptionType, unpinned,
 };
 use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId};
 use broker::stats::Progress;
@@ -371,7 +371,7 @@ impl Relay {
             },
             ConsumerCommand::Unsubscribe { force, reply } => match Box::pin(self.subscription.delete(force)).await {
                 Ok(()) => {
-                    self.client.close = None;
+                    self.client.closer.iter().for_each(Closer::dismiss);
                     return Some(LastRequest::SeekOrUnsubscribe(reply, Ok(())));
                 }
                 refused => drop(reply.send(refused)),
