@@ -617,7 +617,9 @@ impl Connection {
                 return Poll::Pending;
             }
             if self.taken.is_empty() {
-                let is_done = self.requests.len() <= self.long_lived_requests();
+                let is_closing = |slot: &ProducerSlot| matches!(slot, ProducerSlot::Closing(_));
+                let is_done =
+                    self.requests.len() <= self.long_lived_requests() && !self.producers.slots.values().any(is_closing);
                 return if is_done { Poll::Ready(()) } else { Poll::Pending };
             }
         }
