@@ -95,7 +95,7 @@ impl Client for Pulsar {
             None => self.client.producer(&self.topic, options).await?,
         };
         // The producer stays for `close` if this call is cancelled.
-        self.producer.insert(producer).send(payload.clone().into()).await?;
+        self.producer.insert(producer).send(payload.clone()).await?;
         Ok(())
     }
 
@@ -140,7 +140,8 @@ impl Client for Writer {
             }
             Caller::Rest => {
                 let url = format!("http://{broker}:8080/topics/persistent/{}", self.topic);
-                let body = json!({"messages": [{"payload": str::from_utf8(payload)?}]});
+                let text = str::from_utf8(payload)?;
+                let body = json!({"valueSchema": r#"{"type":"BYTES"}"#, "messages": [{"payload": text}]});
                 let (status, answer) =
                     request("POST", url, &body, Access::token().as_deref()).await.expect("REST has no response");
                 expect(status == 200, &answer)?;

@@ -87,19 +87,19 @@ async fn hold(server: &Server, namespace: &str, meanwhile: impl Future<Output = 
 }
 
 async fn fill_publish_buffer(server: &Server) {
-    let filling = async {
-        wait(SECOND + SECOND / 2).await;
-        // The long messages of subscribers are read. Each of these takes about half of what is left, and the last ones wait.
-        let mut devices = Vec::new();
-        for kilobytes in [3000, 2000, 1000, 500, 250, 120, 70, 70, 70, 70, 70, 70, 500, 500] {
-            let mut device = subscriber(server, &format!("{NEIGHBOURS_TOPIC}-idle")).await;
-            device.send(&Message { qos: 0, ..Message::new(NEIGHBOURS_TOPIC, &"x".repeat(kilobytes * 1000)) }).await;
-            devices.push(device);
-        }
-        wait(LENGTH).await;
+    // The long messages of subscribers are read. Each of these takes about half of what is left, and the last ones wait.
+    let kilobytes = [3000, 2000, 1000, 500, 250, 120, 70, 70, 70, 70, 70, 70, 70, 70, 30, 30, 30, 30, 500];
+    let filling = kilobytes.into_iter().zip(0..).map(async |(kilobytes, turn)| {
+        let mut device = subscriber(server, &format!("{NEIGHBOURS_TOPIC}-idle")).await;
+        wait(MILLISECOND * (1500 + 20 * turn)).await;
+        device.send(&Message { qos: 0, ..Message::new(NEIGHBOURS_TOPIC, &"x".repeat(kilobytes * 1000)) }).await;
+        device
+    });
+    let watching = async {
+        wait(Fault::FullPool.lead() + LENGTH).await;
         assert_eq!(server.get(&format!("tenants/{TENANT}/usage")).await["publishBufferBytes"]["isReached"], true);
     };
-    hold(server, NEIGHBOUR, filling).await;
+    tokio::join!(join_all(filling), hold(server, NEIGHBOUR, watching));
 }
 
 async fn subscriber(server: &Server, topic: &str) -> Device {
