@@ -389,7 +389,13 @@ impl Frontend {
         }
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
-            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
+            let peers = Peers::new(
+                broker.config(),
+                storage.metadata.clone(),
+                tls,
+                broker.peer_liveness(),
+                broker.symptoms().clone(),
+            );
             broker.set_dial(peers.dial());
             monitoring::check_peers(&monitor, &broker.config().broker_id, peers.clone());
             broker.proof().begin_to_require();

@@ -75,6 +75,7 @@ enum Cause {
     TenantLimit,
     NamespaceLimit,
     UnknownRequest,
+    UpToClient,
 }
 
 /// Brokers send each other only the kind and the text of an error, so these parts of the texts must not change.
@@ -156,6 +157,17 @@ impl BrokerError {
     #[must_use]
     pub fn about(self, what: impl fmt::Display) -> Self {
         Self { message: format!("{what}: {}", self.message), redirect_to: None, ..self }
+    }
+
+    /// Marks a refusal that is no fault of the broker, although Pulsar gives it a [transient](Self::is_transient) kind.
+    #[must_use]
+    pub fn up_to_client(self) -> Self {
+        Self { cause: Some(Cause::UpToClient), ..self }
+    }
+
+    /// Whether this is [`Self::up_to_client`] of this process.
+    pub fn is_up_to_client(&self) -> bool {
+        self.cause == Some(Cause::UpToClient)
     }
 
     /// Whether the same request may succeed later, here or at another broker. If it was a write, its outcome is unknown.

@@ -3,14 +3,16 @@
 //! An opening ends with [`Endpoint::answered`](topics::Endpoint::answered). Nothing waits between that and its caller, so
 //! a task that polls the opening gets the answer before it finds the close in its outbox.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_coordinator_log};
 use managed_ledger::Position;
 use pulsar_proto::{PayloadBlock, TopicName};
+use topics::symptoms::{Operation, Symptoms};
 use topics::{
-    ConsumerHandle, InitialPosition, NewConsumer, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle,
-    ProducerOutcome, Publish, SubscriptionType, TopicRequest,
+    AccessMode, ConsumerHandle, InitialPosition, NewConsumer, NewProducer, Outbox, Peer, ProducerCreated,
+    ProducerHandle, ProducerOutcome, Publish, SubscriptionType, TopicRequest,
 };
 
 use crate::catalog::{Catalog, Creation};
@@ -25,6 +27,7 @@ pub(crate) struct TopicClients {
     catalog: Arc<Catalog>,
     pub(crate) router: Arc<TopicRouter>,
     topic_schemas: Arc<TopicSchemas>,
+    symptoms: Arc<Symptoms>,
 }
 
 impl TopicClients {
@@ -39,6 +42,7 @@ impl TopicClients {
             catalog: catalog.clone(),
             router: router.clone(),
             topic_schemas: topic_schemas.clone(),
+            symptoms: resources.symptoms.clone(),
         })
     }
 
@@ -49,6 +53,13 @@ impl TopicClients {
         &self,
         request: NewProducer,
     ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
+        let topic = request.topic.clone();
+        let may_wait = request.access_mode == AccessMode::WaitForExclusive;
+        let opening = pin!(self.open_producer(request));
+        if may_wait { opening.await } else { self.symptoms.observe(Operation::OpenProducer, &topic, opening).await }
+    }
+
+    async fn open_producer(&self, request: NewProducer) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
         let topic = request.topic.clone();
         check_not_coordinator_log(&topic)?;
         crate::system_log::check_not_system_log(&topic, "written")?;
@@ -90,6 +101,11 @@ impl TopicClients {
     /// Attaches a consumer to a subscription, after checking its schema. If a consumer on a dead connection is in the
     /// way, that connection is closed and the request is retried.
     pub(crate) async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
+        let topic = request.topic.clone();
+        self.symptoms.observe(Operation::OpenReader, &topic, pin!(self.open_consumer(request))).await
+    }
+
+    async fn open_consumer(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
         let topic = request.topic.clone();
         check_not_coordinator_log(&topic)?;
         self.catalog.check_served_here(&topic, &*self.catalog.namespace_of(&topic).await?)?;

@@ -22,7 +22,7 @@ impl BookieCluster {
     }
 
     /// Returns BookKeeper's metadata store, which may be another than the broker's (`bookkeeperMetadataServiceUri`).
-    pub(crate) fn bookie_store(&self) -> &Arc<dyn MetadataStore> {
+    pub fn bookie_store(&self) -> &Arc<dyn MetadataStore> {
         self.storage.ledgers.store()
     }
 

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::pin::pin;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log};
 use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use tenant_budget::Pool;
+use topics::symptoms::Operation;
 use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, Sequencing, SubscriptionRequest,
     TopicRequest, unpinned,
@@ -32,7 +34,7 @@ impl Session {
     /// `ServiceNotReady` if the topic is not served here; `TopicNotFound`; `Unauthorized`; `NotAllowed` for a topic
     /// without offsets, such as a non-persistent one.
     pub async fn open_log(&self, topic: &TopicName) -> Result<LogHandle, BrokerError> {
-        self.open_handle(topic, true).await
+        self.broker().symptoms().observe(Operation::OpenReader, topic, pin!(self.open_handle(topic, true))).await
     }
 
     /// Like [`Self::open_log`], for an operator. The reads are not counted, and the topic can still be deleted for

@@ -143,7 +143,7 @@ pub use broker_types::{
     Listener, RatesConfig, ReplicationConfig, TopicCompaction, TopicType, TransactionsConfig,
 };
 pub use tenancy::{ACL_PAGES, HOMES, NewCluster, clusters_in, initialize_cluster, is_initialized};
-pub use topics::stats;
+pub use topics::{stats, symptoms};
 
 /// The settings of the load manager.
 pub mod balancing {

@@ -9,6 +9,7 @@ use broker_types::{BrokerConfig, TenantLimiters};
 use managed_ledger::Context;
 use tenancy::{OwnershipDriver, Tenancy};
 use tenant_budget::TenantBudget;
+use topics::symptoms::Symptoms;
 
 use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
@@ -51,6 +52,7 @@ pub(crate) struct Resources {
     pub(crate) peers: Arc<PeerClient>,
     pub(crate) memory: TenantBudget,
     pub(crate) tenant_limiters: Arc<TenantLimiters>,
+    pub(crate) symptoms: Arc<Symptoms>,
 }
 
 impl Broker {
@@ -162,6 +164,11 @@ impl Broker {
     /// Returns what turns a name into the thing that a deletion takes.
     pub fn find(&self) -> Finder {
         Finder::new(&self.inner().storage.metadata, &self.inner().catalog)
+    }
+
+    /// Returns what keeps failing or waiting for clients.
+    pub fn symptoms(&self) -> &Arc<Symptoms> {
+        &self.inner().symptoms
     }
 
     /// Returns the collector of topic statistics.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -29,6 +30,7 @@ use tenancy::{
 };
 use tenant_budget::{Pool, TenantBudget};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use topics::symptoms::{Operation, Symptoms};
 use topics::{
     Command, Env, Mailbox, Moved, OutboundBudget, Outbox, ProducerNames, PublishLatencies, Remotes, Reply,
     TopicRequest, start_shard,
@@ -170,6 +172,7 @@ pub(crate) struct Inner {
     publish_buffer: Pool,
     topic_memory: Arc<topics::TopicMemory>,
     discards: Arc<DiscardCounts>,
+    pub(crate) symptoms: Arc<Symptoms>,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
     pub(crate) shards: Arc<Shards>,
@@ -260,6 +263,7 @@ impl Broker {
         let (unacked, rotations) = (Arc::new(topics::BrokerUnacked::default()), Arc::default());
         let topic_memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, storage.cache.clone()));
         let discards = Arc::new(DiscardCounts::default());
+        let symptoms = Arc::<Symptoms>::default();
         let compaction_pool = Arc::new(topics::CompactionPool::default());
         let shard_placement = topics::ShardPlacement::new(count);
         let tenant_limiters = Arc::new(broker_types::TenantLimiters::default());
@@ -276,6 +280,7 @@ impl Broker {
                 rotations: Arc::clone(&rotations),
                 memory: topic_memory.clone(),
                 discards: discards.clone(),
+                symptoms: symptoms.clone(),
                 compaction_pool: compaction_pool.clone(),
                 shard: index,
                 placement: shard_placement.clone(),
@@ -299,6 +304,7 @@ impl Broker {
             peers: Arc::default(),
             memory: TenantBudget::new("--memory-limit", config.max_client_bytes),
             tenant_limiters,
+            symptoms: symptoms.clone(),
         };
         let (policy_requests, policy_queues) = PolicyRequests::new();
         // Each part uses only parts that are created before it, and none of them knows the broker.
@@ -358,6 +364,7 @@ impl Broker {
             publish_buffer: Pool::new(config.max_publish_buffer_bytes),
             topic_memory,
             discards,
+            symptoms,
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
             config: resources.config,
@@ -697,6 +704,10 @@ impl Broker {
     }
 
     async fn find_owner(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
+        self.symptoms().observe(Operation::Lookup, topic, pin!(self.find_or_assign_owner(topic, choice))).await
+    }
+
+    async fn find_or_assign_owner(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
         let Ok(_permit) = self.inner.lookups.try_acquire() else {
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, "too many concurrent lookup requests"));
         };
@@ -762,6 +773,12 @@ impl Broker {
     /// `auto_create` is the client's `metadata_auto_creation_enabled`. Fails with `TopicNotFound` if the topic neither
     /// exists nor may be created.
     pub async fn partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError> {
+        self.symptoms()
+            .observe(Operation::CountPartitions, topic, pin!(self.count_partitions(topic, auto_create)))
+            .await
+    }
+
+    async fn count_partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError> {
         let namespace = self.inner.catalog.namespace_of(topic).await?;
         self.inner.catalog.check_served_here(topic, &namespace)?;
         if topic.is_partition() || topic.is_segment() {

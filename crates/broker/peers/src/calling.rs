@@ -1,9 +1,12 @@
 //! The caller's side: connecting, streams, and calls on connections that are kept for the next call.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::BrokerErrorKind;
+use broker::symptoms::{Attempt, Obstacle};
 use bytes::Bytes;
 use client::{Dial, DialedSocket};
 use parking_lot::Mutex;
@@ -117,7 +120,18 @@ impl Peers {
     ) -> Result<Box<dyn Socket>, Problem> {
         let cutoff =
             self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
-        self.connect_unless(&cutoff, service, member, opening).await
+        let attempt = Attempt::to_broker(&member.id);
+        let connecting = pin!(self.connect_unless(&cutoff, service, member, opening));
+        let result = self.0.symptoms.wait_for(|| [attempt], connecting).await;
+        match &result {
+            Err(problem @ (Problem::Connect { .. } | Problem::Io(_) | Problem::TimedOut(_))) => {
+                let obstacle = Obstacle::Error { kind: BrokerErrorKind::ServiceNotReady, message: problem.to_string() };
+                self.0.symptoms.failed(attempt, obstacle, runtime::clock::since_start());
+            }
+            // The other problems are answers.
+            Ok(_) | Err(_) => self.0.symptoms.succeeded(attempt),
+        }
+        result
     }
 
     pub(crate) async fn connect_unless(

@@ -85,6 +85,7 @@ struct Inner {
     tls: Option<ClientTls>,
     liveness: PeerLiveness,
     idle: IdleConnections,
+    symptoms: Arc<broker::symptoms::Symptoms>,
     refusals: Refusals,
     vouchers: Mutex<Vouchers>,
     max_answer_bytes: usize,
@@ -99,6 +100,7 @@ impl Peers {
         store: Arc<dyn MetadataStore>,
         tls: Option<ClientTls>,
         liveness: PeerLiveness,
+        symptoms: Arc<broker::symptoms::Symptoms>,
     ) -> Peers {
         let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
         let mut own = Record::new(config, identity.public_key());
@@ -114,6 +116,7 @@ impl Peers {
             tls,
             liveness,
             idle: IdleConnections::default(),
+            symptoms,
             refusals: Refusals::default(),
             vouchers: Mutex::default(),
             // An answer may hold the largest message, also that of a broker with a higher limit.

@@ -21,7 +21,8 @@ fn config(host: &str) -> BrokerConfig {
 }
 
 fn unregistered(store: &MemoryStore, host: &str) -> Peers {
-    let peers = Peers::new(&config(host), Arc::new(store.connect()), None, broker::PeerLiveness::default());
+    let peers =
+        Peers::new(&config(host), Arc::new(store.connect()), None, broker::PeerLiveness::default(), Arc::default());
     peers.offer(&SERVICE, Offer::default());
     peers
 }

@@ -64,6 +64,7 @@
 //! | what a closed topic answers: its offsets and backlogs | [`closed`], [`evicted`] |
 //! | persistent versus non-persistent storage | `topic::log` |
 //! | what the trace of a message records | `topic::traced` |
+//! | when clients count as failing or waiting | [`symptoms`], `topic::waiting` |
 //! | retry delays | `backoff` |
 //!
 //! `cargo xtask differential pulsar` compares dispatch with Pulsar's, and `cargo xtask differential kafka` the rules of
@@ -80,6 +81,7 @@ pub mod fuzz;
 pub mod mailbox;
 pub mod options;
 pub mod stats;
+pub mod symptoms;
 pub mod time_index;
 pub mod work_queue;
 

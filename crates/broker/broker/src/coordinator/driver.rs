@@ -8,6 +8,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use runtime::{Backoff, TaskKind};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
+use topics::symptoms::Operation;
 use tracing::{debug, info};
 
 use super::{Coordinators, Input, Log, MAX_QUEUED, Queued, Replay, Started, StateMachine, Tenure};
@@ -79,7 +80,8 @@ async fn drive<M: StateMachine>(
 ) -> BrokerError {
     let (coordinator, topic, began) = (M::NAME, tenure.log(), Instant::now());
     let replay = Replay::new(broker.clone(), topic.clone());
-    let mut driver = match Box::pin(M::start(&context, &tenure, replay)).await {
+    let start = Box::pin(M::start(&context, &tenure, replay));
+    let mut driver = match broker.symptoms().observe(Operation::StartCoordinator, topic, start).await {
         Ok((machine, log)) => Driver { queue, log, machine },
         Err(error) => {
             match error.kind {

@@ -1,5 +1,6 @@
 //! The handle with which one reader fetches from one topic.
 
+mod observed;
 mod publish_times;
 mod timestamps;
 
@@ -12,6 +13,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::{Context, Entry, FirstIndex, LogSnapshot, Position, ReadLimit};
+use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
 pub use self::publish_times::{Published, read_for_index};
@@ -22,6 +24,7 @@ use super::{
 use crate::background_tasks::compacted::{self, CompactedLedger};
 use crate::idempotence::ProducerState;
 use crate::mailbox::{Command, Mailbox};
+use crate::symptoms::Symptoms;
 use crate::time_index::{TimeIndex, TimeKind};
 
 /// An offset at most this far after a known place is reached by reading on, which is cheaper than a search.
@@ -38,6 +41,8 @@ pub struct OpenedLog {
     pub(crate) mailbox: Arc<Mailbox>,
     /// The topic's key in its shard.
     pub(crate) topic: u64,
+    pub(crate) name: TopicName,
+    pub(crate) symptoms: Arc<Symptoms>,
     /// The reader's id in the topic and in its managed ledger.
     pub(crate) reader: u64,
     pub(crate) shared: Arc<SharedLog>,
@@ -59,6 +64,8 @@ pub struct LogHandle {
     scanning: Option<Box<(LogSnapshot, Place, Option<FetchedEntry>)>>,
     is_counted: bool,
     hides_expired: bool,
+    /// The next success may end a [symptom](crate::symptoms).
+    has_struggled: bool,
     /// Returns false once the reader has lost its permission.
     is_allowed: Option<Box<dyn Fn() -> bool + Send + Sync>>,
 }
@@ -85,6 +92,7 @@ impl OpenedLog {
             scanning: None,
             is_counted: true,
             hides_expired: false,
+            has_struggled: false,
             is_allowed: None,
         }
     }
@@ -177,6 +185,14 @@ impl LogHandle {
     /// the offset. Other readers stay in the log, where they also see tombstones. The head of a
     /// cleaned topic has the tombstones, and replaces the log for all readers.
     pub async fn fetch(&mut self, fetch: Fetch) -> Result<Fetched, FetchError> {
+        let result = self.fetch_entries(fetch).await;
+        if self.has_struggled || result.is_err() {
+            self.report(fetch.offset, result.as_ref().err());
+        }
+        result
+    }
+
+    async fn fetch_entries(&mut self, fetch: Fetch) -> Result<Fetched, FetchError> {
         if self.log.shared.claim_refresh() {
             // The end of the log stays readable even if its start is not, as when tiered storage is down.
             let _ = Box::pin(self.earliest()).await;
@@ -199,7 +215,7 @@ impl LogHandle {
             let place = match known {
                 Some(place) if !(prefers_compacted && status.is_compacted) => place,
                 // The future is boxed, so that it does not enlarge that of every fetch.
-                Some(_) | None => match Box::pin(self.locate(fetch, prefers_compacted)).await? {
+                Some(_) | None => match Box::pin(self.locate_observed(fetch, prefers_compacted)).await? {
                     Located::Log(place) => place,
                     Located::Compacted(entries) => {
                         if self.is_counted {

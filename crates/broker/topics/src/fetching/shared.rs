@@ -46,6 +46,8 @@ struct State {
     attempted: Option<Position>,
     /// The tasks that wait for a change, by the reader id of their handle.
     wakers: FxHashMap<u64, Waker>,
+    /// One of them waits before the end of the log, for an open transaction.
+    is_held_back: bool,
 }
 
 impl LogStatus {
@@ -75,13 +77,21 @@ impl State {
 impl SharedLog {
     pub(crate) fn new(status: LogStatus) -> Self {
         let wakers = FxHashMap::default();
-        Self(Mutex::new(State { status: Some(status), expired_before: 0, first_index: None, attempted: None, wakers }))
+        Self(Mutex::new(State {
+            status: Some(status),
+            expired_before: 0,
+            first_index: None,
+            attempted: None,
+            wakers,
+            is_held_back: false,
+        }))
     }
 
     /// Replaces the status, with `None` when the topic closes, and wakes the waiting tasks.
     pub(crate) fn publish(&self, status: Option<LogStatus>) {
         let mut state = self.0.lock();
         state.status = status;
+        state.is_held_back = false;
         state.wakers.drain().for_each(|(_, waker)| waker.wake());
     }
 
@@ -110,8 +120,14 @@ impl SharedLog {
         if !state.offsets().is_ok_and(|offsets| is_throttled || offsets.limit(isolation) <= offset) {
             return Poll::Ready(());
         }
+        state.is_held_back |= !is_throttled && state.status.is_some_and(|status| offset < status.end);
         state.wakers.entry(reader).and_modify(|known| known.clone_from(waker)).or_insert_with(|| waker.clone());
         Poll::Pending
+    }
+
+    pub(crate) fn holds_reader_back(&self) -> bool {
+        let state = self.0.lock();
+        state.is_held_back && !state.wakers.is_empty()
     }
 
     pub(super) fn forget(&self, reader: u64) {

@@ -211,6 +211,11 @@ impl Outboxes {
         }
     }
 
+    /// Whether `topic` has been refused by [`Self::admits`], and has not been resumed since.
+    pub(crate) fn holds_back(&self, slot: OutSlot, topic: u64) -> bool {
+        self.slots[slot.0].as_ref().is_some_and(|data| data.waiting.all.contains(&topic))
+    }
+
     /// Asks the pool for the one message of an empty outbox.
     #[cold]
     fn takes_turn(&mut self, slot: OutSlot, weight: usize, topic: u64) -> bool {

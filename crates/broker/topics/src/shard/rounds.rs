@@ -11,7 +11,7 @@ use pulsar_proto::TxnId;
 use tokio::sync::oneshot;
 
 use super::{Shard, ShardRuntime};
-use crate::topic::{MAX_TICKS_APART, Topic};
+use crate::topic::{MAX_TICKS_APART, Topic, report_waiting};
 
 /// Topics visited per loop iteration, which is about 100 µs of work.
 const VISITS_PER_ITERATION: usize = 128;
@@ -121,6 +121,7 @@ impl<G: ShardRuntime> Shard<G> {
         }
         let Some(topic) = self.topics.get_mut(&key) else { return };
         if topic.activity.tick() {
+            report_waiting(topic, &self.env.symptoms, &self.out, now);
             self.rounds.mark_active(key);
         } else if topic.is_for_survey {
             // It has had no event for some ticks, so its upkeep is done.

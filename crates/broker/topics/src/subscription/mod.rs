@@ -35,6 +35,7 @@ mod tests;
 mod throttle;
 mod transactional_acks;
 mod turns;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

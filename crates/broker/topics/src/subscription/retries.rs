@@ -48,6 +48,10 @@ impl ReadRetries {
         self.failed(kind, now_ms);
     }
 
+    pub(crate) fn is_paused_by_transaction(&self) -> bool {
+        self.is_paused_by_transaction
+    }
+
     /// Undoes [`Self::pause_for_transaction`]. Returns true if dispatch was paused.
     pub(super) fn resume_after_transaction(&mut self) -> bool {
         let was_paused = std::mem::take(&mut self.is_paused_by_transaction);

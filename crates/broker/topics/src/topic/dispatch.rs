@@ -13,7 +13,7 @@ use super::followers::{Follower, Followers};
 use super::pending_acks::Dispatchable;
 use super::subscriptions::Consuming;
 use super::traced::TopicTraces;
-use super::{ShardContext, Topic, TopicLog};
+use super::{ShardContext, Topic, TopicLog, waiting};
 use crate::background_tasks::BackgroundTask;
 use crate::background_tasks::delayed::DelayTask;
 use crate::subscription::{Deliverable, ReadKind, Subscription};
@@ -112,9 +112,11 @@ impl Topic {
                         let command = skip_instruction(&self.ledger, subscription, topic.as_str(), from);
                         tracing::error!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error),
                             "an entry cannot be read, and the subscription stops before it: {command}");
+                        waiting::read_failed(topic, subscription, &error, Some(command), ctx);
                     }
                     None => {
                         tracing::warn!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error), "cannot read entries for the subscription, trying again");
+                        waiting::read_failed(topic, subscription, &error, None, ctx);
                     }
                 }
                 subscription.retries.failed(kind, ctx.now.monotonic_ms);

@@ -239,6 +239,18 @@ impl Fetching {
         }
     }
 
+    /// Returns the offsets of the reads that wait for storage since a time that `is_old`, in monotonic microseconds.
+    pub(super) fn offsets_read_since(&self, is_old: impl Fn(u64) -> bool) -> impl Iterator<Item = u64> {
+        self.reading.values().filter(move |(_, since_us)| is_old(*since_us)).map(|(read, _)| read.fetch.offset)
+    }
+
+    /// Returns an offset at which a reader waits for the outcome of a transaction.
+    pub(super) fn offset_behind_transaction(&self) -> Option<u64> {
+        let is_held_back = self.status.stable < self.status.end && self.shared.holds_reader_back();
+        let undecided = self.undecided.values().map(|read| read.fetch.offset).min();
+        undecided.or(is_held_back.then_some(self.status.stable))
+    }
+
     /// Whether the state can be freed. A log start that is still being stored is kept, so that no lower one follows it.
     pub(super) fn is_unused(&self) -> bool {
         let is_stored = self.requested_start.map(|(offset, _)| offset) <= self.status.stored_start;
@@ -257,8 +269,19 @@ impl Fetching {
                 self.handles += 1;
                 let (mailbox, shared) = (ctx.env.mailbox.clone(), self.shared.clone());
                 let (reader, history) = (topic.tokens.next(TokenOwner::Fetching), OffsetHistory::of(log));
+                let name = topic.name.clone();
+                let symptoms = ctx.env.symptoms.clone();
                 // If the caller has stopped waiting, dropping the handle closes it.
-                drop(reply.send(Ok(OpenedLog { mailbox, topic: topic.key, reader, shared, end, history })));
+                drop(reply.send(Ok(OpenedLog {
+                    mailbox,
+                    topic: topic.key,
+                    name,
+                    symptoms,
+                    reader,
+                    shared,
+                    end,
+                    history,
+                })));
             }
         }
         if !self.viewing.is_empty()

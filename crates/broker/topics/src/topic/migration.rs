@@ -120,4 +120,5 @@ impl Topic {
 /// The error that makes a client try again, at the other cluster if it has been told its address.
 fn migration_error(topic: &TopicName) -> BrokerError {
     BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("Topic {topic} is migrated to another cluster"))
+        .up_to_client()
 }

@@ -48,6 +48,7 @@ mod traced;
 mod unacked_limit;
 mod unread_delays;
 mod unused_subscriptions;
+mod waiting;
 mod work_queues;
 
 use std::collections::VecDeque;
@@ -118,6 +119,7 @@ pub use self::storage_metrics::{
 pub(crate) use self::traced::TracedDeliveries;
 pub use self::unacked_limit::BrokerUnacked;
 pub(crate) use self::unused_subscriptions::Usage;
+pub(crate) use self::waiting::report_waiting;
 
 /// How long a closing topic waits for its pending publishes to be answered. A commit takes milliseconds, so a write
 /// that takes this long is stuck on unreachable bookies, and by then another broker may own the topic.
@@ -160,6 +162,7 @@ pub struct Env {
     pub rotations: Arc<crate::subscription::rotation::Rotations>,
     pub memory: Arc<TopicMemory>,
     pub discards: Arc<DiscardCounts>,
+    pub symptoms: Arc<crate::symptoms::Symptoms>,
     pub compaction_pool: Arc<crate::CompactionPool>,
     /// The index of this shard in the broker.
     pub shard: usize,
@@ -617,6 +620,8 @@ impl Topic {
             Effect::WritesInterrupted { cause } => {
                 // The managed ledger has already logged the failure.
                 tracing::info!(topic = %self.name, error = %cause, "disconnecting producers until writes are possible again");
+                let error = BrokerError::new(BrokerErrorKind::Persistence, ErrorChain(&cause).to_string());
+                waiting::publish_failed(&self.name, &error, ctx);
                 if matches!(self.state, State::Open | State::DisconnectingProducers) {
                     self.state = State::Interrupted(Box::new(cause));
                 }

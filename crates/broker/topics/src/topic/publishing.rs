@@ -219,7 +219,7 @@ impl Topic {
         // A replicator forwards messages as they are. Each of them is checked.
         if self.policies.encryption_required && !request.encrypted && !request.is_replicator() {
             let message = format!("Encryption is required in {}", self.name);
-            return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
+            return Err(BrokerError::new(BrokerErrorKind::Metadata, message).up_to_client());
         }
         shadows::check_producer(request.name.as_deref().unwrap_or_default(), &self.name, &self.ledger)
     }
@@ -438,7 +438,7 @@ impl Topic {
             sequence_id: publish.sequence_id,
             // After this error, Pulsar's replicator reconnects and sends everything again in order.
             error: if producer.is_replicator {
-                BrokerError::new(BrokerErrorKind::Persistence, why.message)
+                BrokerError::new(BrokerErrorKind::Persistence, why.message).up_to_client()
             } else {
                 why
             },
@@ -541,6 +541,7 @@ impl Topic {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
         if let Outgoing::SendError { error, .. } = &answer {
+            super::waiting::publish_failed(&self.name, error, ctx);
             let is_final = error.kind == BrokerErrorKind::NotAllowed;
             producer.has_refused |= producer.is_replicator || producer.options.is_gapless && is_final;
         }

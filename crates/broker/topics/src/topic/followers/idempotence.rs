@@ -148,6 +148,11 @@ impl Follower for Idempotence {
 }
 
 impl Idempotence {
+    /// Whether publishes wait until the state is known.
+    pub(in crate::topic) fn holds_publishes(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| !state.held.is_empty())
+    }
+
     /// Whether publishes and their results must be passed to this follower.
     #[inline]
     pub(in crate::topic) fn is_tracking(&self) -> bool {

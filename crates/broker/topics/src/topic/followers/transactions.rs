@@ -82,6 +82,8 @@ struct Transactions {
     next_abort_ms: u64,
     /// The end-transaction requests that wait for a marker.
     ending: Vec<(TxnId, Reply<()>)>,
+    /// See [`TransactionBuffer::watch_oldest_open`].
+    watched: Option<(TxnId, u64)>,
 }
 
 /// A request that is answered when a scan has reached the end of the log.
@@ -118,6 +120,7 @@ impl Transactions {
             markers: Vec::new(),
             next_abort_ms: 0,
             ending: Vec::new(),
+            watched: None,
         })
     }
 
@@ -393,6 +396,14 @@ impl TransactionBuffer {
         self.state.as_ref()?.recent.buffer.first_open().map(from_txn_position)
     }
 
+    /// Returns the oldest open transaction, and the number of its messages since a call has first returned it.
+    pub(in crate::topic) fn watch_oldest_open(&mut self) -> Option<(TxnId, u64)> {
+        let state = self.state.as_mut()?;
+        let (oldest, _) = state.recent.buffer.open().min_by_key(|(_, first)| *first)?;
+        state.watched = state.watched.filter(|(id, _)| *id == oldest).or(Some((oldest, 0)));
+        state.watched
+    }
+
     /// The index of the first message of the oldest open transaction that is known.
     #[inline]
     pub(in crate::topic) fn first_open_index(&self) -> Option<u64> {
@@ -513,6 +524,9 @@ impl TransactionBuffer {
             self.oldest.iter().flat_map(|all| all.iter()).find(|one| one.coordinator == id.coordinator).copied();
         let state = self.tracked(topic.log);
         state.is_in_use = true;
+        if let Some((_, messages)) = state.watched.as_mut().filter(|(watched, _)| *watched == id) {
+            *messages += 1;
+        }
         if let Some(oldest) = oldest {
             state.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
         }

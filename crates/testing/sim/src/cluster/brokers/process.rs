@@ -161,6 +161,7 @@ impl Process {
                 rotations: Default::default(),
                 memory: memory.clone(),
                 discards: Default::default(),
+                symptoms: Default::default(),
                 compaction_pool: Default::default(),
                 remotes: topics::Remotes::new().0,
                 config: config.clone(),
