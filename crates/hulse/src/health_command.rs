@@ -2,6 +2,7 @@
 
 pub(crate) mod bug_report;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use crate::process::AnyError;
 
 /// The exit code if the state is not known. The codes are those of Nagios's plug-ins.
 const UNKNOWN: u8 = 3;
+
+/// The text has at most this many symptoms under one condition.
+const MAX_SYMPTOMS: usize = 5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -79,17 +83,32 @@ fn ask_and_print(args: &Args) -> Result<Option<Severity>, AnyError> {
         Output::Json => report.to_string(),
         Output::Table => text(&found),
     });
-    Ok(found.cases().iter().map(|(_, case)| case.severity).max())
+    let with_symptoms = found.cases().into_iter().flat_map(|(name, case)| found.symptoms_of(name).iter().chain([case]));
+    Ok(with_symptoms.map(|case| case.severity).max())
 }
 
-/// Lists the cases of each condition, and their cure once.
+/// Lists the cases of each condition with the symptoms that it explains, and each cure once.
 fn text(found: &Findings) -> String {
     let mut lines = Vec::new();
+    let mut explaining = BTreeSet::new();
     for same in found.cases().chunk_by(|one, next| one.0 == next.0 && one.1.severity == next.1.severity) {
         let (name, first) = same[0];
         lines.push(format!("{:8}  {}", first.severity.name().to_uppercase(), escape_value(name)));
-        lines.extend(same.iter().map(|(_, case)| format!("          {}", escape_value(&case.cause))));
-        lines.push(format!("          Cure: {}", escape_value(&first.cure)));
+        for with_one_cure in same.chunk_by(|one, next| one.1.cure == next.1.cure) {
+            lines.extend(with_one_cure.iter().map(|(_, case)| format!("          {}", escape_value(&case.cause))));
+            lines.push(format!("          Cure: {}", escape_value(&with_one_cure[0].1.cure)));
+        }
+        if explaining.insert(name) {
+            let symptoms = found.symptoms_of(name);
+            let shown = symptoms.iter().take(MAX_SYMPTOMS);
+            for case in shown {
+                let title = if case.severity > first.severity { "Critical symptom" } else { "Symptom" };
+                lines.push(format!("          {title}: {}", escape_value(&case.cause)));
+            }
+            if symptoms.len() > MAX_SYMPTOMS {
+                lines.push("          `-o json` lists more symptoms.".to_owned());
+            }
+        }
     }
     if let count @ 1.. = found.unlisted() {
         lines.push(format!("{count} more subjects are not listed."));

@@ -1,8 +1,9 @@
 //! Starts the [`Monitor`] of a process, and has the checks of what this crate assembles: certificates, authentication, the
-//! metadata store, [`storage`] and the way to the [`peers`]. Those of a broker are in the crate `broker-checks`, and
+//! metadata store, [`storage`], [`stalls`] and the way to the [`peers`]. Those of a broker are in the crate `broker-checks`, and
 //! those of etcd in `capacity::etcd`.
 
 mod peers;
+pub(crate) mod stalls;
 pub(crate) mod storage;
 
 use std::collections::BTreeMap;
@@ -37,13 +38,15 @@ struct ReachesBookies {
     ledgers: Arc<Ledgers>,
 }
 
-/// Returns a monitor that checks what the whole process shares: certificates, background jobs and the latency of metadata calls.
+/// Returns a monitor that checks what the whole process shares: certificates, background jobs, file descriptors and the
+/// latency of metadata calls.
 pub(crate) fn start(server: &str) -> Arc<Monitor> {
     let (monitor, server) = (Monitor::new(server), server.to_owned());
     monitor.add("the process", SHORT_PERIOD, move |found: &mut Findings| {
         judge_certificates(found, &server);
         judge_jobs(found, &server);
     });
+    stalls::check_descriptors(&monitor);
     let server = monitor.server().to_owned();
     let calls = Recent::default();
     monitor.add("the metadata calls", LONG_PERIOD, move |found: &mut Findings| {

@@ -16,6 +16,7 @@ mod leveling;
 mod removal;
 mod reset;
 mod settings;
+mod stall_note;
 pub(crate) mod status;
 mod watchdog;
 
@@ -346,7 +347,9 @@ async fn serve_broker(
     });
     let catching_up = note_catch_up(gaps.clone(), has_widened, recovery_stats, is_caught_up.clone());
     let catching_up = runtime::spawn(TaskKind::Critical("noting the end of catching up"), catching_up);
-    let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0);
+    let note = stall_note::StallNote { catalog: catalog(&store), id: id.clone() };
+    note.clone().follow(&monitor).await;
+    let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0, note);
     let watching = runtime::spawn(TaskKind::Critical("disk watchdog"), watching);
     let following = removal::follow(store.clone(), id.clone(), health);
     let draining = runtime::spawn(TaskKind::Critical("requests to leave"), following);

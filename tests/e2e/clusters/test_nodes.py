@@ -16,6 +16,7 @@ import cluster
 import protocol_load
 import pulsar
 import pytest
+from conditions import curing
 from harness import threads_named
 from hulse import BINARY, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
@@ -292,6 +293,13 @@ def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
             until(lambda: "disk hangs" in victim.log_text(), 120)
             check_backlog(other, "t")
         assert victim.process.wait() == 1
+        until(lambda: "HulseServerStalled" in other.get("/admin/v2/alerts")["alerts"], 60)
+        alerts = other.get("/admin/v2/alerts")["alerts"]
+        (case,) = alerts["HulseServerStalled"]["worst"]
+        assert case["server"] == victim.id and case["cause"].endswith("a write has hung, so the node has exited")
+        assert "HulseServerDown" not in alerts
+        with curing(other, "HulseServerStalled"):
+            victim.start()
 
 
 @pytest.mark.long

@@ -106,6 +106,25 @@ def condition(name, value, **labels):
     return [series("hulse_condition", value, condition=f"Hulse{name}", **labels)]
 
 
+def symptom_cases(name, fired):
+    """A symptom alerts by itself, unless a cause of its origin does."""
+
+    def symptom(origin, seconds=40):
+        return condition(name, seconds, origin=origin, broker="b", **TOPIC)
+
+    outage = condition("MetadataStoreUnreachable", 1, server="s")
+    down = [series(metric, "1x9", instance="two") for metric in ("pulsar_version_info", "hulse_open_conditions")]
+    down.append(series("up", "1x9 0x420", instance="two"))
+    return [
+        (symptom("cluster"), fired),
+        (symptom("cluster", "40x9"), QUIET),
+        (symptom("cluster") + outage, QUIET),
+        (symptom("cluster") + down, QUIET),
+        (symptom("topic") + outage, fired),
+        (symptom("limit"), QUIET),
+    ]
+
+
 def exceptions(**per_second):
     name = "pulsar_function_{}_exceptions_total"
     return [series(name.format(kind), growing(60 * rate), fqfn="f") for kind, rate in per_second.items()]
@@ -119,6 +138,12 @@ CASES = {
         ([series("up", "1x9 stale"), series("pulsar_version_info", "1x9 stale")], CRITICAL),
         ([series("up", 1), series("pulsar_version_info", 1)], QUIET),
         ([series("up", 0)], QUIET),  # Another program.
+    ],
+    "HulseOpeningsFailing": symptom_cases("OpeningsFailing", CRITICAL),
+    "HulsePublishesFailing": symptom_cases("PublishesFailing", CRITICAL),
+    "HulseDeliveryStalled": [
+        *symptom_cases("DeliveryStalled", WARNING),
+        (condition("DeliveryStalled", 601, origin="topic", **TOPIC), BOTH),
     ],
     "HulseUpgradeNotFinalized": [
         ([series("hulse_upgrade_not_finalized", values, cluster_version="0.6")], fired)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import resource
 import signal
 import subprocess
 import threading
@@ -131,6 +132,25 @@ def test_a_missing_member_and_an_outage_of_etcd(tmp_path):
         )
         etcd.start()
         until_open(node, [])
+
+
+@pytest.mark.long
+def test_a_node_without_file_descriptors_is_not_called_down(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, victim = nodes.start(2, transactionCoordinatorEnabled=False)
+        nodes.announce(AFTER_A_FAULT)
+        limits = resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        until(lambda: "HulseServerStalled" in health(first).stdout, 60)
+        text = health(first).stdout
+        assert re.search(f"{victim.id} has been unable to open connections for .* run out of file descriptors", text)
+        assert "HulseServerDown" not in text
+        note = f"/hulse/nodes-1/stalls/{victim.id}".encode()
+        until(lambda: nodes.stored(note), 60)
+        with curing(first, "HulseServerStalled"):
+            resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE, limits)
+        until_open(first, [])
+        until(lambda: nodes.stored(note) is None, 60)
 
 
 @pytest.mark.long

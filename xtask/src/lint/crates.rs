@@ -245,7 +245,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "peers",
         ],
     ),
-    ("broker-checks", &["conditions", "broker"]),
+    ("broker-checks", &["conditions", "metadata", "broker"]),
     (
         "web-console",
         &[

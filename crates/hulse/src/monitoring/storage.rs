@@ -19,6 +19,7 @@ pub(crate) fn check_disks(
     disks: Arc<DiskForecast>,
     read_only: &'static Condition,
 ) {
+    super::stalls::check_writes(monitor, storage);
     let syncs = Vec::from_iter(storage.logs().iter().map(|_| Recent::<(u64, Distribution)>::default()));
     let storage = Arc::downgrade(storage);
     let bookie = id.to_owned();

@@ -87,7 +87,7 @@ pub(super) fn findings(members: &[Member], reports: &Reports) -> Findings {
         );
     }
     found.judge(&list::TOO_FEW_NODES, (members.len() < 3).into(), &[]);
-    found
+    found.explained()
 }
 
 /// Says how long the disks and the metadata store will last.

@@ -162,6 +162,7 @@ pub(super) async fn forget(store: &dyn MetadataStore, cluster: &Cluster, id: &Bo
     let of_bookie = ["progress", "running", "doubt", "absent-1"].map(|parent| node_path(cluster, parent));
     let parents = of_bookie.iter().map(String::as_str).chain([
         broker::NODE_BROKERS,
+        broker_checks::stalls::STALLS,
         super::admission::NEW_NODES,
         RESTARTING,
         RETURNS,

@@ -1,10 +1,13 @@
-//! The [checks](conditions::Check) of one broker: its topics, its publishes and reads, the limits of tenants, the
-//! balance of the load, and whether it can create ledgers.
+//! The [checks](conditions::Check) of one broker: what its clients experience, its topics, its publishes and reads, the
+//! limits of tenants, the balance of the load, and whether it can create ledgers. [`stalls`] asks why a node is silent.
 //!
 //! They read the figures that the broker keeps anyway. They ask no other broker and open no topic, so no message waits
 //! for them. Read [`add_to`] first. The tests are in the modules.
 
+pub mod stalls;
+
 mod balance;
+mod symptoms;
 mod topics;
 
 use std::time::Duration;
@@ -28,6 +31,9 @@ pub fn add_to(monitor: &Monitor, broker: &Broker, has_bundle_metrics: bool) {
     });
     let broker = broker.clone();
     monitor.add("the broker", PERIOD, move |found: &mut Findings| {
+        for symptom in broker.symptoms().lasting(list::SYMPTOM_PATIENCE) {
+            symptoms::judge(found, &broker.config().broker_id, &symptom);
+        }
         for (tenant, usage) in broker.usage_sharing().coordinated_usage() {
             judge_tenant(found, &tenant, &usage);
         }

@@ -9,26 +9,30 @@ import { badge, card, columns, empty, h, link, muted, number, table, text, topic
 /** @typedef {import("./api.js").Json} Json */
 
 const MAX_ALERTS = 10;
+const MAX_SYMPTOMS = 3;
 const MAX_NODES = 8;
 
 /** @param {Json} report The response of `alerts`. */
 export const health = (report) => columns(alertsCard(report.alerts), nodesCard(report));
 
-/** @param {Record<string, {count: number, worst: Json[]}>} alerts */
+/** @param {Record<string, {count: number, worst: Json[], symptoms?: Json[]}>} alerts */
 export function alertsCard(alerts) {
-  const cases = Object.entries(alerts).flatMap(([name, { worst }]) => worst.map((one) => ({ ...one, name })));
+  const cases = Object.entries(alerts).flatMap(([name, { worst, symptoms = [] }]) => worst.map((one, index) => ({ ...one, name, symptoms: index === 0 ? symptoms : [] })));
   const isCritical = (/** @type {Json} */ one) => one.severity === "critical";
   const shown = [...cases.filter(isCritical), ...cases.filter((one) => !isCritical(one))].slice(0, MAX_ALERTS);
   const total = Object.values(alerts).reduce((sum, one) => sum + one.count, 0);
   return card("Open alerts", [
     table([
-      text("Alert", (one) => [h("div", {}, one.cause), h("details", {}, h("summary", { class: "muted" }, one.name), one.cure)]),
+      text("Alert", (one) => [h("div", {}, one.cause), ...one.symptoms.slice(0, MAX_SYMPTOMS).map(symptom), h("details", {}, h("summary", { class: "muted" }, one.name), one.cure)]),
       text("Where", (one) => h("div", { class: "where" }, cause(one))),
       number("Severity", (one) => badge(one.severity, isCritical(one) ? "bad" : "warn")),
     ], shown, empty("No alert is open", "The checks cover topics, groups, functions, servers, certificates and the metadata store.")),
     total > shown.length && muted(`${shown.length} of ${count(total)} are shown, critical ones first.`),
   ]);
 }
+
+/** What clients experience because of an alert. @param {Json} one */
+const symptom = (one) => h("div", { class: "muted" }, `Symptom: ${one.cause}`);
 
 /** The link to the page that shows the cause. @param {Json} alert */
 function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, resource, group, stall, fqfn, server, member }) {
@@ -44,7 +48,7 @@ function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenan
   if (name === "HulseAuthenticationFailures") return "The log of the brokers";
   if (["HulseBrokersUnbalanced", "HulseBundlesMoveOften"].includes(name)) return link("Brokers", "brokers");
   if (!broker) return link(bookie ?? "Bookies", "bookies");
-  return name.startsWith("HulsePublish") ? link("Slow publishes", "traces", { tab: "notable" }) : link(broker, "brokers");
+  return name.startsWith("HulsePublishLatency") ? link("Slow publishes", "traces", { tab: "notable" }) : link(broker, "brokers");
 }
 
 /** @param {{brokers: Record<string, string | null>, bookies: Record<string, string>, unanswered: Record<string, string>}} report */

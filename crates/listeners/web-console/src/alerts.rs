@@ -15,19 +15,22 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use broker::BrokerError;
 use broker::api::{PeerBrokers as _, peer_url};
+use broker_checks::stalls::{self, Silent};
 use conditions::{BookieFigures, Findings, Monitor, list};
 use futures_util::future::join_all;
 use network::{Answers, Question};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{Console, INSPECTOR, bookie_figures};
 
 /// The question for a broker's findings, and the time for its answer. The broker that asks has checked the permission.
 pub(crate) const VERB: &str = "conditions";
 const PATIENCE: Duration = Duration::from_secs(4);
+
+const NOTES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All callers get the same report for this long, so that more of them cause no more work.
 const SHARED_FOR: Duration = Duration::from_secs(4);
@@ -89,7 +92,7 @@ async fn of_tenant(
     // The names and errors of the brokers are not for tenants.
     let labels = [("server", "the cluster"), ("check", "all topics of the tenant")];
     alerts.judge(&list::CHECK_FAILED, (!report.unanswered.is_empty()).into(), &labels);
-    reply::json(json!({ "alerts": alerts }))
+    reply::json(json!({ "alerts": alerts.without_details().explained() }))
 }
 
 impl Report {
@@ -121,10 +124,20 @@ impl Report {
         let lacking = report.answered("The list of under-replicated ledgers", lacking).unwrap_or(0);
         report.alerts.judge(&list::UNDER_REPLICATED, lacking as f64, &[]);
 
+        if report.alerts.count(&list::SERVER_DOWN) > 0 || !report.unanswered.is_empty() {
+            let mut silent = Vec::new();
+            for (bookie, state) in report.bookies.iter().filter(|(id, _)| !servers.contains(*id)) {
+                silent.push(Silent { bookie, is_registered: *state != "down" });
+            }
+            let notes = stalls::add_to(&mut report.alerts, &**admin.broker.bookie_cluster().bookie_store(), &silent);
+            // Without the notes, the servers are still reported as down.
+            let _ = timeout(NOTES_TIMEOUT, notes).await;
+        }
         for (what, reason) in &report.unanswered {
             let check = what[..1].to_lowercase() + &what[1..];
             report.alerts.open(&list::CHECK_FAILED, &[("server", console.monitor.server()), ("check", &check)], reason);
         }
+        report.alerts = report.alerts.explained();
         report
     }
 

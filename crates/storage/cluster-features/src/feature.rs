@@ -80,6 +80,7 @@ features! {
     AmqpStrictPriorities: V0_8, "Quorum queues have 32 strict priorities instead of two that take turns.";
     DiskLeveling: V0_8, "Closed ledgers move from the fullest nodes to the emptiest, unless diskLevelingMargin is 0.";
     CountedNarrowing: V0_8, "After a removal, nodes read all ledgers again only if one of them has lost a replica.";
+    StallNotes: V0_8, "A node that runs out of file descriptors, or whose disk hangs, stores why it does not answer.";
     UserDeletion: V0_8,
         "Deleting a user also removes the rights, the home and the MQTT sessions of its role, and stops its functions and connectors.";
     PasswordUses: V0_8, "The last use of each password is stored, so that it is known after a restart.";

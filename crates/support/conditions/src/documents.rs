@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::condition::fill;
 use crate::findings::{MAX_CASES, MAX_CASES_PER_TENANT};
 use crate::metrics::{CONDITION, LABELS};
-use crate::{Condition, Evaluation, Severity, Threshold, Unit, list};
+use crate::{Condition, Evaluation, Origin, Severity, Threshold, Unit, list};
 
 const RUNBOOKS: &str = "docs/operating/runbooks.md";
 
@@ -40,8 +40,10 @@ fn the_alert_rules_are_current() {
     for group in list::GROUPS {
         let rules =
             group.conditions.iter().flat_map(|condition| Severity::ALL.map(|severity| rule(condition, severity)));
-        let has_records = group.conditions.iter().any(|condition| condition.name == list::SERVER_DOWN.name);
-        let rules = Vec::from_iter(has_records.then(|| SERVER_RECORDS.to_owned()).into_iter().chain(rules.flatten()));
+        let has = |wanted: &Condition| group.conditions.iter().any(|condition| condition.name == wanted.name);
+        let records =
+            [has(&list::SERVER_DOWN).then(|| SERVER_RECORDS.to_owned()), has(list::SYMPTOMS[0]).then(cause_record)];
+        let rules = Vec::from_iter(records.into_iter().chain(rules).flatten());
         if !rules.is_empty() {
             text += &format!("  - name: {}\n    rules:\n{}", group.name, rules.join("\n"));
         }
@@ -79,7 +81,8 @@ fn each_condition_is_complete() {
         }
         if condition.evaluation == Evaluation::Always {
             fill(condition.summary, |label| {
-                assert!(label == "value" || LABELS.iter().any(|(key, _)| *key == label), "the metric lacks `{label}`");
+                let is_known = ["value", "namespace"].contains(&label) || LABELS.iter().any(|(key, _)| *key == label);
+                assert!(is_known, "the metric lacks `{label}`");
                 String::new()
             });
         }
@@ -160,7 +163,35 @@ fn compare(file: &str, text: &str) {
     assert!(std::fs::read_to_string(path).unwrap() == text, "{file} is not current: run this test with WRITE_DOCS=1");
 }
 
+/// Returns the rule for the series that keeps explained symptoms from alerting.
+fn cause_record() -> String {
+    let down = list::SERVER_DOWN.name;
+    let names = list::CLUSTER_CAUSES.iter().map(|cause| cause.name).filter(|name| *name != down);
+    format!(
+        r#"      # The clusters in which a cause that stops clients is pending or firing. Their symptoms raise no second alert.
+      - record: hulse:cause_open
+        expr: >-
+          group by (cluster) (ALERTS{{alertname=~"{}"}}
+          or (last_over_time(hulse_open_conditions[1d]) and on (job, instance) ALERTS{{alertname="{down}"}}))
+"#,
+        Vec::from_iter(names).join("|")
+    )
+}
+
+/// A refusal by a limit never alerts, because the condition of that limit does.
+fn symptom_query(name: &str) -> String {
+    let series = |origin: Origin| format!("{CONDITION}{{condition=\"{name}\", origin=\"{}\"}}", origin.label().1);
+    format!(
+        "max without (condition, origin) ({}\nor ({} unless on (cluster) hulse:cause_open)) > LIMIT",
+        series(Origin::Topic),
+        series(Origin::Cluster)
+    )
+}
+
 fn query(condition: &Condition) -> Option<String> {
+    if list::SYMPTOMS.iter().any(|symptom| symptom.name == condition.name) {
+        return Some(symptom_query(condition.name));
+    }
     let figure = format!("max without (condition) ({CONDITION}{{condition=\"{}\"}})", condition.name);
     let own =
         if condition.unit == Unit::SecondsLeft { format!("-{figure} < LIMIT") } else { format!("{figure} > LIMIT") };

@@ -1,10 +1,13 @@
 //! The open conditions with their worst subjects.
 
+mod explaining;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::explaining::Origin;
 use crate::condition::fill;
 use crate::{Condition, Severity};
 
@@ -21,6 +24,9 @@ struct Cases {
     count: u64,
     /// The highest value is first.
     worst: Vec<Case>,
+    /// See [`Findings::explained`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    symptoms: Vec<Case>,
 }
 
 /// One subject for which a condition is open.
@@ -73,7 +79,7 @@ impl Findings {
 
     /// Adds the findings of another check or server. A listed subject that both have counts once.
     pub fn merge(&mut self, other: Findings) {
-        for (name, Cases { count, worst }) in other.0 {
+        for (name, Cases { count, worst, .. }) in other.0 {
             let cases = self.0.entry(name).or_default();
             cases.count = cases.count.saturating_add(count.saturating_sub(worst.len() as u64));
             worst.into_iter().for_each(|case| _ = cases.insert(case));
@@ -98,6 +104,24 @@ impl Findings {
 
     pub fn remove(&mut self, condition: &Condition) {
         self.0.remove(condition.name);
+    }
+
+    /// Keeps only the cases of one condition.
+    #[must_use]
+    pub fn only(mut self, condition: &Condition) -> Findings {
+        self.0.retain(|name, _| name == condition.name);
+        self
+    }
+
+    /// Closes a condition for the listed subject that has exactly these labels.
+    pub fn withdraw(&mut self, condition: &Condition, labels: &[(&str, &str)]) {
+        let Some(cases) = self.0.get_mut(condition.name) else { return };
+        let has_labels =
+            |case: &mut Case| case.labels.iter().map(|(label, text)| (&**label, &**text)).eq(labels.iter().copied());
+        cases.count = cases.count.saturating_sub(cases.worst.extract_if(.., has_labels).count() as u64);
+        if cases.count == 0 {
+            self.remove(condition);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -144,8 +168,11 @@ impl Case {
         self.labels.get("tenant").map(String::as_str).or_else(|| Some(self.namespace()?.split_once('/')?.0))
     }
 
-    /// Returns `tenant/namespace` if the subject has the full name of a topic.
+    /// Returns `tenant/namespace` if the subject is a namespace, or has the full name of a topic.
     pub(crate) fn namespace(&self) -> Option<&str> {
+        if let Some(namespace) = self.labels.get("namespace") {
+            return Some(namespace);
+        }
         let (_, path) = self.labels.get("topic")?.split_once("://")?;
         path.match_indices('/').nth(1).map(|(end, _)| &path[..end])
     }

@@ -15,6 +15,8 @@
 //!
 //! # Adding a condition
 //!
+//! A cause that makes clients fail needs none, because the [symptoms](list::SYMPTOMS) carry its error.
+//!
 //! Add it to a module of [`list`], and call [`Findings::judge`] from a check. Then run the tests of this crate with
 //! `WRITE_DOCS=1`, which writes `alerts.yaml` and `docs/operating/runbooks.md`. They also require a test that causes
 //! and cures it: a script that calls `cures`, or an end-to-end test that uses `curing`.
@@ -34,6 +36,6 @@ mod recent;
 
 pub use self::bookies::{BookieFigures, judge_disk};
 pub use self::condition::{Condition, Evaluation, Severity, Threshold, Unit, has_enough_samples, roughly};
-pub use self::findings::{Case, Findings};
+pub use self::findings::{Case, Findings, Origin};
 pub use self::monitor::{Check, Monitor};
 pub use self::recent::Recent;

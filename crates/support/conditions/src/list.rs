@@ -10,6 +10,7 @@ pub use self::nodes::*;
 pub use self::replication::*;
 pub use self::servers::*;
 pub use self::storage::*;
+pub use self::symptoms::*;
 pub use self::topics::*;
 use crate::{Condition, Evaluation, Threshold, Unit};
 
@@ -43,8 +44,9 @@ pub struct Group {
     pub conditions: &'static [&'static Condition],
 }
 
-pub const GROUPS: [Group; 9] = [
+pub const GROUPS: [Group; 10] = [
     Group { name: "hulse-servers", title: "Servers", conditions: servers::ALL },
+    Group { name: "hulse-symptoms", title: "Symptoms", conditions: symptoms::ALL },
     Group { name: "hulse-metadata", title: "The metadata store", conditions: metadata::ALL },
     Group { name: "hulse-storage", title: "Disks and replicas", conditions: storage::ALL },
     Group { name: "hulse-subscriptions", title: "Topics and tenants", conditions: topics::ALL },
@@ -90,4 +92,5 @@ mod nodes;
 mod replication;
 mod servers;
 mod storage;
+mod symptoms;
 mod topics;

@@ -17,6 +17,7 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("fqfn", "fqfn"),
     ("kind", "kind"),
     ("member", "member"),
+    ("origin", "origin"),
     ("peer", "peer"),
     ("remoteCluster", "remote_cluster"),
     ("resource", "resource"),
@@ -28,10 +29,12 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
 ];
 
 impl Findings {
-    /// Returns the number of open conditions for each severity, and then the figure of each listed case.
+    /// Returns the number of open conditions for each severity, and then the figure of each listed case. A symptom with a
+    /// known cause is not counted, but has its figure.
     pub fn samples(&self) -> Vec<Sample> {
+        let explained = self.clone().explained();
         let open = |severity: Severity| {
-            let worst = list::all().filter_map(|condition| self.worst(condition));
+            let worst = list::all().filter_map(|condition| explained.worst(condition));
             let count = worst.filter(|case| case.severity == severity).count() as u64;
             Sample {
                 labels: vec![("severity", severity.name().to_owned())],

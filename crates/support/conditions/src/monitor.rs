@@ -146,7 +146,7 @@ impl Shared {
                     }
                 }
             });
-            self.log.lock().write(Instant::now(), &self.latest());
+            self.log.lock().write(Instant::now(), &self.latest().explained());
         }
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -54,6 +55,12 @@ pub fn max_open_files() -> Option<usize> {
 
 pub fn open_files() -> Option<usize> {
     Some(on_linux("/proc/self/fd").and_then(fs::read_dir).ok()?.count())
+}
+
+/// Returns the error of opening `count` more files, if there are no descriptors for them.
+pub fn lack_of_descriptors(count: usize) -> Option<io::Error> {
+    let opened: io::Result<Vec<File>> = (0..count).map(|_| File::open("/dev/null")).collect();
+    opened.err().filter(|error| matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)))
 }
 
 /// Returns the CPU time that all threads have used so far.

@@ -5,10 +5,11 @@ mod history;
 mod latency;
 mod setup;
 mod storage;
+mod symptoms;
 mod topics;
 
 use client::{ConsumerOptions, ProducerOptions, SubscriptionType};
-use conditions::Condition;
+use conditions::{Condition, Findings};
 use tokio::time::timeout;
 
 use crate::simulation::node::shrink_logs;
@@ -54,6 +55,14 @@ async fn open(server: &Server) -> Vec<String> {
     let mut names = Vec::from_iter(found.cases().into_iter().map(|(name, _)| name["Hulse".len()..].to_owned()));
     names.dedup();
     names
+}
+
+/// Returns the causes of all symptoms, as if no condition of a single cause existed.
+fn symptoms(found: &Findings) -> Vec<String> {
+    let cases = found.cases();
+    let on_their_own = cases.iter().filter(|(name, _)| list::SYMPTOMS.iter().any(|symptom| symptom.name == *name));
+    let explained = list::all().flat_map(|cause| found.symptoms_of(cause.name));
+    on_their_own.map(|(_, case)| *case).chain(explained).map(|case| case.cause.clone()).collect()
 }
 
 async fn figure(server: &Server, name: &str) -> f64 {

@@ -12,8 +12,9 @@ conditions! {
         critical: after(5 * MINUTE),
         effect: "Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have \
             fewer replicas.",
-        cure: "Start it, or read the last lines of its log. If it runs, check the network, and the error on the \
-            targets page of Prometheus. If it is missing from that page, find out why its pod or machine is gone.",
+        cure: "If `hulse health` says that it has stalled, follow that cure. Otherwise start it, or read the last lines \
+            of its log. If it runs, check the network, and the error on the targets page of Prometheus. If it is missing \
+            from that page, find out why its pod or machine is gone.",
         details: Some("operating/troubleshooting.md#a-node-is-down"),
         query: Some(
             r#"hulse:server_up == 0

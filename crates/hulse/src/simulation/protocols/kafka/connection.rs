@@ -1,6 +1,7 @@
 //! A connection that does only what it is told, to partition 0 of a topic. It panics if it ends.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::ResponseError;
@@ -113,6 +114,14 @@ impl Connection {
         let response = self.call(7, produce_request(name(topic), 0, records).unwrap()).await;
         let partition = &response.responses[0].partition_responses[0];
         answer(partition.error_code, partition.base_offset)
+    }
+
+    /// Waits up to a second for committed records, and drops the answer.
+    pub(crate) async fn fetch_committed(&mut self, topic: &str, offset: i64) {
+        let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
+        let topic = FetchTopic::default().with_topic(name(topic)).with_partitions(vec![partition]);
+        let request = FetchRequest::default().with_isolation_level(1).with_min_bytes(1).with_max_wait_ms(1000);
+        tokio::join!(self.call(11, request.with_topics(vec![topic])), tokio::time::sleep(Duration::from_secs(1)));
     }
 
     /// Returns the error of one fetch.

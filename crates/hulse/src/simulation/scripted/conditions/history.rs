@@ -1,6 +1,7 @@
-//! Random histories of long faults, with two rules:
+//! Random histories of long faults, with three rules:
 //!
 //! - While a client has failed for a minute, some node names a fault as the cause, and no node that runs says that all is well.
+//! - A symptom is open then too, unless the client's only node is down. No symptom is open before the faults.
 //! - Five minutes after the last fault, no condition is open on any node.
 //!
 //! A client knows only one node if its protocol allows that, so that it also fails from faults that others get around.
@@ -10,7 +11,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use conditions::Findings;
 use rand::seq::SliceRandom as _;
 use runtime::random::Source;
 use runtime::simulation;
@@ -109,6 +109,7 @@ async fn history(idle_time: Duration) {
     let is_over = Cell::new(false);
     let steps = async {
         until_served(&probes).await;
+        assert_eq!(symptoms(&all[0].findings().await), NONE);
         for fault in &faults {
             pause(0..8000).await;
             join_all(fault.victims.iter().map(|victim| fault.begin(&all, *victim))).await;
@@ -146,20 +147,27 @@ async fn until_served(probes: &[Probe]) {
     }
 }
 
-/// Checks the first rule for as long as the faults last.
+/// Checks the first two rules for as long as the faults last.
 async fn watch(all: &[Server], probes: &[Probe], faults: &[Fault], time: Duration) {
     let silent = BTreeSet::from_iter(faults.iter().filter(|fault| fault.kind.silences()).flat_map(|it| &it.victims));
     let running = Vec::from_iter((0..all.len()).filter(|node| !silent.contains(node)).map(|node| &all[node]));
     let began = Instant::now();
     while began.elapsed() < time {
         wait(SECOND).await;
-        let Some(probe) = probes.iter().find(|probe| probe.served_at.get().elapsed() >= MINUTE) else { continue };
+        let Some(failing_since) = Instant::now().checked_sub(MINUTE) else { continue };
+        let Some(probe) = probes.iter().find(|probe| probe.served_at.get() <= failing_since) else { continue };
         let reports = join_all(running.iter().map(|node| node.findings())).await;
         let lines = Vec::from_iter(reports.iter().map(Findings::lines));
         assert!(!reports.iter().any(Findings::is_empty), "{probe:?} fails, but a node reports nothing: {lines:#?}");
         // One of two faults can hide the other, as the death of a node hides the loss of the link to it.
         let is_named = faults.iter().any(|fault| reports.iter().any(|found| fault.is_named(all, found)));
         assert!(is_named, "{probe:?} fails, but nothing names {faults:?}: {lines:#?}");
+        let reaches_a_node = |probe: &&Probe| probe.protocol == Some(Protocol::Kafka) || !silent.contains(&probe.node);
+        if let Some(probe) = probes.iter().filter(reaches_a_node).find(|probe| probe.served_at.get() <= failing_since) {
+            let open = Vec::from_iter(reports.iter().flat_map(symptoms));
+            assert!(!open.is_empty(), "{probe:?} fails, but no symptom is open: {lines:#?}");
+            eprintln!("a symptom is open while {:?} fails: {}", probe.protocol, open[0]);
+        }
         eprintln!("a fault is named while {:?} fails", probe.protocol);
         wait(10 * SECOND).await;
     }
