@@ -29,7 +29,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'Prometheus cannot scrape the broker or bookie {{ $labels.instance }}.'
-          description: 'Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have fewer replicas. Start it, or read the last lines of its log. If it runs, check the network, and the error on the targets page of Prometheus. If it is missing from that page, find out why its pod or machine is gone.'
+          description: 'Its other alerts are silent. In a cluster, the others take over its topics, and new entries may have fewer replicas. If `hulse health` says that it has stalled, follow that cure. Otherwise start it, or read the last lines of its log. If it runs, check the network, and the error on the targets page of Prometheus. If it is missing from that page, find out why its pod or machine is gone.'
           runbook_url: docs/operating/runbooks.md#hulseserverdown
 
       - alert: HulsePeerUnreachable
@@ -111,6 +111,67 @@ groups:
           summary: 'The servers are upgraded, but the cluster version is still {{ $labels.cluster_version }}.'
           description: 'The new release''s formats and defaults are off, so you can still go back. When you no longer need that, run `hulse admin cluster-version finalize`. Until then, silence this alert.'
           runbook_url: docs/operating/runbooks.md#hulseupgradenotfinalized
+  - name: hulse-symptoms
+    rules:
+      # The clusters in which a cause that stops clients is pending or firing. Their symptoms raise no second alert.
+      - record: hulse:cause_open
+        expr: >-
+          group by (cluster) (ALERTS{alertname=~"HulseServerStalled|HulseMetadataStoreUnreachable|HulseDiskFull|HulseStandaloneReadOnly|HulseTooFewWritableBookies|HulseBookiesUnreachable|HulsePeerUnreachable"}
+          or (last_over_time(hulse_open_conditions[1d]) and on (job, instance) ALERTS{alertname="HulseServerDown"}))
+
+      - alert: HulseOpeningsFailing
+        expr: >-
+          max without (condition, origin) (hulse_condition{condition="HulseOpeningsFailing", origin="topic"}
+          or (hulse_condition{condition="HulseOpeningsFailing", origin="cluster"} unless on (cluster) hulse:cause_open)) > 30
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Clients of {{ $labels.broker }} have been unable to look up or open topics for {{ $value | humanizeDuration }}.'
+          description: 'Clients cannot begin to use these topics, or the groups and sessions that are stored in them. `hulse health` names the subject, the last error and its cure.'
+          runbook_url: docs/operating/runbooks.md#hulseopeningsfailing
+
+      - alert: HulsePublishesFailing
+        expr: >-
+          max without (condition, origin) (hulse_condition{condition="HulsePublishesFailing", origin="topic"}
+          or (hulse_condition{condition="HulsePublishesFailing", origin="cluster"} unless on (cluster) hulse:cause_open)) > 30
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Publishes in {{ $labels.namespace }} have failed or waited on {{ $labels.broker }} for {{ $value | humanizeDuration }}.'
+          description: 'Their messages are not confirmed. `hulse health` names the subject, the last error and its cure.'
+          runbook_url: docs/operating/runbooks.md#hulsepublishesfailing
+
+      - alert: HulseDeliveryStalled
+        expr: >-
+          max without (condition, origin) (hulse_condition{condition="HulseDeliveryStalled", origin="topic"}
+          or (hulse_condition{condition="HulseDeliveryStalled", origin="cluster"} unless on (cluster) hulse:cause_open)) > 30
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.topic }} has delivered nothing to waiting consumers for {{ $value | humanizeDuration }}.'
+          description: 'The consumer stands still, and its backlog grows. `hulse health` names the subject, the last error and its cure.'
+          runbook_url: docs/operating/runbooks.md#hulsedeliverystalled
+
+      - alert: HulseDeliveryStalled
+        expr: >-
+          max without (condition, origin) (hulse_condition{condition="HulseDeliveryStalled", origin="topic"}
+          or (hulse_condition{condition="HulseDeliveryStalled", origin="cluster"} unless on (cluster) hulse:cause_open)) > 600
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.topic }} has delivered nothing to waiting consumers for {{ $value | humanizeDuration }}.'
+          description: 'The consumer stands still, and its backlog grows. `hulse health` names the subject, the last error and its cure.'
+          runbook_url: docs/operating/runbooks.md#hulsedeliverystalled
+
+      - alert: HulseServerStalled
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseServerStalled"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.server }} has been unable to {{ $labels.task }} for {{ $value | humanizeDuration }}.'
+          description: 'Its process has not crashed, but its clients fail or wait, and others may take it for down. If it has run out of file descriptors, raise its limit of open files. If a write hangs, repair or replace the volume. A node exits when a write has hung for `bookkeeperClientTimeoutInSeconds`, so start it again afterwards.'
+          runbook_url: docs/operating/runbooks.md#hulseserverstalled
   - name: hulse-metadata
     rules:
       - alert: HulseMetadataStoreUnreachable

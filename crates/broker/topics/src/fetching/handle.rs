@@ -195,7 +195,7 @@ impl LogHandle {
     async fn fetch_entries(&mut self, fetch: Fetch) -> Result<Fetched, FetchError> {
         if self.log.shared.claim_refresh() {
             // The end of the log stays readable even if its start is not, as when tiered storage is down.
-            let _ = Box::pin(self.earliest()).await;
+            let _ = Box::pin(self.earliest_observed(fetch.offset)).await;
         }
         loop {
             let offsets = self.offsets()?;

@@ -60,10 +60,12 @@ fn a_missing_ledger_stops_a_subscription_until_its_entry_is_skipped() {
     script(async || {
         let [node] = nodes(QUIET).await;
         announce("an entry cannot be read");
-        announce_the_final_stop();
+        announce_fault(warnings::ABSENT_NODE);
         let ledger = close_ledger_with(&node, "t", "lost").await;
         node.publish("t", ["kept"]).await;
         node.store().delete(&LedgersRoot::default().ledger(ledger), Expected::Any).await.unwrap();
+        // The node still has the ledger in memory.
+        node.crash().await;
         let consumer = node.subscribe("t", "s").await;
         let [case] = named(&node, &list::DELIVERY_STALLED, [&format!("nothing to s on {NAME} for ")]).await;
         assert!(case.cause.contains(&format!("cannot read ledger {ledger}")), "{case:?}");
@@ -148,6 +150,7 @@ fn tiered_storage_that_hangs_stops_subscriptions_and_readers_by_offset() {
             managedLedgerOffloadServiceEndpoint=http://never-dialled.invalid";
         let server = standalone(&format!("--kafka {tiered}")).await;
         announce("cannot read entries for the subscription");
+        announce("tiered storage is unusable");
         server.put("namespaces/public/default/offloadDeletionLagMs", 0).await;
         server.kafka().await.create("t", "").await;
         let path = topic("t-partition-0/offload");
@@ -215,20 +218,20 @@ fn writes_that_the_store_does_not_answer_fail_each_new_topic_of_a_namespace() {
 }
 
 #[test]
-fn publishes_wait_while_no_ledger_can_be_created() {
+fn publishes_wait_while_the_store_does_not_record_the_first_ledger() {
     script(async || {
-        let keys = "managedLedgerMaxEntriesPerLedger=1 managedLedgerMinLedgerRolloverTimeMinutes=0";
-        let [node] = nodes(&format!("{QUIET} {keys}")).await;
+        let [node] = nodes(QUIET).await;
         announce_the_final_stop();
+        let consumer = node.subscribe("t", "s").await;
+        node.node().machine().store.stall_writes(&["/ledgers/0", "/managed-ledgers/public/default/persistent/t"]);
         let producer = node.producer("t").await;
-        producer.publish(["first"]).await;
-        node.node().machine().store.stall_writes(&["/ledgers/00"]);
         let steps = async {
             named(&node, &list::PUBLISHES_FAILING, [&format!("confirmed no publish to {NAME} for ")]).await;
             node.cures(&[list::PUBLISHES_FAILING], async { node.node().machine().store.stall_writes(&[]) }).await;
         };
         let publish = async || _ = tokio::join!(producer.send(message("x")), wait(SECOND));
         repeating(publish, steps).await;
+        assert_eq!(consumer.take(1).await, ["x"]);
     });
 }
 
@@ -236,10 +239,11 @@ fn publishes_wait_while_no_ledger_can_be_created() {
 fn producers_that_a_quota_refuses_appear_under_it() {
     script(async || {
         let server = standalone("").await;
-        let consumer = server.subscribe("t", "s").await;
+        server.subscribe("t", "s").await.close().await;
         server.publish("t", ["x".repeat(6000)]).await;
-        let quota = json!({"limitSize": 5000, "limitTime": -1, "policy": "producer_exception"});
-        server.post("namespaces/public/default/backlogQuota", quota).await;
+        let path = "namespaces/public/default/backlogQuota";
+        let quota = |bytes: u64| json!({"limitSize": bytes, "limitTime": -1, "policy": "producer_exception"});
+        server.post(path, quota(5000)).await;
         let client = server.pulsar();
         let steps = async {
             wait(45 * SECOND).await;
@@ -248,8 +252,8 @@ fn producers_that_a_quota_refuses_appear_under_it() {
             let [symptom] = found.symptoms_of(list::SIZE_QUOTA.name) else { panic!("{found:#?}") };
             assert!(symptom.cause.contains(NAME) && symptom.cause.ends_with("backlog quota exceeded"), "{symptom:?}");
             assert_eq!(critical_conditions(&server).await, 1.0);
-            consumer.take(1).await;
-            well_within(&server, 90 * SECOND).await;
+            server.post(path, quota(1 << 20)).await;
+            well_within(&server, 20 * SECOND).await;
         };
         repeating(async || try_to_publish(&client, "t").await, steps).await;
     });
