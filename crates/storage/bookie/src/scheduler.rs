@@ -142,7 +142,7 @@ pub(crate) struct Scheduler {
     /// When the last commit began, and its length.
     last_commit: Option<(Duration, usize)>,
     /// While a commit is in flight, no piece is granted before this time, so that none gets between its write and its
-    /// fsync. A commit that takes longer does not stop the others.
+    /// fsync. A commit that takes longer does not stop the others, and neither does one on a fast disk.
     held_until: Option<Duration>,
     pieces_since_probe: u32,
     /// The account of the last request.
@@ -183,7 +183,8 @@ impl Scheduler {
                 }
             }
             Event::CommitBegan { bytes } => {
-                (self.last_commit, self.held_until) = (Some((now, bytes)), Some(now + self.window.commit_time()));
+                self.last_commit = Some((now, bytes));
+                self.held_until = self.window.hold_time().map(|time| now + time);
             }
             Event::CommitEnded => self.held_until = None,
             Event::Tick => {}

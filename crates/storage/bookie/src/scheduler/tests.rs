@@ -29,6 +29,11 @@ const LOCAL: Model = Model {
     latency: Duration::from_micros(80),
     has_cache: true,
 };
+const NVME: Model = Model {
+    speed: Speed { operations_per_second: 400_000, bytes_per_second: 3_000_000_000 },
+    latency: Duration::from_micros(80),
+    has_cache: true,
+};
 const DISTANT: Model = Model {
     speed: Speed { operations_per_second: 20_000, bytes_per_second: 1_000_000_000 },
     latency: Duration::from_millis(2),
@@ -234,6 +239,17 @@ fn the_speed_of_other_disks_is_learned() {
         let busy = play(model, &publishing().with(8, IoClass::Read, MIB), 0);
         println!("{busy:.2?}");
         assert!(busy.p50 <= p50 && busy.of(IoClass::Read) >= read, "{model:?} {busy:?}");
+    }
+}
+
+#[test]
+fn a_fast_disk_reads_during_commits() {
+    // With the shorter interval, one commit follows the other.
+    for interval in [MS, MS / 10] {
+        let busy =
+            play(NVME, &Load { batches: Some((interval, 11_000)), ..Load::default() }.with(8, IoClass::Read, MIB), 0);
+        println!("{busy:.2?}");
+        assert!(busy.p50 <= 1.0 && busy.of(IoClass::Read) >= 2400.0, "{interval:?}: {busy:?}");
     }
 }
 

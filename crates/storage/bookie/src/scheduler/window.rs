@@ -4,6 +4,9 @@
 //! window grows while pieces take little longer than that, and shrinks otherwise. So it settles at the bytes that the
 //! disk transfers in its latency, which keep it busy, plus a short queue.
 //!
+//! A disk is *fast* while its window shows that it transfers more than a gigabyte a second. It would waste much of that if
+//! it waited for each commit. So it gets half the queue instead, behind which both the write and the fsync may wait.
+//!
 //! On busy cores, a thread waits for a core before its operation and again after it. The first wait is measured apart. The
 //! second cannot be told from the disk's time, but is as long on average. A short queue would leave the disk idle during
 //! both. The log's thread waits as long, so the queue may grow in proportion. Few pieces end in a second then, too few to learn
@@ -15,6 +18,8 @@ use super::OPERATION_BYTES;
 
 /// How much longer than a probe a piece may take, unless half of a probe's time is more.
 const QUEUE_TIME: Duration = Duration::from_micros(500);
+/// The bytes a second from which a disk is fast.
+const FAST_DISK_SPEED: f64 = 1.2e9;
 /// A small operation that is quicker than this has not reached the disk.
 const CACHE_HIT: Duration = Duration::from_micros(50);
 /// The queue may take this many times the mean delay of a thread.
@@ -43,12 +48,13 @@ pub(super) struct Window {
     latency: Duration,
     /// The mean time from a grant to the start of its operation, if its thread had to be woken.
     wake_up: Duration,
+    is_fast: bool,
 }
 
 impl Default for Window {
     fn default() -> Window {
         let latency = Duration::from_millis(1);
-        Window { bytes: 256 << 10, probes: [latency; 5], latency, wake_up: Duration::ZERO }
+        Window { bytes: 256 << 10, probes: [latency; 5], latency, wake_up: Duration::ZERO, is_fast: false }
     }
 }
 
@@ -66,15 +72,17 @@ impl Window {
         self.wake_up
     }
 
-    /// The time in which the disk itself finishes a commit. It goes by the fastest probe, because the disk is idle while the
-    /// log's thread waits for a core.
-    pub(super) fn commit_time(&self) -> Duration {
-        2 * with_queue(self.probes.into_iter().min().unwrap_or_default())
+    /// How long a commit has the disk to itself at most: the time in which the disk finishes it, or none on a fast disk. It
+    /// goes by the fastest probe, because the disk is idle while the log's thread waits for a core.
+    pub(super) fn hold_time(&self) -> Option<Duration> {
+        let latency = self.probes.into_iter().min().unwrap_or_default();
+        (!self.is_fast).then(|| 2 * (latency + queue_time(latency)))
     }
 
     /// The time that a piece should take.
     fn target(&self) -> Duration {
-        with_queue(self.latency).max(self.latency + WAKE_UPS_IN_QUEUE * self.wake_up)
+        let queue = if self.is_fast { queue_time(self.latency) / 2 } else { queue_time(self.latency) };
+        self.latency + queue.max(WAKE_UPS_IN_QUEUE * self.wake_up)
     }
 
     pub(super) fn on_wake_up(&mut self, delay: Duration) {
@@ -101,11 +109,12 @@ impl Window {
         } else if is_limited && !is_cache_hit(bytes, took) {
             self.bytes = (self.bytes + self.bytes / 32).min(MAX_BYTES);
         }
+        self.is_fast = self.bytes as f64 >= FAST_DISK_SPEED * self.target().as_secs_f64();
     }
 }
 
-fn with_queue(latency: Duration) -> Duration {
-    latency + QUEUE_TIME.max(latency / 2)
+fn queue_time(latency: Duration) -> Duration {
+    QUEUE_TIME.max(latency / 2)
 }
 
 fn is_cache_hit(bytes: usize, took: Duration) -> bool {
