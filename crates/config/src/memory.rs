@@ -64,7 +64,7 @@ pub struct Budget {
     pub recent_blocks: usize,
     /// Entries read from disk and cached for other consumers of the same backlog.
     pub read_cache: usize,
-    /// Disk reads in progress, over all topics.
+    /// Disk reads in progress, over all topics. A server with a bookie divides it; see [`Budget::shared_reads`].
     pub reads: usize,
     /// Publishes received and not yet durable, over all connections.
     pub publish_buffer: usize,
@@ -161,6 +161,16 @@ impl Budget {
     pub fn with_tiered_storage(self) -> Self {
         let half = self.entry_cache / 2;
         Self { entry_cache: half, recent_blocks: self.recent_blocks / 2, tiered_storage: half, ..self }
+    }
+
+    /// Returns the part of [`Budget::reads`] in which the server's own bookie keeps what the readers of interleaved topics share.
+    pub fn shared_reads(&self) -> usize {
+        self.reads / 3
+    }
+
+    /// Returns the rest of [`Budget::reads`], for the reads from the server's own bookie.
+    pub fn local_reads(&self) -> usize {
+        self.reads - self.shared_reads()
     }
 
     /// Returns the bytes that all WebSocket sessions share for large messages. They come from the remainder, so that a

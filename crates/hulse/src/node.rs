@@ -258,6 +258,7 @@ async fn serve(
     let mut budget = bookie::Budget::divide(settings.bookie_memory, publish_bytes);
     budget.adds += broker::peak_add_bytes(publish_bytes, max_message_bytes) - publish_bytes;
     budget.adds += broker::max_lag_bytes(&settings.broker.keys).unwrap_or(0);
+    budget.read_ahead += settings.budget.shared_reads();
     let setup = bookie::Setup {
         keys: &settings.bookie,
         repairs: &args.repairs,
@@ -365,7 +366,7 @@ async fn serve_broker(
     let moving = runtime::spawn(TaskKind::Critical("leveling the disks"), leveling::task(parts, &settings.bookie)?);
 
     let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
-    let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
+    let access = InProcess::new(storage.clone(), settings.budget.local_reads(), max_message_bytes);
     let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
     let of_storage = samples::own_bookie(storage, disks);
     let caught_up = is_caught_up.clone();

@@ -315,8 +315,7 @@ impl Storage {
             recent_bytes: budget.recent_blocks,
             index_cache_bytes: budget.index_cache / 2,
             summary_bytes: budget.index_cache / 2,
-            // No read-ahead is needed, because the broker reads many entries at once.
-            read_ahead_bytes: 0,
+            read_ahead_bytes: budget.shared_reads(),
             allow_inline_commits: keys.commit_on_io_threads,
             prefill: keys.prefill_segments,
             max_group_wait: std::time::Duration::from_micros((keys.max_group_wait_ms * 1e3) as u64),
@@ -333,7 +332,7 @@ impl Storage {
         let log = StorageConfig { log, ..StorageConfig::default() }.per_folder_log_config(disks.len());
         let accepted = AcceptedLoss { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
         let (metadata, bookie) = consistency::open(disk, root, &added, log, accepted).await?;
-        let access = InProcess::new(Arc::clone(&bookie), budget.reads, max_message_bytes as usize);
+        let access = InProcess::new(Arc::clone(&bookie), budget.local_reads(), max_message_bytes as usize);
         let access: Arc<dyn BookieAccess> = Arc::new(access.with_read_threads(keys.num_read_worker_threads as usize));
         let instance_id = ledger::initialize(&*metadata, &random::uuid().to_string()).await?;
         let ledgers = Arc::new(Ledgers::new(

@@ -185,8 +185,8 @@ pub(crate) struct Budget {
     pub(super) recent: usize,
     /// Index tables of sealed segments.
     pub(super) indexes: usize,
-    /// Entries that were read ahead for sequential readers.
-    pub(super) read_ahead: usize,
+    /// The parts of segments that the readers of interleaved ledgers share, or that were read ahead.
+    pub(crate) read_ahead: usize,
     /// The buffers of compaction while it merges segments.
     pub(super) compaction: usize,
 }

@@ -21,6 +21,8 @@ pub(crate) struct BlockPool {
     spare_bytes: AtomicUsize,
 }
 
+/// The smallest size that a pool for reads keeps.
+pub(crate) const MIN_POOLED_READ_BYTES: usize = 64 << 10;
 /// The largest size that is pooled. Larger blocks are rare.
 const MAX_POOLED_BYTES: usize = 2 << 20;
 /// Capacities are multiples of this, so that blocks of about the same size fit into each other's memory.
@@ -38,10 +40,11 @@ impl Default for BlockPool {
 }
 
 impl BlockPool {
-    /// A pool for reads. It also keeps smaller blocks, because a new one has to be zeroed, and more of them, because a
-    /// read of an interleaved ledger takes one for each entry.
-    pub(crate) fn for_reads() -> BlockPool {
-        BlockPool { spare: Mutex::default(), min_bytes: 64 << 10, spare_bytes: AtomicUsize::new(6 << 20) }
+    /// A pool for reads, which keeps `spare_bytes` or 6 MB. It also keeps smaller blocks, because a new one has to be
+    /// zeroed, and more of them, because a read of an interleaved ledger takes one for each long entry.
+    pub(crate) fn for_reads(spare_bytes: usize) -> BlockPool {
+        let spare_bytes = AtomicUsize::new(spare_bytes.max(6 << 20));
+        BlockPool { spare: Mutex::default(), min_bytes: MIN_POOLED_READ_BYTES, spare_bytes }
     }
 
     /// Returns a vector with a capacity of at least `bytes` and at most about half as much again. Its content is
@@ -176,7 +179,7 @@ mod tests {
             drop([(); 60].map(|()| Block::with_capacity(kb << 10, &pool)));
             pool.spare.lock().len()
         };
-        assert_eq!([32, 104, 1024].map(|kb| kept(BlockPool::for_reads(), kb)), [0, 54, 8]);
+        assert_eq!([32, 104, 1024].map(|kb| kept(BlockPool::for_reads(0), kb)), [0, 54, 8]);
         assert_eq!([104, 200].map(|kb| kept(BlockPool::default(), kb)), [0, 8]);
     }
 

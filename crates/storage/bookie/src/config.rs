@@ -40,8 +40,8 @@ pub struct BookieConfig {
     /// Bytes of summaries of sealed segments kept in memory. A summary takes 16 bytes for each ledger in its segment,
     /// and those that do not fit are read from disk when they are needed.
     pub summary_bytes: usize,
-    /// Cache size for catch-up reads, in bytes; 0 disables it. Half holds entries read ahead for sequential readers,
-    /// and half holds spans of the log that readers of interleaved ledgers share.
+    /// Bytes of segments kept in memory for the readers of interleaved ledgers, and ahead of readers of single entries.
+    /// With less than 2 MB, nothing is kept.
     pub read_ahead_bytes: usize,
     /// Entries are refused while the disk has fewer free bytes than this, or than half of this plus the live bytes of
     /// the fullest segment. That space is for fences, deletions, compaction and

@@ -55,8 +55,8 @@
 //! - Where an entry is in a sealed segment: `index.rs`, `sealed_runs.rs`, `index_cache.rs`. Which segment holds it:
 //!   `segment_list.rs`, `overlap.rs`.
 //! - How much of the sealed segments' indexes stays in memory: `summaries.rs`, `run_pages.rs`.
-//! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
-//!   written). When readers share one read through the page cache: `shared_spans.rs`.
+//! - Which bytes a read fetches, and what readers share: `span_cache.rs`; `reader/stretch.rs` performs its plans, and the
+//!   reasons are in `docs/decisions/reading.md`. Entries that were just written: `recent.rs`.
 //! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
 //! - Which live segments are sorted: `compaction/sorting.rs`.
 //! - How much disk space stays free: `space.rs`. When dead bytes cannot wait: `compaction/pressure.rs`.
@@ -69,7 +69,6 @@
 
 mod admission;
 mod block;
-mod cached_reads;
 mod commit_limit;
 mod commit_report;
 mod commit_stats;
@@ -91,7 +90,6 @@ mod open;
 mod overlap;
 mod pieces;
 mod prefill;
-mod read_ahead;
 mod reader;
 mod recent;
 mod run_pages;
@@ -101,7 +99,6 @@ mod scrub;
 mod sealed_runs;
 mod segment_file;
 mod segment_list;
-mod shared_spans;
 mod sorted;
 mod space;
 mod span_cache;

@@ -5,7 +5,8 @@
 //! file. The lookup returns a [`SegmentHandle`], so a deletion or a merge during the read does not affect it. Segments
 //! that compaction wrote form the *sorted tier*.
 
-mod sharing;
+mod locating;
+mod stretch;
 
 use std::io;
 use std::path::Path;
@@ -14,25 +15,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bookkeeper_proto::{BookieError, EntryHeader, EntryId, Fenced, LedgerId};
 use bytes::Bytes;
-use disk::{BLOCK, Disk, DiskFile, OpenMode};
+use disk::{Disk, DiskFile, OpenMode};
 use parking_lot::Mutex;
 
+use self::locating::Wish;
 use crate::BookieConfig;
 use crate::admission::AdmissionGate;
-use crate::block::{Block, BlockPool};
+use crate::block::BlockPool;
 use crate::commit_stats::{CommitCounters, CommitStats};
 use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Garbage};
 use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp};
 use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
 use crate::index_cache::{Cache, CacheLookup, IndexCache};
-use crate::read_ahead::ReadAhead;
 use crate::scan::{Scanned, scan};
 use crate::scheduler::{Account, Gate, ScheduledFile};
 use crate::sealed_runs::SealedRuns;
 use crate::segment_file::{OpenFiles, SegmentHandle};
-use crate::shared_spans::SharedSpans;
 use crate::space::Headroom;
-use crate::span_cache::SpanCache;
+use crate::span_cache::{Record, SpanCache, Stretch};
 use crate::state::{Candidate, SharedTable, Tier};
 use crate::state_machine::{Changes, StateLock};
 use crate::stats::{Counters, Stats};
@@ -69,30 +69,19 @@ pub(crate) struct Shared {
     tables: Mutex<IndexCache>,
     /// Pages of evicted runs, by segment and first ledger. It may be locked while `state` is.
     pub(crate) run_pages: Mutex<Cache<(), SealedRuns>>,
-    pub(crate) read_ahead: ReadAhead,
-    span_cache: SpanCache,
-    spans: Mutex<SharedSpans>,
+    pub(crate) spans: Mutex<SpanCache>,
 }
 
 /// See [`Storage::watch_damaged_entries`](crate::Storage::watch_damaged_entries).
 pub(crate) type OnDamagedEntry = Arc<dyn Fn(LedgerId, EntryId) + Send + Sync>;
 
-/// Entries with a gap of up to this many bytes between them are read together.
-const MAX_GAP_BYTES: u64 = 8 << 10;
-const MAX_READ_BYTES: u64 = 1 << 20;
-/// Reads of at least this length bypass the page cache. A client that reads so much at once is reading a backlog, only
-/// once, and the page cache would cost more CPU than everything else together. The kernel would also read ahead into
-/// other ledgers, whose readers may use another replica. One full batch of a Pulsar producer is longer than this.
-const DIRECT_BYTES: u64 = 64 << 10;
-/// Replaces [`DIRECT_BYTES`] for a read that is mostly gaps, which readers of other ledgers can find in the page cache.
-const SPARSE_DIRECT_BYTES: u64 = 128 << 10;
+/// What is read ahead for a client that reads a ledger in order, one entry at a time.
+const READ_AHEAD_BYTES: usize = 512 << 10;
 
 /// Where an entry was found.
 enum EntrySource {
     InMemory(Bytes),
     OnDisk(SegmentHandle, Location),
-    /// In the same segment as the entry before it, so that a read of many entries needs only one handle.
-    Beside(Location),
 }
 
 /// What this bookie knows about the end of a ledger.
@@ -144,86 +133,28 @@ impl BookieReader {
     /// [`BookieError::NoLedger`] (unknown or deleted), [`BookieError::NoEntry`], [`BookieError::Corrupt`],
     /// [`BookieError::InDoubt`], [`BookieError::UnknownLedgerState`], [`BookieError::ReadFailed`].
     pub fn read(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
-        self.read_and_read_ahead(ledger, entry).map_err(|error| self.note_loss(error))
+        if let Some(cached) = self.read_cached(ledger, entry) {
+            return cached;
+        }
+        let ahead_bytes = if self.shared.spans.lock().continues(ledger, entry) { READ_AHEAD_BYTES } else { 0 };
+        let wish = Wish { ledger, first: entry, last: entry, max_bytes: 0, ahead_bytes };
+        self.read_wish(wish).map(|mut entries| entries.swap_remove(0))
     }
 
-    /// Reads an entry and, for a sequential reader, reads ahead the following entries that are close to it on disk.
-    fn read_and_read_ahead(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
-        let counters = &self.shared.counters;
-        let first = self.locate(ledger, entry)?;
-        let (segment, offset) = match first {
-            EntrySource::InMemory(bytes) => {
-                Counters::add(&counters.reads, 1);
-                return Ok(bytes);
-            }
-            EntrySource::OnDisk(ref segment, location) => (segment.id(), location.offset),
-            EntrySource::Beside(_) => unreachable!("a lookup returns a handle"),
+    /// Returns what [`BookieReader::read`] would return, or `None` if that requires reading from disk. This is for
+    /// callers that must not block.
+    pub fn read_cached(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
+        let bytes = match self.cached_candidates(ledger, entry)? {
+            Ok(candidates) => self.cached_entry(ledger, entry, candidates.into_iter().next()?)?,
+            Err(error) => return Some(Err(self.note_loss(error))),
         };
-        if let Some(bytes) = self.shared.read_ahead.take(ledger, entry, (segment, offset)) {
-            Counters::add(&counters.reads, 1);
-            return Ok(bytes);
-        }
-        let window = self.shared.read_ahead.window_for_miss(ledger, entry);
-        // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
-        let sources = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
-        let mut entries = self.fetch(ledger, entry, &sources)?;
-        Counters::add(&counters.reads, 1);
-        let ahead = entries.iter().zip(&sources).zip(entry.0..).skip(1);
-        let ahead = ahead.filter_map(|((bytes, source), id)| {
-            Some((EntryId(id), (segment, source.location()?.offset), bytes.clone()))
-        });
-        self.shared.read_ahead.insert(ledger, ahead);
-        Ok(entries.swap_remove(0))
-    }
-
-    /// Locates the entries from `first` up to `last`, stopping before their total size exceeds `max_bytes` or at the
-    /// first entry that `is_wanted` rejects.
-    fn locate_range(
-        &self,
-        ledger: LedgerId,
-        first: EntryId,
-        source: EntrySource,
-        last: EntryId,
-        max_bytes: usize,
-        is_wanted: impl Fn(&[EntrySource], &EntrySource) -> bool,
-    ) -> Vec<EntrySource> {
-        let mut bytes = source.len();
-        // Most entries are in the same index table as their predecessor, and a lookup there needs no lock.
-        let mut table = source.segment().and_then(|segment| self.cached_table(ledger, first, segment));
-        let mut previous = source.segment();
-        let mut sources = vec![source];
-        let mut next = first.next();
-        while next <= last && bytes < max_bytes {
-            let source = match table.as_ref().and_then(|table| table.get(next)) {
-                Some(location) => EntrySource::Beside(location),
-                None => {
-                    let Ok(source) = self.locate(ledger, next) else { break };
-                    table = source.segment().and_then(|segment| self.cached_table(ledger, next, segment));
-                    let is_beside = std::mem::replace(&mut previous, source.segment()) == source.segment();
-                    source.location().filter(|_| is_beside).map_or(source, EntrySource::Beside)
-                }
-            };
-            bytes = bytes.saturating_add(source.len());
-            if bytes > max_bytes || !is_wanted(&sources, &source) {
-                break;
-            }
-            sources.push(source);
-            next = next.next();
-        }
-        sources
-    }
-
-    /// Returns the cached index table that covers the entry in its sealed segment, if there is one.
-    fn cached_table(&self, ledger: LedgerId, entry: EntryId, segment: SegmentId) -> Option<SharedTable> {
-        match self.shared.tables.lock().find((segment, ledger), entry) {
-            CacheLookup::Table(table) => Some(table),
-            CacheLookup::Page(_) | CacheLookup::Miss => None,
-        }
+        Counters::add(&self.shared.counters.reads, 1);
+        Some(Ok(bytes))
     }
 
     /// Returns the entries from `first` up to `last`: at least one, and further ones while the total stays within
-    /// `max_bytes`. Stops before the first entry that cannot be read. Entries that are adjacent on disk are slices of
-    /// one buffer.
+    /// `max_bytes`. Stops before the first entry that cannot be read. It may also stop among entries that lie between
+    /// those of other ledgers, so that their readers can share the following reads. Most entries are slices of one buffer.
     ///
     /// # Errors
     /// Those of [`BookieReader::read`], for the entry `first`.
@@ -234,11 +165,49 @@ impl BookieReader {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        let source = self.locate(ledger, first).map_err(|error| self.note_loss(error))?;
-        let sources = self.locate_range(ledger, first, source, last, max_bytes, |_, _| true);
-        let entries = self.fetch(ledger, first, &sources).map_err(|error| self.note_loss(error))?;
+        self.read_wish(Wish { ledger, first, last, max_bytes, ahead_bytes: 0 })
+    }
+
+    fn read_wish(&self, wish: Wish) -> Result<Vec<Bytes>, BookieError> {
+        let mut entries = Vec::new();
+        if let Err(error) = self.append_entries(wish, &mut entries) {
+            // After some entries, the caller may ask another bookie for the rest, so no later read is sure to find the damage.
+            let is_reported = entries.is_empty() || matches!(error, BookieError::Corrupt { .. });
+            let error = if is_reported { self.note_loss(error) } else { error };
+            if entries.is_empty() {
+                return Err(error);
+            }
+        }
         Counters::add(&self.shared.counters.reads, entries.len() as u64);
         Ok(entries)
+    }
+
+    /// Appends at least one entry to the empty `entries`, or fails. The error concerns the entry after those appended.
+    fn append_entries(&self, mut wish: Wish, entries: &mut Vec<Bytes>) -> Result<(), BookieError> {
+        loop {
+            let before = entries.len();
+            let source = self.locate(wish.ledger, wish.first)?;
+            if before > 0 && source.len() > wish.max_bytes {
+                return Ok(());
+            }
+            match source {
+                EntrySource::InMemory(bytes) => entries.push(bytes),
+                EntrySource::OnDisk(segment, location) => {
+                    let located = self.locate_stretch(wish, segment, location);
+                    let plan = self.shared.spans.lock().plan(located.stretch());
+                    let has_all = self.read_stretch(located.stretch(), located.segments(), plan, entries)?;
+                    if !has_all || located.is_complete() {
+                        return Ok(());
+                    }
+                }
+            }
+            let added = &entries[before..];
+            wish.max_bytes = wish.max_bytes.saturating_sub(added.iter().map(Bytes::len).sum());
+            match wish.first.0.checked_add(added.len() as i64).map(EntryId) {
+                Some(next) if next <= wish.last && wish.max_bytes > 0 => wish.first = next,
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// The highest entry the bookie holds, [`EntryId::NONE`] if the ledger is empty.
@@ -323,7 +292,7 @@ impl BookieReader {
     pub fn stats(&self) -> Stats {
         use std::sync::atomic::Ordering::Relaxed;
         let counters = &self.shared.counters;
-        let cached_bytes = self.shared.read_ahead.bytes() + self.shared.span_cache.bytes();
+        let cached_bytes = self.shared.spans.lock().bytes();
         let state = self.shared.state.read();
         let of = |tier| state.segments.values().filter(move |segment| segment.tier == tier);
         Stats {
@@ -369,16 +338,19 @@ impl BookieReader {
         CompactionStatus { reclaimed_by_deletion_bytes: reclaimed, ..self.shared.compaction.status() }
     }
 
-    /// Returns an entry from the read-ahead cache, if its location is known without reading from disk.
-    pub(crate) fn take_read_ahead(&self, ledger: LedgerId, entry: EntryId, source: &Candidate) -> Option<Bytes> {
+    /// Returns the entry if both its location and its bytes are known without reading from disk.
+    fn cached_entry(&self, ledger: LedgerId, entry: EntryId, source: Candidate) -> Option<Bytes> {
         let (segment, location) = match source {
-            Candidate::InMemory(_) => return None,
-            Candidate::At(segment, location) => (segment, *location),
+            Candidate::InMemory(bytes) => return Some(bytes),
+            Candidate::At(segment, location) => (segment, location),
             Candidate::InSealedRun(segment, _) => {
-                (segment, self.cached_table(ledger, entry, segment.id())?.get(entry)?)
+                let location = self.cached_table(ledger, entry, segment.id())?.get(entry)?;
+                (segment, location)
             }
         };
-        self.shared.read_ahead.take(ledger, entry, (segment.id(), location.offset))
+        let record = Record { segment: segment.id(), location };
+        let plan = self.shared.spans.lock().plan_cached(record)?;
+        self.take_cached(Stretch { ledger, first: entry, asked: &[record], ahead: &[] }, &segment, plan)
     }
 
     fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, BookieError> {
@@ -403,132 +375,14 @@ impl BookieReader {
         Err(self.shared.state.read().missing_entry_error(ledger, entry))
     }
 
-    /// Reads the entries from `first` on from the given sources. Returns at least the first.
-    fn fetch(&self, ledger: LedgerId, first: EntryId, sources: &[EntrySource]) -> Result<Vec<Bytes>, BookieError> {
-        let mut entries = Vec::with_capacity(sources.len());
-        let mut current = None;
-        while entries.len() < sources.len() {
-            let next = EntryId(first.0 + entries.len() as i64);
-            let rest = &sources[entries.len()..];
-            let (segment, location) = match &rest[0] {
-                EntrySource::InMemory(bytes) => {
-                    entries.push(bytes.clone());
-                    continue;
-                }
-                EntrySource::OnDisk(segment, location) => {
-                    self.state_demand(ledger, segment, *location, &rest[1..]);
-                    (*current.insert(segment), *location)
-                }
-                EntrySource::Beside(location) => (current.expect("it follows an entry with a handle"), *location),
-            };
-            match self.read_from_disk(ledger, next, segment, location, &coalesced_locations(rest)) {
-                Ok(got) => entries.extend(got),
-                // Return the entries read so far; the caller requests the rest later.
-                Err(error) if !entries.is_empty() => {
-                    // It may ask another bookie, so no later read is sure to find the damage.
-                    if matches!(error, BookieError::Corrupt { .. }) {
-                        self.note_damage(ledger, next);
-                    }
-                    break;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(entries)
-    }
-
-    /// Reads consecutive entries from one segment. Returns at least the first.
-    fn read_from_disk(
-        &self,
-        ledger: LedgerId,
-        first: EntryId,
-        segment: &SegmentHandle,
-        start: Location,
-        locations: &[Location],
-    ) -> Result<Vec<Bytes>, BookieError> {
-        let stamp = &segment.stamp;
-        let end = locations.iter().map(|location| location.end()).max().unwrap_or(start.end());
-        let failed = |error: io::Error| self.failed(ledger, segment, &error);
-        let useful: u64 = locations.iter().map(|location| location.end() - u64::from(location.offset)).sum();
-        let is_sparse = useful < (end - u64::from(start.offset)) / 2;
-        let direct_bytes = if is_sparse { SPARSE_DIRECT_BYTES } else { DIRECT_BYTES };
-        let read = || {
-            Counters::add(&self.shared.counters.reads_from_disk, 1);
-            let from = u64::from(start.offset);
-            let is_short = end - from < direct_bytes;
-            let is_shared = (is_short || is_sparse) && self.share_span(segment, from);
-            if is_short || is_shared {
-                self.read_buffered(segment, from, end)
-            } else {
-                self.read_directly(segment, from, end)
-            }
-        };
-        let read = if is_sparse {
-            self.shared.span_cache.find_or_read(stamp.generation, u64::from(start.offset), start.end(), read)
-        } else {
-            read()
-        };
-        let (offset, block) = read.map_err(failed)?;
-        let mut entries = Vec::with_capacity(locations.len());
-        for (i, location) in locations.iter().enumerate() {
-            let entry = EntryId(first.0 + i as i64);
-            let at = (u64::from(location.offset) - offset) as usize;
-            if is_record_of(block.get(at..).unwrap_or_default(), stamp, *location, ledger, entry) {
-                let bytes = at + RECORD_HEAD_LEN..at + RECORD_HEAD_LEN + location.len as usize;
-                // If the buffer is mostly gaps, copy the entry, so that holding it does not keep the whole buffer
-                // alive.
-                let entry = if is_sparse { Bytes::copy_from_slice(&block[bytes]) } else { block.slice(bytes) };
-                entries.push(entry);
-                continue;
-            }
-            if !entries.is_empty() {
-                // A cached span may just end here. The next read begins with this entry, and tells if it is corrupt.
-                break;
-            }
-            // The page cache may be older than a direct write, so confirm the corruption with a direct read.
-            let (from, block) =
-                self.read_directly(segment, u64::from(location.offset), location.end()).map_err(failed)?;
-            let at = (u64::from(location.offset) - from) as usize;
-            if is_record_of(block.get(at..).unwrap_or_default(), stamp, *location, ledger, entry) {
-                let body = at + RECORD_HEAD_LEN;
-                entries.push(Bytes::copy_from_slice(&block[body..body + location.len as usize]));
-                break;
-            }
-            return Err(self.report_corrupt_entry(ledger, entry, segment, *location));
-        }
-        Ok(entries)
-    }
-
-    /// Reads a segment from `start` to `end` through the page cache. Returns the start offset and the bytes, which
-    /// are fewer at the end of the file.
-    fn read_buffered(&self, segment: &SegmentHandle, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
-        let mut buf = vec![0; (end - start) as usize];
-        let read = self.file(segment, OpenMode::Read)?.read_at(&mut buf, start)?;
-        buf.truncate(read);
-        Ok((start, Bytes::from(buf)))
-    }
-
-    /// Like [`BookieReader::read_buffered`], but bypasses the page cache, and may start slightly earlier.
-    fn read_directly(&self, segment: &SegmentHandle, start: u64, end: u64) -> io::Result<(u64, Bytes)> {
-        let from = start / BLOCK as u64 * BLOCK as u64;
-        let mut block = Block::to_fill((end - from).next_multiple_of(BLOCK as u64) as usize, &self.shared.blocks);
-        let read = self.file(segment, OpenMode::Direct)?.read_at(block.as_mut(), from)?;
-        block.resize(read);
-        Ok((from, Bytes::from_owner(block)))
-    }
-
     /// Returns the error, after telling the watcher of damaged entries if it is a loss.
-    pub(crate) fn note_loss(&self, error: BookieError) -> BookieError {
-        if let BookieError::Corrupt { ledger, entry, .. } | BookieError::InDoubt { ledger, entry, .. } = error {
-            self.note_damage(ledger, entry);
-        }
-        error
-    }
-
-    fn note_damage(&self, ledger: LedgerId, entry: EntryId) {
-        if let Some(watch) = self.shared.on_damaged_entry.get() {
+    fn note_loss(&self, error: BookieError) -> BookieError {
+        if let BookieError::Corrupt { ledger, entry, .. } | BookieError::InDoubt { ledger, entry, .. } = error
+            && let Some(watch) = self.shared.on_damaged_entry.get()
+        {
             watch(ledger, entry);
         }
+        error
     }
 
     fn report_corrupt_entry(
@@ -625,9 +479,8 @@ impl Shared {
         let of_log = Arc::<Gate>::default();
         Shared {
             schedulers: [of_log.clone(), if config.compaction.sort_immediately { Arc::default() } else { of_log }],
-            read_ahead: ReadAhead::new(config.read_ahead_bytes / 2),
-            span_cache: SpanCache::new(config.read_ahead_bytes / 2),
-            spans: Mutex::default(),
+            spans: Mutex::new(SpanCache::new(config.read_ahead_bytes)),
+            blocks: Arc::new(BlockPool::for_reads(SpanCache::spare_bytes(config.read_ahead_bytes))),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
             run_pages: Mutex::new(Cache::new(config.half_of_summary_bytes())),
             config,
@@ -645,7 +498,6 @@ impl Shared {
             gate: AdmissionGate::default(),
             headroom: Headroom::default(),
             open_files: OpenFiles::default(),
-            blocks: Arc::new(BlockPool::for_reads()),
         }
     }
 
@@ -696,32 +548,17 @@ impl Shared {
     /// Drops the segment's open files and cached data, because its file is about to be reused or removed.
     pub(crate) fn forget_segment(&self, segment: SegmentId) {
         self.open_files.forget(segment);
-        self.span_cache.forget(segment);
+        self.spans.lock().forget(segment);
         self.tables.lock().forget(segment);
         self.run_pages.lock().forget(segment);
     }
 }
 
 impl EntrySource {
-    /// The segment of which it has a handle.
-    fn segment(&self) -> Option<SegmentId> {
-        match self {
-            EntrySource::OnDisk(segment, _) => Some(segment.id()),
-            EntrySource::InMemory(_) | EntrySource::Beside(_) => None,
-        }
-    }
-
-    fn location(&self) -> Option<Location> {
-        match self {
-            EntrySource::InMemory(_) => None,
-            EntrySource::OnDisk(_, location) | EntrySource::Beside(location) => Some(*location),
-        }
-    }
-
     fn len(&self) -> usize {
         match self {
             EntrySource::InMemory(bytes) => bytes.len(),
-            EntrySource::OnDisk(_, location) | EntrySource::Beside(location) => location.len as usize,
+            EntrySource::OnDisk(_, location) => location.len as usize,
         }
     }
 }
@@ -730,22 +567,6 @@ impl Location {
     pub(crate) fn end(&self) -> u64 {
         u64::from(self.offset) + (RECORD_HEAD_LEN as u64) + u64::from(self.len)
     }
-}
-
-/// Returns the locations of the leading entries that one disk read can cover.
-fn coalesced_locations(sources: &[EntrySource]) -> Vec<Location> {
-    let location = |(at, source): (usize, &EntrySource)| {
-        source.location().filter(|_| at == 0 || can_coalesce(&sources[..at], source))
-    };
-    sources.iter().enumerate().map_while(location).collect()
-}
-
-/// Whether the disk read that covers `sources` can also cover `next`.
-fn can_coalesce(sources: &[EntrySource], next: &EntrySource) -> bool {
-    let [first, last] = [sources.first(), sources.last()].map(|source| source?.location());
-    let (Some(first), Some(last), EntrySource::Beside(next)) = (first, last, next) else { return false };
-    let is_near = u64::from(next.offset).checked_sub(last.end()).is_some_and(|gap| gap <= MAX_GAP_BYTES);
-    is_near && next.end() - u64::from(first.offset) <= MAX_READ_BYTES
 }
 
 /// Whether `bytes` begin with the intact record of this entry.

@@ -59,6 +59,11 @@ impl RecentCommits {
         }
     }
 
+    /// Whether the record is not older than all cached commits. This is much cheaper than [`Self::get`].
+    pub(crate) fn may_hold(&self, segment: SegmentId, location: Location) -> bool {
+        self.commits.front().is_some_and(|(id, offset, _)| (*id, *offset) <= (segment, location.offset.into()))
+    }
+
     pub(crate) fn get(&self, segment: SegmentId, location: Location) -> Option<Bytes> {
         self.was_read.store(true, Relaxed);
         let record = u64::from(location.offset);

@@ -69,7 +69,7 @@ pub struct Stats {
     pub ledgers: u64,
     /// The number of entries of those ledgers. An entry that was written to two segments counts twice.
     pub stored_entries: u64,
-    /// The size of what is cached for readers: the latest commits, entries that were read ahead, and spans of the log.
+    /// The size of what is cached for readers: the latest commits, and the spans of segments that readers want.
     pub read_cache_bytes: u64,
     /// Segments of the log that hold commits.
     pub segments: u64,

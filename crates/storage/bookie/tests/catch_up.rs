@@ -2,14 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use bookie::{BookieConfig, BookieStateMachine, LogFolder, Storage, StorageConfig};
-use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryId, LedgerId};
+use bookie::{Account, BookieConfig, BookieReader, BookieStateMachine, IoClass, LogFolder, Storage, StorageConfig};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, EntryId, LedgerId};
 use disk::BLOCK;
 use disk::simulated::SimDisk;
 
-use crate::common::{add_all, add_op, config, entry_bytes};
+use crate::common::{add_all, add_op, config, entry_bytes, plain_op};
 
 fn large_segments() -> BookieConfig {
     BookieConfig { segment_bytes: 4 << 20, commit_bytes: 1 << 20, ..config() }
@@ -55,4 +56,136 @@ fn an_entry_beyond_a_cached_span_is_not_reported_as_damaged() {
     for ledger in 0..3 {
         assert_eq!(storage.read_many(LedgerId(ledger), EntryId(0), EntryId(9), usize::MAX).unwrap().len(), 10);
     }
+}
+
+/// Ledgers that take turns, each with entries of one length.
+#[derive(Clone, Copy, Debug)]
+struct Backlog {
+    ledgers: i64,
+    entries: i64,
+    len: usize,
+}
+
+impl Backlog {
+    fn write(self, disk: &SimDisk, config: BookieConfig) -> BookieStateMachine {
+        let (mut bookie, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+        let ops = (0..self.ledgers * self.entries).map(|at| plain_op(at % self.ledgers, at / self.ledgers, self.len));
+        assert!(add_all(&mut bookie, ops.collect()).iter().all(Result::is_ok));
+        bookie
+    }
+
+    /// Reads the next stretch of a ledger, checks it, and moves `next` behind it. Returns the entry that is corrupt.
+    fn read(self, reader: &BookieReader, ledger: i64, next: &mut i64) -> Option<(i64, i64)> {
+        match reader.read_many(LedgerId(ledger), EntryId(*next), EntryId(self.entries - 1), 64 << 10) {
+            Ok(entries) => {
+                for found in entries {
+                    assert!(found == plain_op(ledger, *next, self.len).bytes.to_bytes(), "{ledger}:{next} of {self:?}");
+                    *next += 1;
+                }
+                None
+            }
+            Err(BookieError::Corrupt { entry, .. }) if entry.0 == *next => {
+                *next += 1;
+                Some((ledger, entry.0))
+            }
+            Err(other) => panic!("{ledger}:{next} of {self:?}: {other}"),
+        }
+    }
+
+    /// Reads all ledgers in turn, and returns the corrupt entries.
+    fn drain(self, reader: &BookieReader, mut after_each: impl FnMut()) -> Vec<(i64, i64)> {
+        let mut next = vec![0; self.ledgers as usize];
+        let mut corrupt = Vec::new();
+        while next.iter().any(|next| *next < self.entries) {
+            for (ledger, next) in (0..).zip(&mut next).filter(|(_, next)| **next < self.entries) {
+                corrupt.extend(self.read(reader, ledger, next));
+                after_each();
+            }
+        }
+        corrupt
+    }
+}
+
+#[test]
+fn interleaved_ledgers_are_read_in_long_reads_and_within_the_limit() {
+    const LIMIT: usize = 4 << 20;
+    for (entries, len) in [(2000, 1000), (200, 10_000)] {
+        let backlog = Backlog { ledgers: 10, entries, len };
+        let disk = SimDisk::new(1);
+        let bookie = backlog.write(&disk, BookieConfig { read_ahead_bytes: LIMIT, ..large_segments() });
+        let reader = bookie.reader();
+        let before = disk.counts();
+        assert_eq!(backlog.drain(&reader, || assert!(reader.stats().read_cache_bytes <= LIMIT as u64)), []);
+        let reads = disk.counts().reads - before.reads;
+        let bytes = disk.counts().read_bytes - before.read_bytes;
+        // The first read of each ledger is not shared, and may take half a megabyte from the page cache.
+        assert!(reads < 200 && bytes < 27_000_000, "{reads} reads of {bytes} bytes for 20 MB of {backlog:?}");
+        assert_eq!(reader.stats().read_cache_bytes, 0);
+    }
+}
+
+#[test]
+fn threads_that_share_a_scan_each_get_their_own_entries() {
+    let backlog = Backlog { ledgers: 8, entries: 1000, len: 1500 };
+    let bookie = backlog.write(&SimDisk::new(1), BookieConfig { read_ahead_bytes: 2 << 20, ..large_segments() });
+    std::thread::scope(|scope| {
+        // Each ledger has two readers.
+        for number in 0..2 * backlog.ledgers {
+            let reader = bookie.reader().on_behalf_of(Account { class: IoClass::Read, tenant: number as u64 });
+            scope.spawn(move || {
+                let mut next = 0;
+                while next < backlog.entries {
+                    assert_eq!(backlog.read(&reader, number / 2, &mut next), None);
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn a_flipped_byte_is_never_delivered_and_the_entries_around_it_are() {
+    const HEAD: usize = 16;
+    // Entries that are gathered from shared extents, from a reader's own ones, and that are slices of their read.
+    for (ledgers, len, read_ahead_bytes) in [(4, 900, 4 << 20), (4, 900, 0), (1, 3000, 4 << 20)] {
+        let backlog = Backlog { ledgers, entries: 200, len };
+        let disk = SimDisk::new(1);
+        let bookie = backlog.write(&disk, BookieConfig { read_ahead_bytes, ..large_segments() });
+        let path = Path::new("log/1.seg");
+        let mut file = vec![0; 1 << 20];
+        disk::Disk::open(&disk, path, disk::OpenMode::Read).unwrap().read_at(&mut file, 0).unwrap();
+        let bytes_of = |record: usize| plain_op(record as i64 % ledgers, record as i64 / ledgers, len).bytes.to_bytes();
+        let start_of = |record: usize| {
+            let wanted = bytes_of(record);
+            file.windows(wanted.len()).position(|bytes| bytes == wanted).unwrap() - HEAD
+        };
+        let record_bytes = HEAD + bytes_of(0).len();
+        let last = 200 * ledgers as usize - 1;
+        // This record lies in two spans.
+        let split = last - (start_of(last) - (512 << 10)).div_ceil(record_bytes);
+        let records = [0, split, last].map(|record| (record, start_of(record)));
+        assert!((records[1].1..records[1].1 + record_bytes).contains(&(512 << 10)));
+        let places = (0..HEAD + 33).chain([record_bytes / 2, record_bytes - 1]);
+        for ((record, start), place) in places.flat_map(|place| records.map(|record| (record, place))) {
+            let offset = (start + place) as u64;
+            disk.flip_bit(path, offset, (place % 8) as u8).unwrap();
+            let expected = (record as i64 % ledgers, record as i64 / ledgers);
+            assert_eq!(backlog.drain(&bookie.reader(), || {}), [expected], "byte {place} of {backlog:?}");
+            disk.flip_bit(path, offset, (place % 8) as u8).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_reader_of_single_entries_finds_those_that_were_read_ahead_without_blocking() {
+    let backlog = Backlog { ledgers: 2, entries: 500, len: 1000 };
+    let bookie = backlog.write(&SimDisk::new(1), large_segments());
+    let reader = bookie.reader();
+    let mut misses = 0;
+    for entry in 0..backlog.entries {
+        let cached = reader.read_cached(LedgerId(1), EntryId(entry));
+        misses += usize::from(cached.is_none());
+        let found = cached.unwrap_or_else(|| reader.read(LedgerId(1), EntryId(entry))).unwrap();
+        assert_eq!(found, plain_op(1, entry, backlog.len).bytes.to_bytes());
+    }
+    assert!((2..=5).contains(&misses), "{misses}");
 }

@@ -288,15 +288,6 @@ fn the_last_version_of_an_entry_wins_among_moves_merges_deletions_and_crashes() 
 }
 
 #[test]
-fn readers_that_together_want_enough_read_each_span_once() {
-    let mut log = Log::new(config(8));
-    log.add(100, 0..60, KB, 0);
-    // This disk has no page cache, so each reader's own reads count too.
-    let bytes = Vec::from_iter((0..8).map(|ledger| log.read(ledger, 60, KB).1 as u64 / 10 * 10));
-    assert_eq!(bytes, [0, 0, 0, 100, 0, 0, 0, 0]);
-}
-
-#[test]
 fn sorted_segments_are_freed_at_once_although_a_few_records_stay() {
     let mut log = Log::new(config(8));
     log.add(200, 0..30, KB, 0);

@@ -18,7 +18,7 @@ use crate::BookieReader;
 use crate::format::SegmentId;
 use crate::index::Table;
 use crate::segment_file::SegmentHandle;
-use crate::shared_spans::READ_COST_BYTES;
+use crate::span_cache::READ_COST_BYTES;
 use crate::state::{Index, Tier};
 use crate::summaries::LoadError;
 
