@@ -8,16 +8,17 @@
 //! Entries read from bookies have a separate window.
 
 mod read_share;
+mod stretches;
 
-use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use pulsar_proto::{EntryFacts, entry_facts};
-use small_collections::OnDemand;
 
 use self::read_share::{CountedIn, ReadShares};
 pub(crate) use self::read_share::{MAX_DEPTH, ReadShare};
+use self::stretches::{Stretch, Stretches};
 use crate::entry::Entry;
 use crate::position::Position;
 
@@ -165,10 +166,7 @@ pub(crate) struct EntryCache {
     tail: VecDeque<Cached>,
     tail_bytes: usize,
     /// The entries that were read from bookies.
-    read: OnDemand<BTreeMap<Position, Content>>,
-    /// Positions and stamps of the entries in `read`, oldest first.
-    read_order: OnDemand<VecDeque<(Position, u64)>>,
-    read_bytes: usize,
+    read: Option<Box<Stretches>>,
     counted_in: CountedIn,
     /// Whether a reader has gone back to an entry that was not cached, as a redelivery does, and may do so again.
     pub(crate) is_reread: bool,
@@ -189,15 +187,11 @@ impl EntryCache {
         self.expire(budget);
     }
 
-    /// Adds an entry that a bookie sent unless it is cached, and drops the oldest ones beyond `max_bytes`.
-    pub(crate) fn push_read(&mut self, entry: Entry, max_bytes: usize, budget: &CacheBudget) {
-        let Entry { position, data, facts } = entry;
-        let btree_map::Entry::Vacant(slot) = self.read.entry(position) else { return };
-        let stamp = budget.read.enter((data.len() + ENTRY_OVERHEAD) as u64);
-        self.read_bytes += data.len();
-        slot.insert(Content { data, facts: Some(facts), key_hash: None });
-        self.read_order.push_back((position, stamp));
-        while self.read_bytes > max_bytes && self.pop_read() {}
+    /// Adds the entries of one read unless they are cached, and drops the oldest reads beyond `max_bytes`.
+    pub(crate) fn push_read(&mut self, entries: Vec<Entry>, max_bytes: usize, budget: &CacheBudget) {
+        let overhead = entries.len() * ENTRY_OVERHEAD;
+        self.read.get_or_insert_default().insert(entries, |bytes| budget.read.enter((bytes + overhead) as u64));
+        while self.read_bytes() > max_bytes && self.pop_read_if(|_| true).is_some() {}
         self.expire(budget);
     }
 
@@ -214,44 +208,47 @@ impl EntryCache {
     /// Drops entries from bookies that lie before the `slowest` reader, while more than `kept_bytes` are cached.
     pub(crate) fn drop_passed(&mut self, slowest: Position, kept_bytes: usize) {
         while !self.is_reread
-            && self.read_bytes > kept_bytes
-            && self.read_order.front().is_some_and(|(oldest, _)| *oldest < slowest)
-        {
-            self.pop_read();
-        }
+            && self.read_bytes() > kept_bytes
+            && self.pop_read_if(|oldest| oldest.last() < slowest).is_some()
+        {}
     }
 
-    fn pop_read(&mut self) -> bool {
-        let Some((oldest, _)) = self.read_order.pop_front() else { return false };
-        self.read_bytes -= self.read.remove(&oldest).map_or(0, |content| content.data.len());
-        true
+    fn pop_read_if(&mut self, is_due: impl FnOnce(&Stretch) -> bool) -> Option<usize> {
+        self.read.as_mut()?.pop_if(is_due)
     }
 
+    fn read_bytes(&self) -> usize {
+        self.read.as_ref().map_or(0, |read| read.bytes())
+    }
+
+    /// Looks among the recently written entries first, and then among those read from bookies.
     pub(crate) fn get(&mut self, position: Position) -> Option<Entry> {
-        self.find(position).map(|content| content.entry(position))
+        if let Some(content) = self.find_written(position) {
+            return Some(content.entry(position));
+        }
+        let (stretch, index) = self.read.as_mut()?.find(position)?;
+        Some(stretch.entries[index].clone())
     }
 
     /// The hash of the entry's key, computed once as long as it is cached.
     pub(crate) fn key_hash(&mut self, entry: &Entry) -> u32 {
-        match self.find(entry.position) {
-            Some(content) => *content.key_hash.get_or_insert_with(|| entry_facts::key_hash(&entry.data)),
+        if let Some(content) = self.find_written(entry.position) {
+            return *content.key_hash.get_or_insert_with(|| entry_facts::key_hash(&entry.data));
+        }
+        match self.read.as_mut().and_then(|read| read.find(entry.position)) {
+            Some((stretch, index)) => stretch.key_hash(index),
             None => entry_facts::key_hash(&entry.data),
         }
     }
 
-    /// Looks among the recently written entries first, and then among those read from bookies.
-    fn find(&mut self, position: Position) -> Option<&mut Content> {
-        let first = self.tail.front().map(|cached| cached.position).filter(|first| position >= *first);
-        let index = first.and_then(|first| {
-            // The tail is usually a contiguous part of one ledger, so try the computed index before a binary search.
-            let guess = usize::try_from(position.entry.0 - first.entry.0).ok();
-            let is_there = |index: &usize| self.tail.get(*index).is_some_and(|cached| cached.position == position);
-            guess.filter(is_there).or_else(|| self.tail.binary_search_by_key(&position, |cached| cached.position).ok())
-        });
-        match index {
-            Some(index) => Some(&mut self.tail[index].content),
-            None => self.read.if_used()?.get_mut(&position),
-        }
+    fn find_written(&mut self, position: Position) -> Option<&mut Content> {
+        let first = self.tail.front().map(|cached| cached.position).filter(|first| position >= *first)?;
+        // The tail is usually a contiguous part of one ledger, so try the computed index before a binary search.
+        let guess = usize::try_from(position.entry.0 - first.entry.0).ok();
+        let is_there = |index: &usize| self.tail.get(*index).is_some_and(|cached| cached.position == position);
+        let search = || self.tail.binary_search_by_key(&position, |cached| cached.position).ok();
+        let index = guess.filter(is_there).or_else(search)?;
+        Some(&mut self.tail[index].content)
     }
 
     /// Evicts the entries that the windows have moved past.
@@ -262,9 +259,8 @@ impl EntryCache {
             self.pop();
         }
         let horizon = budget.read.horizon();
-        while self.read_order.front().is_some_and(|(_, stamp)| *stamp <= horizon) {
-            self.evicted += 1;
-            self.pop_read();
+        while let Some(entries) = self.pop_read_if(|oldest| oldest.stamp <= horizon) {
+            self.evicted += entries as u64;
         }
     }
 
@@ -277,9 +273,7 @@ impl EntryCache {
 
     /// Drops the entries read from bookies. Used when no reader is catching up on the topic.
     pub(crate) fn drop_read(&mut self) {
-        self.read.clear();
-        self.read_order.clear();
-        self.read_bytes = 0;
+        self.read = None;
         self.is_reread = false;
     }
 
@@ -295,14 +289,13 @@ impl EntryCache {
     /// Releases the memory of empty collections, and the entries from bookies if they are cheap to read again. Each may
     /// pin a commit block of many times its size, so those of a topic with little traffic would add up for months.
     pub(crate) fn shrink(&mut self) {
-        if (1..=REREAD_BYTES).contains(&self.read_bytes) {
+        if (1..=REREAD_BYTES).contains(&self.read_bytes()) {
             self.drop_read();
         }
         if self.tail.is_empty() {
             self.tail = VecDeque::new();
         }
-        self.read.shrink();
-        self.read_order.shrink();
+        self.read.take_if(|read| read.bytes() == 0);
     }
 
     pub(crate) fn written_entries(&self) -> usize {
@@ -310,7 +303,7 @@ impl EntryCache {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.tail_bytes + self.read_bytes
+        self.tail_bytes + self.read_bytes()
     }
 }
 
@@ -337,24 +330,44 @@ mod tests {
         assert_eq!((a.bytes(), b.bytes()), (0, 0));
     }
 
+    /// Returns entries of 100 bytes.
+    fn read(ledger: i64, entries: impl IntoIterator<Item = i64>) -> Vec<Entry> {
+        let hundred = |entry| Entry::new(Position::new(ledger, entry), Bytes::from(vec![entry as u8; 100]));
+        entries.into_iter().map(hundred).collect()
+    }
+
     #[test]
     fn reads_are_bounded_and_found() {
-        let hundred = |ledger, entry| Entry::new(Position::new(ledger, entry), Bytes::from(vec![entry as u8; 100]));
         let mut cache = EntryCache::default();
         let budget = CacheBudget::new(0).with_read_budget(3 * (100 + ENTRY_OVERHEAD as u64));
-        for entry in 0..10 {
-            cache.push_read(hundred(1, entry), 500, &CacheBudget::new(0));
+        for entry in (0..10).chain([7]) {
+            cache.push_read(read(1, [entry]), 500, &CacheBudget::new(0));
         }
-        cache.push_read(hundred(1, 7), 500, &CacheBudget::new(0));
-        assert_eq!((cache.bytes(), cache.read_order.len()), (500, 5));
+        assert_eq!(cache.bytes(), 500);
         assert!(cache.get(Position::new(1, 4)).is_none());
-        assert_eq!(cache.get(Position::new(1, 5)).unwrap(), hundred(1, 5));
+        assert_eq!(cache.get(Position::new(1, 5)), read(1, [5]).pop());
         let mut other = EntryCache::default();
         for entry in 0..10 {
-            cache.push_read(hundred(1, entry), 500, &budget);
-            other.push_read(hundred(2, entry), 500, &budget);
+            cache.push_read(read(1, [entry]), 500, &budget);
+            other.push_read(read(2, [entry]), 500, &budget);
         }
         cache.expire(&budget);
         assert_eq!((cache.bytes(), other.bytes()), (100, 200));
+    }
+
+    #[test]
+    fn reads_that_overlap_hide_no_entry_and_leave_whole() {
+        let mut cache = EntryCache::default();
+        let cached = |cache: &mut EntryCache| {
+            let found = (0..40).filter_map(|entry| cache.get(Position::new(1, entry)));
+            (Vec::from_iter(found.map(|entry| i64::from(entry.data[0]))), cache.bytes() / 100)
+        };
+        for entries in [3..5, 0..10, 2..4, 8..12] {
+            cache.push_read(read(1, entries), usize::MAX, &CacheBudget::new(0));
+        }
+        assert_eq!(cached(&mut cache), (Vec::from_iter(0..12), 14));
+        cache.push_read(read(1, [20, 25, 30]), usize::MAX, &CacheBudget::new(0));
+        cache.drop_passed(Position::new(1, 11), 0);
+        assert_eq!(cached(&mut cache), (vec![8, 9, 10, 11, 20, 25, 30], 7));
     }
 }

@@ -88,9 +88,11 @@ struct WaitingReader {
     limit: ReadLimit,
 }
 
-/// Entries read from bookies are cached up to this many times `read_bytes`: those read ahead, and some for other
-/// readers of the same backlog.
+/// Entries read from bookies are cached up to this many times `read_bytes` for each reader: those read ahead, and some for
+/// the readers that follow it through the same backlog.
 const KEPT_READS: usize = MAX_DEPTH + 1;
+/// More readers than this keep no more.
+const MAX_KEEPING_READERS: usize = 16;
 
 impl ManagedLedger {
     /// Reads confirmed entries from the first one at or after `from`.
@@ -411,9 +413,8 @@ impl Reader {
                 if let Some(reader_at) = furthest {
                     self.read_ahead_of(log, reader_at, out);
                 }
-                for entry in entries {
-                    self.cache.push_read(entry, log.config.read_bytes * KEPT_READS, &self.budget);
-                }
+                let kept_reads = KEPT_READS * self.readers.len().clamp(1, MAX_KEEPING_READERS);
+                self.cache.push_read(entries, log.config.read_bytes * kept_reads, &self.budget);
             }
             Ok(_) => self.fail_reads(log, read, None, out),
             Err(error) => self.fail_reads(log, read, Some(error), out),
