@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::{
-    Batch, BatchWriter, Codec, Converted, EntryFormat, EntryOptions, HEADER_BYTES, Header, OffsetRange, ReadOptions,
-    join_chunks, to_batch, to_entry, to_pulsar,
+    Batch, BatchRun, BatchWriter, Codec, Converted, EntryFormat, EntryOptions, HEADER_BYTES, Header, OffsetRange,
+    ReadOptions, join_chunks, to_batch, to_entry, to_pulsar,
 };
 
 const LIMIT_BYTES: usize = 1 << 20;
@@ -33,7 +33,11 @@ pub fn kafka_records(input: &[u8]) {
     }
     let entry = Bytes::copy_from_slice(input);
     to_pulsar(entry.clone());
-    let batches = match to_batch(&entry, OffsetRange { first: 7, count: 3 }, &READ) {
+    let offsets = OffsetRange { first: 7, count: 3 };
+    let converted = to_batch(&entry, offsets, &READ);
+    let mut run = BatchRun::new(1, entry.len(), 0);
+    assert_eq!(run.push(&entry, offsets, &READ).then_some(&converted), run.finish().map(Converted::Batch).as_ref());
+    let batches = match converted {
         Converted::Batch(batches) => Some(batches),
         Converted::LastChunk(_) => join_chunks(vec![entry.clone(), entry], 7, &READ),
         Converted::Hidden => None,

@@ -18,6 +18,7 @@
 
 mod as_produced;
 mod batch;
+mod batch_run;
 mod buffers;
 mod chunks;
 mod codec;
@@ -38,6 +39,7 @@ mod writer;
 
 pub use as_produced::{PlainEntry, conversion_bytes, is_as_produced, to_pulsar};
 pub use batch::{Batch, HEADER_BYTES, Header, Headers, Producer, Record, Records};
+pub use batch_run::BatchRun;
 pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};
 pub use codec::{Codec, UnknownCodec};

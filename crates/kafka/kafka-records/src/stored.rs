@@ -1,21 +1,25 @@
 //! Reads the messages of a stored Pulsar entry as slices, without allocating.
 
 use bytes::Bytes;
+use pulsar_proto::frame::CHECKSUM_MAGIC;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::wire::Reader;
-use pulsar_proto::{PayloadBlock, TxnId, entry_metadata};
+use pulsar_proto::{TxnId, entry_metadata};
 
 use crate::fields::{APPEND_TIME, KAFKA_FORMAT, entry, property, single};
 use crate::varint::{self, unzigzag};
 
 /// Splits an entry, with or without broker entry metadata, into its encoded `MessageMetadata` and its payload.
 pub(crate) fn split(entry: &Bytes) -> Option<(&[u8], Bytes)> {
-    let block_at = entry_metadata::prefix_len(entry).ok()?;
-    let block = PayloadBlock::parse(entry.slice(block_at..)).ok()?;
-    let range = block.metadata_range().ok()?;
-    let mut payload = block.into_bytes();
-    bytes::Buf::advance(&mut payload, range.end);
-    Some((&entry[block_at..][range], payload))
+    split_borrowed(entry).map(|(metadata, payload)| (metadata, entry.slice(entry.len() - payload.len()..)))
+}
+
+/// Like [`split`], without a reference to the entry's buffer.
+pub(crate) fn split_borrowed(entry: &[u8]) -> Option<(&[u8], &[u8])> {
+    let block = &entry[entry_metadata::prefix_len(entry).ok()?..];
+    let unchecked = if block.starts_with(&CHECKSUM_MAGIC) { block.get(CHECKSUM_MAGIC.len() + 4..)? } else { block };
+    let (size, rest) = unchecked.split_first_chunk()?;
+    rest.split_at_checked(u32::from_be_bytes(*size) as usize)
 }
 
 /// The metadata of an entry.

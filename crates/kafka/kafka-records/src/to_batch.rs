@@ -6,7 +6,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use pulsar_proto::TxnId;
 use pulsar_proto::compression::decompress;
-use pulsar_proto::proto::MarkerType;
+use pulsar_proto::proto::{CompressionType, MarkerType};
 
 use crate::fields::{BASE64, BASE64_ENCODED, ENCODING_PREFIX, NULL_ENCODED, TEXT_ENCODED};
 use crate::stored::{self, Message, Metadata};
@@ -195,28 +195,37 @@ fn decode(
     let codec = options.codec_for(Codec::of_pulsar(peek.compression));
     // A record is about as large as a message in a batch. Outside a batch, the metadata has the key and the headers.
     let expected_bytes = plain.len() + if peek.is_batch() { plain.len() / 128 + 16 } else { metadata.encoded.len() };
-    let mut writer =
-        MessageWriter::new(metadata, Header { codec, ..offsets.header(options.leader_epoch) }, expected_bytes);
-    writer.prefix = options.value_prefix.map(|prefix| (prefix, Vec::new()));
-    if peek.is_batch() {
-        let mut rest = &plain[..];
-        for index in 0..peek.messages() {
-            if options.value_prefix.is_none()
-                && let Some(plain) = Message::take_plain(&mut rest)
-            {
-                let (timestamp_ms, key) = (writer.timestamp_ms(&plain), key_of(&plain, &mut writer.decoded));
-                writer.batch.record(index as i32, timestamp_ms, key, plain.value);
-                continue;
-            }
-            let message = Message::take(&mut rest).ok_or(MALFORMED)?;
-            if !message.is_compacted_out {
-                writer.push(index as i32, message);
-            }
-        }
-    } else {
-        writer.push(0, metadata.message(&plain));
-    }
+    let header = Header { codec, ..offsets.header(options.leader_epoch) };
+    let mut writer = MessageWriter::new(metadata, header, buffers::take(HEADER_BYTES + expected_bytes));
+    writer.push_all(metadata, &plain, options).ok_or(MALFORMED)?;
     Ok((!writer.batch.is_empty()).then(|| writer.batch.finish()))
+}
+
+/// Whether the entry has messages that need neither a codec nor another entry.
+pub(crate) fn is_plain(metadata: &Metadata<'_>, options: &ReadOptions) -> bool {
+    let peek = &metadata.peek;
+    peek.marker_type.is_none()
+        && peek.chunk_id.is_none()
+        && !peek.encrypted
+        && !metadata.is_kafka_format
+        && peek.compression == CompressionType::None
+        && options.codec_for(Codec::None) == Codec::None
+}
+
+/// Appends the batch of an entry that [`is_plain`]. Returns `false` if the entry is malformed or has no message left, and
+/// what it has appended is then of no use.
+pub(crate) fn write_plain(
+    metadata: &Metadata<'_>,
+    payload: &[u8],
+    offsets: OffsetRange,
+    options: &ReadOptions,
+    out: &mut Vec<u8>,
+) -> bool {
+    let mut writer = MessageWriter::new(metadata, offsets.header(options.leader_epoch), std::mem::take(out));
+    let is_valid = metadata.peek.messages() <= offsets.count && writer.push_all(metadata, payload, options).is_some();
+    let has_records = !writer.batch.is_empty();
+    *out = writer.batch.into_buffer();
+    is_valid && has_records
 }
 
 pub(crate) fn undecoded(
@@ -226,8 +235,8 @@ pub(crate) fn undecoded(
     options: &ReadOptions,
     reason: &str,
 ) -> Bytes {
-    let mut writer =
-        MessageWriter::new(metadata, offsets.header(options.leader_epoch), payload.len() + 2 * metadata.encoded.len());
+    let out = buffers::take(HEADER_BYTES + payload.len() + 2 * metadata.encoded.len());
+    let mut writer = MessageWriter::new(metadata, offsets.header(options.leader_epoch), out);
     writer.batch.header(UNDECODED, Some(reason.as_bytes()));
     writer.batch.header(b"__pulsar_metadata", Some(metadata.encoded));
     writer.push(offsets.last_delta(), metadata.message(payload));
@@ -284,10 +293,11 @@ struct MessageWriter {
 }
 
 impl MessageWriter {
-    fn new(metadata: &Metadata<'_>, header: Header, expected_bytes: usize) -> MessageWriter {
+    /// The batch goes behind the content of `out`.
+    #[inline]
+    fn new(metadata: &Metadata<'_>, header: Header, out: Vec<u8>) -> MessageWriter {
         let has_append_time = metadata.has_append_time;
-        let mut batch =
-            BatchWriter::new(with_transaction(Header { has_append_time, ..header }, metadata), expected_bytes);
+        let mut batch = BatchWriter::after(out, with_transaction(Header { has_append_time, ..header }, metadata));
         batch.has_raw_snappy = metadata.has_raw_snappy;
         MessageWriter {
             batch,
@@ -296,6 +306,30 @@ impl MessageWriter {
             decoded: Vec::new(),
             prefix: None,
         }
+    }
+
+    /// Writes the messages of the decompressed payload. Returns `None` if it is malformed.
+    #[inline(always)]
+    fn push_all(&mut self, metadata: &Metadata<'_>, mut rest: &[u8], options: &ReadOptions) -> Option<()> {
+        self.prefix = options.value_prefix.map(|prefix| (prefix, Vec::new()));
+        if !metadata.peek.is_batch() {
+            self.push(0, metadata.message(rest));
+            return Some(());
+        }
+        for index in 0..metadata.peek.messages() {
+            if options.value_prefix.is_none()
+                && let Some(plain) = Message::take_plain(&mut rest)
+            {
+                let timestamp_ms = self.timestamp_ms(&plain);
+                self.batch.record(index as i32, timestamp_ms, key_of(&plain, &mut self.decoded), plain.value);
+                continue;
+            }
+            let message = Message::take(&mut rest)?;
+            if !message.is_compacted_out {
+                self.push(index as i32, message);
+            }
+        }
+        Some(())
     }
 
     #[inline]

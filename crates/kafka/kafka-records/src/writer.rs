@@ -9,8 +9,9 @@ use crate::{Codec, HEADER_BYTES, Header, buffers};
 #[derive(Debug)]
 pub struct BatchWriter {
     header: Header,
-    /// Room for the header, then the records.
+    /// From `start` on, room for the header and then the records.
     out: Vec<u8>,
+    start: usize,
     /// The encoded headers of the next record, and their number.
     headers: Vec<u8>,
     header_count: u64,
@@ -21,11 +22,18 @@ pub struct BatchWriter {
 impl BatchWriter {
     /// Starts a batch. Its count and timestamps follow from the records, and its last offset delta is raised to theirs.
     pub fn new(header: Header, expected_bytes: usize) -> BatchWriter {
-        let mut out = buffers::take(HEADER_BYTES + expected_bytes);
-        out.resize(HEADER_BYTES, 0);
+        BatchWriter::after(buffers::take(HEADER_BYTES + expected_bytes), header)
+    }
+
+    /// Starts a batch behind the content of `out`.
+    #[inline]
+    pub(crate) fn after(mut out: Vec<u8>, header: Header) -> BatchWriter {
+        let start = out.len();
+        out.extend_from_slice(&[0; HEADER_BYTES]);
         BatchWriter {
             header: Header { count: 0, ..header },
             out,
+            start,
             headers: Vec::new(),
             header_count: 0,
             has_raw_snappy: false,
@@ -74,18 +82,23 @@ impl BatchWriter {
 
     /// Compresses the records and returns the batch. Its buffer has little unused capacity, so it may be kept.
     pub fn finish(self) -> Bytes {
-        let mut batch = self.out;
+        buffers::freeze(self.into_buffer())
+    }
+
+    /// Like [`Self::finish`], and returns the batch behind what [`Self::after`] was given.
+    #[inline]
+    pub(crate) fn into_buffer(self) -> Vec<u8> {
+        let mut out = self.out;
         if self.header.codec != Codec::None {
-            let mut compressed = vec![0; HEADER_BYTES];
+            let (before, records) = out.split_at(self.start + HEADER_BYTES);
+            let mut compressed = before.to_vec();
             match self.header.codec {
-                Codec::Snappy if self.has_raw_snappy => {
-                    Codec::compress_raw_snappy(&batch[HEADER_BYTES..], &mut compressed)
-                }
-                codec => codec.compress(&batch[HEADER_BYTES..], &mut compressed),
+                Codec::Snappy if self.has_raw_snappy => Codec::compress_raw_snappy(records, &mut compressed),
+                codec => codec.compress(records, &mut compressed),
             }
-            batch = compressed;
+            out = compressed;
         }
-        self.header.write(&mut batch);
-        buffers::freeze(batch)
+        self.header.write(&mut out[self.start..]);
+        out
     }
 }

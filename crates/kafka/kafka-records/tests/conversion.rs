@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use kafka_records::{
-    Batch, Codec, Converted, EntryFormat, EntryOptions, OffsetRange, ReadOptions, cover, join_chunks,
+    Batch, BatchRun, Codec, Converted, EntryFormat, EntryOptions, OffsetRange, ReadOptions, cover, join_chunks,
     largest_timestamp, producer_id_of, timestamp_range, to_batch, visit_timestamps,
 };
 use proptest::prelude::*;
@@ -274,4 +274,48 @@ fn the_range_of_timestamps_is_that_of_consumers_unless_it_needs_decompressing() 
         assert_eq!(timestamp_range(entry.bytes()), expected);
         assert!(expected.is_none_or(|range| range == seen), "{expected:?} {seen:?}");
     }
+}
+
+proptest! {
+    #[test]
+    fn a_run_has_the_batches_of_its_entries_while_they_fit(
+        batches in prop::collection::vec(prop::collection::vec(any_record(), 1..4), 2..6),
+    ) {
+        let entry = |records: &Vec<Owned>| (store(&write(Codec::None, records), &options()).unwrap(), records.len() as u32);
+        let entries = Vec::from_iter(batches.iter().map(entry));
+        let fitting = Vec::from_iter(entries[1..].iter().map(|(entry, count)| fetch(entry, *count))).concat();
+        let mut run = BatchRun::new(0, 0, fitting.len());
+        let mut push = |(entry, count): &(PayloadBlock, u32)| {
+            run.push(entry.bytes(), OffsetRange { first: 100, count: *count }, &READ)
+        };
+        prop_assert!(entries[1..].iter().all(&mut push));
+        prop_assert!(!push(&entries[0]));
+        prop_assert_eq!(run.finish().unwrap(), fitting);
+    }
+}
+
+#[test]
+fn a_run_leaves_out_what_needs_more_than_a_copy() {
+    let of_kafka = |codec, format| store(&write(codec, &[value("v")]), &EntryOptions { format, ..options() }).unwrap();
+    let single = |metadata| PayloadBlock::build(&metadata, b"v");
+    let plain = single(metadata());
+    let offsets = OffsetRange { first: 100, count: 1 };
+    let mut run = BatchRun::new(0, 0, LIMIT);
+    assert!(run.push(plain.bytes(), offsets, &READ));
+    assert!(!run.push(plain.bytes(), offsets, &ReadOptions { codec: Some(Codec::Lz4), ..READ }));
+    for (why, entry) in [
+        ("compressed", of_kafka(Codec::Lz4, EntryFormat::Pulsar)),
+        ("in Kafka's format", of_kafka(Codec::None, EntryFormat::Kafka)),
+        ("a marker", single(MessageMetadata { marker_type: Some(21), ..metadata() })),
+        ("a chunk", single(MessageMetadata { chunk_id: Some(0), num_chunks_from_msg: Some(2), ..metadata() })),
+        ("encrypted", single(MessageMetadata { encryption_keys: vec![EncryptionKeys::default()], ..metadata() })),
+        ("malformed", single(MessageMetadata { num_messages_in_batch: Some(1), ..metadata() })),
+        (
+            "compacted out",
+            pulsar_batch(vec![SingleMessageMetadata { compacted_out: Some(true), ..Default::default() }]),
+        ),
+    ] {
+        assert!(!run.push(entry.bytes(), offsets, &READ), "{why}");
+    }
+    assert_eq!(run.finish(), Some(fetch(&plain, 1)));
 }

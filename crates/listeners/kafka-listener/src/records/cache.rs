@@ -105,6 +105,10 @@ impl Cache {
         self.originals_bytes + bytes <= ORIGINALS_BYTES && self.budget.has_room(bytes, self.budget.limit_bytes / 2)
     }
 
+    pub(super) fn has_originals(&self) -> bool {
+        !self.originals.is_empty()
+    }
+
     pub(super) fn push_original(&mut self, original: Original) {
         let memory = Held::new(&self.budget.account, original.bytes());
         self.originals_bytes += memory.bytes();

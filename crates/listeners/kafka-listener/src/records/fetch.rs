@@ -3,7 +3,9 @@
 //! A partition that is slow to open or to read does not hold up the others. The request is answered without it, and the
 //! work goes on, so that a later request finds its result.
 //!
-//! After a large answer, the partitions with a backlog are *read ahead*, so that the disk works while the client does.
+//! The partition that has waited longest for its turn comes first. So those with a backlog advance together, and share the
+//! reads of their interleaved entries. After a large answer, the next ones are *read ahead*, so that the disk works while
+//! the client does.
 //!
 //! A partition that waits for messages *rests*: it is not visited until its log wakes it. In a session, that lasts across
 //! requests, so each costs in proportion to the partitions that it names or that have changed.
@@ -68,6 +70,8 @@ pub(super) struct Fetching {
     by_key: HashMap<PartitionKey, usize>,
     /// Counts the requests.
     number: u64,
+    /// The highest [`Reader::turn`].
+    turns: u64,
     request: Option<Request>,
     session: Option<Session>,
     /// The partitions that the request has visited or will visit.
@@ -86,7 +90,7 @@ pub(super) struct Fetching {
     timer: Pin<Box<Sleep>>,
     /// Runs while there may be work that an answer has left out.
     leftovers: Option<Pin<Box<Sleep>>>,
-    /// The reads to begin before the next request, each with the index of its reader.
+    /// The reads to begin before the next request, each with the index of its reader. The last is begun first.
     ahead: Vec<(usize, Fetch, ReadOptions)>,
 }
 
@@ -100,6 +104,8 @@ struct Reader {
     finished: Option<(Fetch, Read, Held)>,
     /// Whether the last read was begun for the next request.
     is_ahead: bool,
+    /// When an answer last took batches of the partition, as a count of such times.
+    turn: u64,
     /// The number and the time of the last request that had a slot for the partition, and the index of that slot.
     named: (u64, Instant),
     slot: usize,
@@ -198,6 +204,7 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
+    fetching.count_turns();
     if request.bytes >= READ_AHEAD_AFTER_BYTES && throttle.is_zero() {
         fetching.plan_ahead(&request);
     }
@@ -224,6 +231,7 @@ impl Fetching {
             readers: Vec::new(),
             by_key: HashMap::default(),
             number: 0,
+            turns: 0,
             request: None,
             session: None,
             slots: Vec::new(),
@@ -298,6 +306,7 @@ impl Fetching {
             offsets: None,
             finished: None,
             is_ahead: false,
+            turn: 0,
             named: (0, now),
             slot: 0,
             waker,
@@ -340,23 +349,42 @@ impl Fetching {
                 self.add_slot(index, wanted);
             }
         }
-        // The first partition changes with each request, so that the limits starve none.
-        self.active.sort_unstable_by_key(|slot| self.slots[*slot].reader);
-        let first = self.number % self.active.len().max(1) as u64;
-        self.active.rotate_left(first as usize);
+        self.active.sort_unstable_by_key(|slot| self.readers[self.slots[*slot].reader].rank(self.slots[*slot].reader));
     }
 
-    /// Chooses the partitions that have at least as much left as this answer takes.
+    /// Puts the partitions of this answer behind the others, in the same order.
+    fn count_turns(&mut self) {
+        let mut served = Vec::from_iter(self.slots.iter().filter(|slot| slot.bytes > 0).map(|slot| slot.reader));
+        served.sort_unstable_by_key(|index| self.readers[*index].rank(*index));
+        for index in served {
+            self.turns += 1;
+            self.readers[index].turn = self.turns;
+        }
+    }
+
+    /// Chooses the partitions whose turn is next and that have at least as much left as this answer takes of them, as many
+    /// as fill an answer.
     fn plan_ahead(&mut self, request: &Request) {
-        for slot in self.slots.iter().filter(|slot| slot.bytes > 0) {
+        let mut next = Vec::from_iter(self.slots.iter().filter(|slot| slot.failure.is_none() && !slot.is_resting));
+        next.sort_unstable_by_key(|slot| self.readers[slot.reader].rank(slot.reader));
+        let mut bytes = 0;
+        for slot in next {
             let reader = &self.readers[slot.reader];
             let left = reader.offsets.map_or(0, |offsets| offsets.stable as i64 - slot.offset);
-            if !reader.has_leftover() && left >= slot.offset - slot.first_offset {
-                let max_bytes = slot.max_bytes.min(request.read_bytes);
+            let max_bytes = slot.max_bytes.min(request.read_bytes);
+            if bytes >= request.max_bytes || left < (slot.offset - slot.first_offset).max(1) {
+                continue;
+            }
+            bytes += match &reader.state {
+                ReaderState::Idle(open) if read_estimate(open) > 0 => read_estimate(open),
+                _ => max_bytes,
+            };
+            if !reader.has_leftover() {
                 let fetch = Fetch { offset: slot.offset as u64, max_bytes, isolation: request.isolation };
                 self.ahead.push((slot.reader, fetch, request.options));
             }
         }
+        self.ahead.reverse();
     }
 
     /// Begins planned reads while few are in progress, and nobody lacks memory.
@@ -519,6 +547,11 @@ impl Request {
 }
 
 impl Reader {
+    /// The place of the reader with this index in the order of visits.
+    fn rank(&self, index: usize) -> (u64, usize) {
+        (self.turn, index)
+    }
+
     fn has_leftover(&self) -> bool {
         self.finished.is_some() || matches!(self.state, ReaderState::Opening(_) | ReaderState::Reading(..))
     }
@@ -687,7 +720,7 @@ impl Slot {
         let counters = &open.partition.counters;
         counters.bytes_out.fetch_add(read.bytes as u64, Relaxed);
         counters.messages_out.fetch_add(read.messages, Relaxed);
-        counters.entries_out.fetch_add(read.batches.len() as u64, Relaxed);
+        counters.entries_out.fetch_add(read.entries, Relaxed);
         // A read gets nowhere if a dispatch rate was exceeded meanwhile, or if it needs more memory. It is repeated
         // once, so that nothing can spin.
         self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;

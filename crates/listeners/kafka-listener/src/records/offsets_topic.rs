@@ -28,6 +28,7 @@ pub(super) fn rewrite(mut read: Read, offset: u64, client: &Client, options: &Re
         (!writer.is_empty()).then(|| writer.finish())
     };
     read.batches = read.batches.iter().filter_map(rewrite).collect();
+    read.entries = read.batches.len() as u64;
     read.bytes = read.batches.iter().map(Bytes::len).sum();
     read
 }

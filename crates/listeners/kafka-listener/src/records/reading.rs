@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use broker::api::{Broker, Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
 use bytes::Bytes;
 use kafka_records::{
-    ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks, to_batch,
+    BatchRun, ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks, to_batch,
 };
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
@@ -28,6 +28,9 @@ use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 /// Entries that decompress to more than this together are converted in the background.
 const INLINE_CODEC_BYTES: usize = 128 << 10;
 
+/// A read of a backlog with at least this many bytes is converted into one buffer, and is not cached.
+const MIN_RUN_BYTES: usize = 32 << 10;
+
 /// Joining chunks may take this much memory without waiting for it.
 const UNRESERVED_JOIN_BYTES: usize = 8 << 20;
 
@@ -45,8 +48,11 @@ pub(super) struct OpenLog {
 }
 
 /// The batches that one read gave.
+#[derive(Default)]
 pub(super) struct Read {
+    /// Each has one or more batches.
     pub(super) batches: Vec<Bytes>,
+    pub(super) entries: u64,
     pub(super) bytes: usize,
     pub(super) messages: u64,
     /// The only batch is a [`cover`].
@@ -111,7 +117,9 @@ impl OpenLog {
         };
         if read.batches.is_empty() && read.next_offset > fetch.offset {
             read.batches.push(cover(fetch.offset..read.next_offset, options.leader_epoch));
-            (read.bytes, read.is_cover) = (read.batches[0].len(), true);
+            read.bytes = read.batches[0].len();
+            read.entries = 1;
+            read.is_cover = true;
         }
         Ok(read)
     }
@@ -132,10 +140,14 @@ impl OpenLog {
             fetched => fetched?,
         };
         metrics::record_read(since_start() - started);
-        let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
-        let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);
-        let prefixes = Prefixes::of(&entries, &self.partition.translator).await?;
-        let conversion = Conversion { entries, prefixes, next_offset, max_bytes: fetch.max_bytes, options };
+        let prefixes = Prefixes::of(&fetched.entries, &self.partition.translator).await?;
+        let read = Read { next_offset: fetched.next_offset, ..Read::default() };
+        let mut conversion =
+            Conversion { entries: fetched.entries, prefixes, read, max_bytes: fetch.max_bytes, options };
+        if fetched.next_offset < fetched.offsets.limit(fetch.isolation) && self.monitor.is_none() {
+            conversion.convert_plain(&self.partition);
+        }
+        let codec_bytes = conversion.limit_work();
         let (mut read, last_chunk) = if codec_bytes <= INLINE_CODEC_BYTES {
             let _turn = self.partition.converting_on_shard.lock();
             conversion.run(&self.partition)
@@ -240,6 +252,7 @@ pub(super) fn open_refusal(refusal: Refusal) -> Refusal {
 impl Read {
     fn push(&mut self, batch: Bytes, entry: &FetchedEntry) {
         self.bytes += batch.len();
+        self.entries += 1;
         self.messages += if entry.facts.is_marker { 0 } else { u64::from(entry.facts.messages) };
         self.batches.push(batch);
     }
@@ -249,12 +262,51 @@ impl Read {
 struct Conversion {
     entries: Vec<FetchedEntry>,
     prefixes: Prefixes,
-    next_offset: u64,
+    /// The batches of earlier entries. Without any, it continues after all entries.
+    read: Read,
     max_bytes: usize,
     options: ReadOptions,
 }
 
 impl Conversion {
+    /// Converts the leading entries of a backlog that need no codec into one buffer. That costs less than keeping each
+    /// batch for other consumers, which would have to be at the same offset.
+    fn convert_plain(&mut self, partition: &Partition) {
+        let entry_bytes = self.entries.iter().map(|entry| entry.payload.len()).sum();
+        // The batches that producers have left are the cheapest, and wait until they are taken.
+        if self.entries.len() < 2 || entry_bytes < MIN_RUN_BYTES || partition.cache.lock().has_originals() {
+            return;
+        }
+        let started = since_start();
+        let mut run = BatchRun::new(self.entries.len(), entry_bytes, self.max_bytes);
+        let is_taken = |entry: &&FetchedEntry| {
+            !entry.is_aborted
+                && run.push(&entry.payload, offsets_of(entry), &self.prefixes.options(entry, &self.options))
+        };
+        let taken = self.entries.iter().take_while(is_taken).count();
+        let Some(batches) = run.finish() else { return };
+        self.read = Read {
+            bytes: batches.len(),
+            batches: vec![batches],
+            entries: taken as u64,
+            next_offset: self.entries[taken - 1].next_offset(),
+            messages: self.entries.drain(..taken).map(|entry| u64::from(entry.facts.messages)).sum(),
+            is_cover: false,
+        };
+        partition.counters.converted_out.fetch_add(self.read.messages, Relaxed);
+        partition.counters.converting_out_ns.fetch_add((since_start() - started).as_nanos() as u64, Relaxed);
+    }
+
+    /// See [`limit_work`].
+    fn limit_work(&mut self) -> usize {
+        let mut end = self.read.next_offset;
+        let codec_bytes = limit_work(&mut self.entries, &mut end, &self.options);
+        if self.read.batches.is_empty() {
+            self.read.next_offset = end;
+        }
+        codec_bytes
+    }
+
     /// Converts entries until the limit is reached. If the first visible one is the last chunk of a message, it is
     /// returned instead.
     fn run(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
@@ -265,8 +317,8 @@ impl Conversion {
     }
 
     fn convert(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
-        let batches = Vec::with_capacity(self.entries.len());
-        let mut read = Read { batches, bytes: 0, messages: 0, is_cover: false, next_offset: self.next_offset };
+        let mut read = self.read;
+        read.batches.reserve(self.entries.len());
         // Aborted messages are left out, which spares the client from filtering them.
         for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
             let options = self.prefixes.options(&entry, &self.options);
