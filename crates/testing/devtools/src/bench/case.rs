@@ -25,6 +25,9 @@ pub(crate) struct Case {
     pub(crate) read_topics: Option<u64>,
     /// The rate limit of a [`Disturbance::CatchUp`], or 0 for none.
     pub(crate) catch_up_megabytes_per_second: u64,
+    /// The number of topics that a [`Disturbance::CatchUp`] reads.
+    pub(crate) catch_up_topics: u64,
+    pub(crate) reading_client: ReadingClient,
     /// Whether a backlog rests for `--backlog-age` before it is read.
     pub(crate) is_aged: bool,
     pub(crate) is_on_cloud_volume: bool,
@@ -32,6 +35,15 @@ pub(crate) struct Case {
     pub(crate) waits_for_all_replicas: bool,
     pub(crate) topology: Topology,
     pub(crate) disturbance: Option<Disturbance>,
+}
+
+/// Who reads the backlog of a [`Workload::Drain`]. All but the first speak only Kafka's protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadingClient {
+    Generator,
+    GeneratorWithTls,
+    /// Kafka's own consumer, in its tool for performance tests.
+    Java,
 }
 
 /// The activity that a case measures.
@@ -151,8 +163,18 @@ impl Case {
             || self.topology.topics > 10_000
     }
 
+    /// Returns whether the case is a backlog that the load generator reads whole, once, and without other traffic.
+    pub(crate) fn is_plain_drain(&self) -> bool {
+        matches!(self.workload, Workload::Drain { .. })
+            && self.reading_client == ReadingClient::Generator
+            && self.live_rate.is_none()
+            && self.read_topics.is_none()
+            && self.topology.subscriptions == 1
+    }
+
     /// Applies one modifier. Returns `None` if it is unknown or incompatible with the rest of the case.
     fn add(&mut self, modifier: &str) -> Option<()> {
+        let is_catching_up = matches!(self.disturbance, Some(Disturbance::CatchUp { .. }));
         match (self.workload, word(modifier)) {
             (Workload::Create { .. } | Workload::Idle, _) => return None,
             (Workload::Search { .. }, ("batch", Some(messages @ 1..=1000))) => self.batch_messages = Some(messages),
@@ -168,6 +190,15 @@ impl Case {
             ) => self.batch_messages = Some(messages),
             (Workload::Drain { .. } | Workload::Refill { .. }, ("aged", None)) => self.is_aged = true,
             (Workload::Refill { .. }, _) => return None,
+            (Workload::Drain { .. }, ("tls", None)) if self.is_plain_drain() => {
+                self.reading_client = ReadingClient::GeneratorWithTls
+            }
+            (Workload::Drain { .. }, ("java", None)) if self.is_plain_drain() => {
+                self.reading_client = ReadingClient::Java
+            }
+            (_, ("rate" | "only" | "subscriptions", _)) if self.reading_client != ReadingClient::Generator => {
+                return None;
+            }
             (Workload::Drain { .. }, ("rate", Some(rate @ 1..))) if self.read_topics.is_none() => {
                 self.live_rate = Some(rate)
             }
@@ -181,9 +212,9 @@ impl Case {
                 self.is_even = true
             }
             (Workload::Flow(_), ("all-replicas", None)) => self.waits_for_all_replicas = true,
-            (_, ("reading", Some(rate))) if matches!(self.disturbance, Some(Disturbance::CatchUp { .. })) => {
-                self.catch_up_megabytes_per_second = rate
-            }
+            (_, ("reading", Some(rate))) if is_catching_up => self.catch_up_megabytes_per_second = rate,
+            (_, ("across", Some(count @ 1..))) if is_catching_up => self.catch_up_topics = count,
+            (_, ("batch", Some(messages @ 1..=1000))) if is_catching_up => self.batch_messages = Some(messages),
             (Workload::Flow(_), ("seconds", Some(seconds @ 1..))) => self.seconds = Some(seconds),
             (Workload::Flow(_), ("subscriptions", Some(0))) => self.topology.subscriptions = 0,
             (_, ("subscriptions", Some(count @ 1..))) => self.topology.subscriptions = count,
@@ -221,6 +252,8 @@ impl FromStr for Case {
             is_even: false,
             read_topics: None,
             catch_up_megabytes_per_second: 100,
+            catch_up_topics: 1,
+            reading_client: ReadingClient::Generator,
             is_aged: false,
             is_on_cloud_volume: false,
             waits_for_all_replicas: false,
@@ -308,6 +341,10 @@ mod tests {
             "full+rate-1",
             "full+aged",
             "full+even",
+            "full+tls",
+            "drain-1+java+tls",
+            "drain-1+java+subscriptions-2",
+            "rate-1+across-2",
             "drain-1+beside-5",
             "rate-1+batch-1",
             "rate-1+reading-60",

@@ -187,7 +187,7 @@ pub(crate) fn pulsar(kind: Kind) -> Result<Server, Failed> {
 }
 
 pub(crate) fn kafka() -> Result<Server, Failed> {
-    fetch("crates/testing/devtools/kafka", "kafka")?;
+    java_servers::fetch_kafka()?;
     let mut resources = ServerResources::new()?;
     let controller = resources.ports[1];
     let node = |id: usize, port: u16| {

@@ -50,6 +50,10 @@ impl<'a> PreparedDisturbance<'a> {
             Disturbance::Trimming { megabytes } => side_plan.fill(plan.messages_of(megabytes)).await?,
             Disturbance::CatchUp { megabytes } => {
                 side_plan.read_bytes_per_second = plan.catch_up_bytes_per_second;
+                side_plan.topology.topics = plan.catch_up_topics;
+                if plan.catch_up_topics > 1 && !plan.target.nodes.is_empty() && !plan.target.kind.is_kafka() {
+                    side_plan.topic_numbers = placement::spread(&side_plan, &plan.target.nodes).await?;
+                }
                 side_plan.fill(plan.messages_of(megabytes)).await?;
                 settling::empty_caches(&plan.target)?;
             }

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use super::locked;
+use super::secured::TlsPort;
 use super::server::{Server, ServerResources};
 use super::target::Kind;
 use crate::run::{self, Failed, failed};
@@ -67,14 +68,19 @@ pub(crate) fn pulsar(kind: Kind) -> Result<Server, Failed> {
 
 /// Starts Kafka. Whether it calls fsync is configured per topic.
 pub(crate) fn kafka() -> Result<Server, Failed> {
-    fetch("crates/testing/devtools/kafka", "kafka")?;
-    let resources = ServerResources::new()?;
-    let [port, controller, _] = resources.ports;
+    fetch_kafka()?;
+    let mut resources = ServerResources::new()?;
+    let [port, controller, secured] = resources.ports;
+    let tls = TlsPort::new(resources.folder.path(), secured)?;
     let settings = format!(
         "node.id=1 process.roles=broker,controller log.dirs=data
-         listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
-         controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller} {KAFKA}"
+         listeners=PLAINTEXT://127.0.0.1:{port},SSL://{},CONTROLLER://127.0.0.1:{controller}
+         ssl.keystore.type=PEM ssl.keystore.location={}
+         controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller} {KAFKA}",
+        tls.address,
+        tls.key.display()
     );
+    resources.tls = Some(tls);
     let format = "kafka.tools.StorageTool format --config settings --cluster-id benchbenchbenchbenchAA";
     if !java(&resources, "kafka", "settings", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
         return Err(Failed(format!("cannot format Kafka's data directory: see {}", log("kafka").display())));
@@ -90,6 +96,10 @@ pub(crate) fn kafka_tool(line: &str) -> Result<String, Failed> {
     let options = ["-Xmx1g", "-Duser.language=en", "-Duser.country=US", "-cp", &jars];
     let output = run::output("java", &options.into_iter().chain(line.split(' ')).collect::<Vec<_>>())?;
     Ok(String::from_utf8_lossy(&output).into_owned())
+}
+
+pub(super) fn fetch_kafka() -> Result<(), Failed> {
+    fetch("crates/testing/devtools/kafka", "kafka")
 }
 
 pub(super) fn fetch_pulsar() -> Result<(), Failed> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until};
 
-use super::case::{PublishMode, Topology};
+use super::case::{PublishMode, ReadingClient, Topology};
 use super::latencies::Latencies;
 use super::plot::Timeline;
 use super::target::Target;
@@ -54,6 +54,9 @@ pub(crate) struct Plan {
     pub(crate) read_bytes_per_second: Option<u64>,
     /// The rate limit of a reader that catches up beside the load, or `None` for unlimited.
     pub(crate) catch_up_bytes_per_second: Option<u64>,
+    /// The number of topics of that reader.
+    pub(crate) catch_up_topics: u64,
+    pub(crate) reading_client: ReadingClient,
     /// The time for which a backlog rests before it is read.
     pub(crate) backlog_age: Duration,
     /// Whether Pulsar's protocol is spoken by a client that reconnects, even where [`entries`] could be used.

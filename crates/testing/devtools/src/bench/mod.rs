@@ -32,8 +32,10 @@ mod plot;
 mod process;
 mod pulsar;
 pub(crate) mod raw_connection;
+mod read_floor;
 mod refill;
 mod runner;
+mod secured;
 pub(crate) mod server;
 mod settling;
 mod startup;
@@ -121,7 +123,7 @@ pub(crate) struct Args {
     /// Seconds of warm-up load before the measured window
     #[arg(long, default_value_t = 3)]
     warmup: u64,
-    /// Number of runs of each case; the table shows medians and ranges [default: 5 for the suite `headline`, else 1]
+    /// Number of runs of each case; the table shows medians and ranges [default: 5 for `headline` and the `catch-up` suites, else 1]
     #[arg(long)]
     rounds: Option<u32>,
     /// Message size in bytes
@@ -145,7 +147,7 @@ pub(crate) struct Args {
 // The sizes of the suites' cases. A doc comment here would become the description of the command.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Sizes {
-    /// Stored megabytes in the suites `comparison`, `readme`, `reads` and `growth`
+    /// Stored megabytes in the suites `comparison`, `readme`, `reads`, `growth` and `catch-up`
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     megabytes: u32,
     /// Messages per second in the latency test of the suites `comparison` and `headline` [default: 20000; for
@@ -217,7 +219,8 @@ fn keep_freed_memory() {
 
 impl Args {
     fn rounds(&self) -> u32 {
-        self.rounds.unwrap_or(if self.suites.contains(&Suite::Headline) { 5 } else { 1 })
+        let has_medians = |suite: &Suite| matches!(suite, Suite::Headline | Suite::CatchUp | Suite::CatchUpNodes);
+        self.rounds.unwrap_or(if self.suites.iter().any(has_medians) { 5 } else { 1 })
     }
 
     /// Returns the groups of cases to run. Each is printed as one result table.
@@ -323,6 +326,8 @@ impl Args {
             acks: self.acks,
             read_bytes_per_second: None,
             catch_up_bytes_per_second: Some(case.catch_up_megabytes_per_second * 1_000_000).filter(|rate| *rate > 0),
+            catch_up_topics: case.catch_up_topics,
+            reading_client: case.reading_client,
             backlog_age: Duration::from_secs(if case.is_aged { self.backlog_age } else { 0 }),
             needs_full_client: self.full_client
                 || matches!(case.disturbance, Some(Disturbance::Unload | Disturbance::UnloadBundles)),

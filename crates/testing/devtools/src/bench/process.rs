@@ -98,6 +98,10 @@ pub(crate) fn jit_cpu(pids: &[u32]) -> Duration {
     cpu_of_threads(threads(pids).filter(|thread| name(thread).contains(" CompilerThre")))
 }
 
+pub(crate) fn cpu_of_this_thread() -> Duration {
+    cpu_of_threads([PathBuf::from("/proc/thread-self")].into_iter())
+}
+
 /// Returns the bytes written to a block device by all processes since boot. They are field 7 of its `stat` file, in
 /// sectors of 512 bytes.
 pub(crate) fn device_written_bytes(device: &str) -> Result<u64, Failed> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::case::{Case, Disturbance, PublishMode, Workload};
+use super::case::{Case, Disturbance, PublishMode, ReadingClient, Workload};
 use super::figures::{self, Figures, Row};
 use super::load::Plan;
 use super::server::Server;
@@ -19,7 +19,7 @@ use super::target::{Kind, Target};
 use super::volume::CloudVolume;
 use super::{
     Args, backlog, cluster, disk_rate, failover, flow, footprint, java_servers, kafka, now, placement, plot, pulsar,
-    refill, settling, with_timeout,
+    read_floor, refill, settling, with_timeout,
 };
 use crate::run::{self, Failed, block_on, failed};
 
@@ -211,6 +211,8 @@ fn plan_case_runs<'a>(subjects: &'a [Subject], servers_under_test: &'a [ServerUn
 
 fn can_run(kind: Kind, case: &Case) -> bool {
     match (kind, case.workload, case.disturbance) {
+        _ if case.reading_client != ReadingClient::Generator && !kind.is_kafka() => false,
+        (Kind::Floor, Workload::Drain { .. }, _) => case.is_plain_drain() && !case.is_on_cloud_volume,
         (_, Workload::Search { .. }, _) => kind.is_kafka(),
         (_, Workload::Transactional { .. }, _) => kind == Kind::HulseKafka,
         (_, Workload::Refill { .. }, _) => kind == Kind::Hulse,
@@ -361,6 +363,9 @@ fn run_once(
             }
         }
         ServerSource::Floor => {
+            if let Workload::Drain { megabytes } = case.workload {
+                return read_floor::drain(megabytes);
+            }
             let mut server = cluster::baseline(if args.replicated { cluster::REPLICAS - 1 } else { 0 })?;
             server.wait_until_healthy()?;
             measure(case, &args.plan(case, server.target()))
@@ -488,7 +493,9 @@ mod tests {
         };
         check("full", &[Hulse, Floor, Pulsar, Kafka, Running]);
         check("full+shared-2", &[Hulse, Floor, Pulsar, Running]);
-        check("drain-1", &[Hulse, Pulsar, Kafka, Running]);
+        check("drain-1", &[Hulse, Floor, Pulsar, Kafka, Running]);
+        check("drain-1+rate-1", &[Hulse, Pulsar, Kafka, Running]);
+        check("drain-1+tls", &[Kafka]);
         check("tools-1", &[Hulse, Kafka]);
         check("rate-1+catch-up-1", &[Hulse, Pulsar, Kafka, Running]);
         check("rate-1+unload", &[Hulse, Pulsar]);

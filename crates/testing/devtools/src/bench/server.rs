@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use client::ProducerOptions;
 
 use super::now;
+use super::secured::TlsPort;
 use super::target::{Kind, Target};
 use crate::run::{self, Failed};
 
@@ -48,6 +49,8 @@ pub(crate) struct ServerResources {
     pub(crate) service_ports: Vec<u16>,
     /// The URL of the metadata store of Hulse's nodes.
     pub(crate) store_url: String,
+    /// See [`Target::tls`].
+    pub(crate) tls: Option<TlsPort>,
     last_port: Cell<u16>,
 }
 
@@ -64,11 +67,17 @@ impl Server {
 
     /// Like [`Self::hulse`]. The port for clients speaks the protocol of `kind`.
     pub(crate) fn hulse_as(kind: Kind, mut command: Command, settings: &[String]) -> Result<Self, Failed> {
-        let resources = ServerResources::new()?;
+        let mut resources = ServerResources::new()?;
         let [clients, web, spare] = resources.ports;
         let pulsar = if kind.is_kafka() { spare } else { clients };
         let mut ports = vec![format!("brokerServicePort={pulsar}"), format!("webServicePort={web}")];
-        ports.extend(kind.is_kafka().then(|| format!("kafkaListeners=PLAINTEXT://127.0.0.1:{clients}")));
+        if kind.is_kafka() {
+            let tls = TlsPort::new(resources.folder.path(), resources.other_port()?)?;
+            ports.push(format!("kafkaListeners=PLAINTEXT://127.0.0.1:{clients},SSL://{}", tls.address));
+            ports.push(format!("tlsCertificateFilePath={}", tls.certificate.display()));
+            ports.push(format!("tlsKeyFilePath={}", tls.key.display()));
+            resources.tls = Some(tls);
+        }
         command.args(["standalone", "--data-dir"]).arg(resources.folder.path());
         command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
         command.env("HULSE_LOG", "warn").stdout(Stdio::null());
@@ -179,6 +188,7 @@ impl Server {
             kind: self.kind,
             label: String::new(),
             address: self.address(),
+            tls: self.resources.tls.clone(),
             pids: [&self.child].into_iter().chain(measured).map(Child::id).collect(),
             nodes: self.resources.node_ports.iter().map(|port| format!("{scheme}127.0.0.1:{port}")).collect(),
             admin_url: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
@@ -275,6 +285,7 @@ impl ServerResources {
             node_ports: Vec::new(),
             service_ports: Vec::new(),
             store_url: String::new(),
+            tls: None,
             last_port: Cell::new(ports[2]),
         })
     }

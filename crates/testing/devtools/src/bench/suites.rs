@@ -33,6 +33,10 @@ pub(crate) enum Suite {
     Growth,
     /// Loads that are hard for one shared log: interleaved backlogs, and a stream of tiny messages
     Shapes,
+    /// A backlog on 100 partitions in small batches, against Kafka and the baseline; add `--servers hulse,hulse-kafka,kafka-no-sync,floor`
+    CatchUp,
+    /// What catching up costs three nodes and their producers; use it with --replicated
+    CatchUpNodes,
 }
 
 /// A group of cases that run on the same servers and are printed as one result table.
@@ -157,6 +161,28 @@ impl Suite {
                     subject("Small entries beside large ones", &[Hulse, KafkaNoSync], beside),
                     subject("Topics that are not sorted yet", &[Hulse, KafkaNoSync], "drain-100+topics-100+batch-1"),
                     subject("Key_Shared", &[Hulse, Pulsar], "rate-5000+even+size-100+shared-4+keys-1000"),
+                ]
+            }
+            Suite::CatchUp => {
+                let backlog = format!("drain-{megabytes}+partitions-100");
+                let kafka = |title, details: &str| {
+                    let cases = each(&format!("{backlog}{details}"), "batch-16 batch-1");
+                    subject(title, &[HulseKafka, KafkaNoSync, Floor], &cases)
+                };
+                vec![
+                    kafka("A young backlog by Kafka's protocol", ""),
+                    kafka("With TLS", "+tls"),
+                    kafka("With Kafka's Java consumer", "+java"),
+                    kafka("An old backlog", "+aged"),
+                    subject("By Pulsar's protocol", &[Hulse, Floor], &format!("{backlog}+batch-16")),
+                    subject("Ten subscriptions", &[Hulse], &format!("drain-{megabytes}+subscriptions-10")),
+                ]
+            }
+            Suite::CatchUpNodes => {
+                let beside = format!("rate-1000+catch-up-{megabytes}+across-100+batch-16+reading-0");
+                vec![
+                    subject("Unbatched messages", READING, &format!("drain-{megabytes}+partitions-100+batch-1")),
+                    subject("Beside a reader of 100 partitions", READING, &beside),
                 ]
             }
             Suite::Growth => {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http_client::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http_client::{Limits, Method, Request};
 
+use super::secured::TlsPort;
 use crate::run::{Failed, failed};
 
 const MAX_REDIRECTS: u32 = 5;
@@ -40,6 +41,8 @@ pub(crate) struct Target {
     pub(crate) label: String,
     /// The service URL (`pulsar://host:port` or `pulsar+ssl://host:port`), or `host:port` for Kafka.
     pub(crate) address: String,
+    /// The port with TLS, if this is a single server of Kafka's protocol.
+    pub(crate) tls: Option<TlsPort>,
     pub(crate) pids: Vec<u32>,
     /// The nodes over which partitions are spread: their admin URLs, or `host:port` for Kafka. It is empty if there is
     /// only one broker.

@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
+use super::case::ReadingClient;
 use super::cluster::REPLICAS;
 use super::load::{Batch, Load, Plan, Schedule};
 use super::raw_connection::connect;
@@ -133,12 +134,24 @@ pub(crate) async fn consume(load: &Load) -> Result<(), Failed> {
 }
 
 async fn consume_from(load: &Load, address: &str, partitions: &[usize]) -> Result<(), Failed> {
-    let mut socket = connect(address).await?;
+    match (load.plan.reading_client, &load.plan.target.tls) {
+        (ReadingClient::GeneratorWithTls, Some(tls)) => consume_on(load, tls.connect().await?, partitions).await,
+        (ReadingClient::GeneratorWithTls, None) => Err(Failed("only a single server has a port with TLS".to_owned())),
+        _ => consume_on(load, connect(address).await?, partitions).await,
+    }
+}
+
+async fn consume_on(
+    load: &Load,
+    mut socket: impl AsyncRead + AsyncWrite + Unpin,
+    partitions: &[usize],
+) -> Result<(), Failed> {
     let mut offsets = vec![0; load.plan.topology.topics as usize];
     let (mut request, mut buffer) = (Vec::new(), Vec::new());
     loop {
         wire::fetch(&load.plan.name, partitions, &offsets, 500, &mut request);
         socket.write_all(&request).await.map_err(failed)?;
+        socket.flush().await.map_err(failed)?;
         for batch in wire::fetched(read_response(&mut socket, &mut buffer).await?, &mut offsets)? {
             load.on_consumed(batch).await;
         }
