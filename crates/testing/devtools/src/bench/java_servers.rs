@@ -7,7 +7,6 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use super::locked;
-use super::secured::TlsPort;
 use super::server::{Server, ServerResources};
 use super::target::Kind;
 use crate::run::{self, Failed, failed};
@@ -70,8 +69,8 @@ pub(crate) fn pulsar(kind: Kind) -> Result<Server, Failed> {
 pub(crate) fn kafka() -> Result<Server, Failed> {
     fetch_kafka()?;
     let mut resources = ServerResources::new()?;
-    let [port, controller, secured] = resources.ports;
-    let tls = TlsPort::new(resources.folder.path(), secured)?;
+    let [port, controller, _] = resources.ports;
+    let tls = resources.add_tls_port()?;
     let settings = format!(
         "node.id=1 process.roles=broker,controller log.dirs=data
          listeners=PLAINTEXT://127.0.0.1:{port},SSL://{},CONTROLLER://127.0.0.1:{controller}
@@ -80,7 +79,6 @@ pub(crate) fn kafka() -> Result<Server, Failed> {
         tls.address,
         tls.key.display()
     );
-    resources.tls = Some(tls);
     let format = "kafka.tools.StorageTool format --config settings --cluster-id benchbenchbenchbenchAA";
     if !java(&resources, "kafka", "settings", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
         return Err(Failed(format!("cannot format Kafka's data directory: see {}", log("kafka").display())));

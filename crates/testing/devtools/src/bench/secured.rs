@@ -21,7 +21,7 @@ pub(crate) struct TlsPort {
 }
 
 impl TlsPort {
-    /// Writes a new certificate and its key into the server's directory.
+    /// Writes a new certificate and its key into a directory.
     pub(super) fn new(folder: &Path, port: u16) -> Result<TlsPort, Failed> {
         let made = rcgen::generate_simple_self_signed([HOST.to_owned()]).map_err(failed)?;
         let write = |name: &str, text: String| {

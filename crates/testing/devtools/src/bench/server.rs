@@ -49,8 +49,8 @@ pub(crate) struct ServerResources {
     pub(crate) service_ports: Vec<u16>,
     /// The URL of the metadata store of Hulse's nodes.
     pub(crate) store_url: String,
-    /// See [`Target::tls`].
-    pub(crate) tls: Option<TlsPort>,
+    /// See [`Target::tls`]. Its files have their own directory, because a data directory must begin empty.
+    tls: Option<(TlsPort, ScratchDir)>,
     last_port: Cell<u16>,
 }
 
@@ -72,11 +72,10 @@ impl Server {
         let pulsar = if kind.is_kafka() { spare } else { clients };
         let mut ports = vec![format!("brokerServicePort={pulsar}"), format!("webServicePort={web}")];
         if kind.is_kafka() {
-            let tls = TlsPort::new(resources.folder.path(), resources.other_port()?)?;
+            let tls = resources.add_tls_port()?;
             ports.push(format!("kafkaListeners=PLAINTEXT://127.0.0.1:{clients},SSL://{}", tls.address));
             ports.push(format!("tlsCertificateFilePath={}", tls.certificate.display()));
             ports.push(format!("tlsKeyFilePath={}", tls.key.display()));
-            resources.tls = Some(tls);
         }
         command.args(["standalone", "--data-dir"]).arg(resources.folder.path());
         command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
@@ -188,7 +187,7 @@ impl Server {
             kind: self.kind,
             label: String::new(),
             address: self.address(),
-            tls: self.resources.tls.clone(),
+            tls: self.resources.tls.as_ref().map(|(port, _)| port.clone()),
             pids: [&self.child].into_iter().chain(measured).map(Child::id).collect(),
             nodes: self.resources.node_ports.iter().map(|port| format!("{scheme}127.0.0.1:{port}")).collect(),
             admin_url: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
@@ -270,6 +269,14 @@ impl ServerResources {
     pub(crate) fn other_port(&self) -> Result<u16, Failed> {
         let mut free = (self.last_port.get() + 1..32_768).filter(|port| is_free(*port));
         free.next().inspect(|port| self.last_port.set(*port)).ok_or_else(|| Failed("no free port".to_owned()))
+    }
+
+    /// Reserves a port for TLS, and makes its certificate.
+    pub(crate) fn add_tls_port(&mut self) -> Result<TlsPort, Failed> {
+        let folder = ScratchDir::new()?;
+        let port = TlsPort::new(folder.path(), self.other_port()?)?;
+        self.tls = Some((port.clone(), folder));
+        Ok(port)
     }
 
     pub(crate) fn new() -> Result<Self, Failed> {
