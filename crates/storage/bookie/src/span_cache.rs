@@ -30,7 +30,7 @@ use crate::index::Location;
 
 /// One more read costs a disk as much as this many more bytes. That is 30 reads for each MB.
 pub(crate) const READ_COST_BYTES: u64 = 32 << 10;
-/// A stretch ends after this many reads from the disk. Until then, no other reader can gain from its marks.
+/// Beside the reader of another ledger, a stretch ends after this many reads from the disk. The next one may be shared.
 pub(crate) const MAX_READS: usize = 32;
 /// A stretch does not end early with fewer entries than this.
 const MIN_ENTRIES: usize = 4;
@@ -78,6 +78,8 @@ pub(crate) struct SpanCache {
     spans: FxHashMap<(SegmentId, u64), Span>,
     /// The entries of each ledger that its last read has asked for or marked.
     marked: FxHashMap<LedgerId, Range<EntryId>>,
+    /// The ledger of the last read that has left marks, until one of its reads leaves none.
+    last_marking: Option<LedgerId>,
     /// The size of the shared extents, including those that only a plan still holds.
     extent_bytes: Arc<AtomicUsize>,
     /// All bytes that were planned from shared extents or for want of them. Spans age by this count.
@@ -105,6 +107,7 @@ impl SpanCache {
             limit_bytes: if limit_bytes < MIN_LIMIT_BYTES { 0 } else { limit_bytes },
             spans: FxHashMap::default(),
             marked: FxHashMap::default(),
+            last_marking: None,
             extent_bytes: Arc::default(),
             served_bytes: 0,
             swept_at: 0,
@@ -136,7 +139,8 @@ impl SpanCache {
     pub(crate) fn plan(&mut self, stretch: Stretch<'_>) -> Plan {
         self.is_used = true;
         self.mark(stretch);
-        let Stretch { asked, ahead, .. } = stretch;
+        let Stretch { ledger, asked, ahead, .. } = stretch;
+        let has_company = self.last_marking.is_some_and(|other| other != ledger);
         // A reader of single entries needs the cache for itself.
         let is_single = asked.len() == 1;
         let mut allowance: u64 = asked.iter().map(Record::len).sum();
@@ -161,7 +165,8 @@ impl SpanCache {
                 let lacks_room = self.extent_bytes.load(Relaxed) + SPAN_BYTES as usize > self.limit_bytes / 4 * 3;
                 // The readers behind this one make room, and cannot while it stays ahead of them with reads of its own.
                 let is_ahead = may_share && (allowance == 0 || lacks_room && has_shared);
-                if (is_ahead || reads >= MAX_READS) && index >= MIN_ENTRIES && at == record.bytes().start {
+                if (is_ahead || has_company && reads >= MAX_READS) && index >= MIN_ENTRIES && at == record.bytes().start
+                {
                     break 'entries;
                 }
                 reads += 1;
@@ -176,6 +181,11 @@ impl SpanCache {
             plan.entries += 1;
         }
         self.unmark(&asked[..plan.entries]);
+        if self.limit_bytes > 0 && plan.entries < asked.len() + ahead.len() {
+            self.last_marking = Some(ledger);
+        } else if !has_company {
+            self.last_marking = None;
+        }
         self.sweep();
         plan
     }

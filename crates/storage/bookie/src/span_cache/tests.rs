@@ -79,18 +79,27 @@ impl Model {
 
 #[test]
 fn readers_of_interleaved_ledgers_share_one_scan_within_the_limit() {
-    // The first read of each ledger is not shared, which counts most among tiny entries.
-    for (limit_mb, record_bytes, max_reads_per_mb, max_amplification) in
-        [(64, 16_500, 15.0, 1.2), (64, 1100, 40.0, 1.2), (16, 1100, 40.0, 1.2), (16, 150, 40.0, 2.0)]
+    // The first read of each ledger is not shared, and makes most of the reads.
+    for (limit_mb, record_bytes, max_reads_per_mb) in
+        [(64, 16_500, 10.0), (64, 1100, 35.0), (16, 1100, 35.0), (16, 150, 40.0)]
     {
         let mut model = Model::new(limit_mb * MB, record_bytes);
         let (reads_per_mb, amplification) = model.drain(0..LEDGERS);
         let case = format!("{record_bytes} in {limit_mb} MB: {reads_per_mb:.1} reads for each MB, {amplification:.2}");
         println!("{case}");
-        assert!(reads_per_mb <= max_reads_per_mb && amplification <= max_amplification, "{case}");
+        assert!(reads_per_mb <= max_reads_per_mb && amplification <= 1.2, "{case}");
         assert!(model.peak_bytes <= limit_mb * MB - SpanCache::spare_bytes(limit_mb * MB), "{case}");
         assert_eq!(model.cache.bytes(), 0, "{case}");
     }
+}
+
+#[test]
+fn only_a_reader_with_company_stops_after_a_few_reads() {
+    let mut model = Model::new(64 * MB, 1100);
+    for ledger in [0, 0, 50] {
+        model.read(ledger);
+    }
+    assert_eq!([model.next[0], model.next[50]], [2 * 119, MAX_READS as u64]);
 }
 
 #[test]
