@@ -312,6 +312,17 @@ def test_fetch_keeps_its_limits_and_starves_no_partition(clients):
         offsets = [one.next_offset or offset for one, offset in zip(fetched, offsets, strict=True)]
 
 
+def test_a_backlog_of_plain_and_compressed_batches_is_read_whole_and_in_order(clients):
+    topic, wire = clients.topic(), clients.wire()
+    values = [os.urandom(1500) + bytes(1500) for _ in range(200)]
+    for at in range(0, 200, 2):
+        wire.send_produce(topic, batch(*values[at : at + 2], codec=int(at % 46 == 44)), 0)
+    assert {wire.produced()[0] for _ in range(100)} == {0}
+    for offset, partition_bytes in [(0, 50_000), (1, 200_000), (40, 1 << 20)]:
+        records = wire.read_all(topic, offset, partition_bytes=partition_bytes)
+        assert [one for one in records if one[0] >= offset] == list(enumerate(values))[offset:]
+
+
 def test_a_long_poll_ends_when_enough_has_arrived(clients):
     topic, reader, writer = clients.topic(partitions=2), clients.wire(), clients.wire()
     reader.send_fetch(topic, [0, 0], wait_ms=600_000, min_bytes=1000)

@@ -440,6 +440,37 @@ fn a_backlog_on_many_partitions_is_read_while_the_client_is_busy() {
 }
 
 #[test]
+fn partitions_with_a_backlog_are_served_in_turn() {
+    script(async || {
+        runtime::simulation::speed_up_network();
+        let server = standalone("--kafka").await;
+        let mut kafka = server.kafka().await;
+        let names = Vec::from_iter((0..12).map(|number| format!("t{number}")));
+        for name in &names {
+            kafka.create(name, "").await;
+            for _ in 0..6 {
+                kafka.produce(name, &[("", vec![b'x'; 1000])]).await;
+            }
+        }
+        let mut offsets = [0_i64; 12];
+        while offsets != [6; 12] {
+            let topics = names.iter().zip(offsets).map(|(name, offset)| {
+                let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1);
+                FetchTopic::default().with_topic(TopicName(name.clone().into())).with_partitions(vec![partition])
+            });
+            // An answer has room for four batches.
+            let request = FetchRequest::default().with_max_bytes(4500).with_topics(topics.collect());
+            let answer = kafka.call(11, request).await;
+            for (topic, offset) in answer.responses.iter().zip(&mut offsets) {
+                *offset += i64::from(topic.partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
+            }
+            assert!(offsets.iter().max().unwrap() - offsets.iter().min().unwrap() <= 2, "{offsets:?}");
+            wait(SECOND / 10).await;
+        }
+    });
+}
+
+#[test]
 fn a_full_answer_waits_for_no_other_read() {
     script(async || {
         runtime::simulation::speed_up_network();
