@@ -40,6 +40,8 @@ use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
 use conditions::{Monitor, list};
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
+use ledger::directory::RemoteBookies;
+use ledger::remote::RemoteConfig;
 use metadata::{Address, Expected, MetadataStore};
 use runtime::net::ReservedPort;
 use runtime::random;
@@ -349,8 +351,7 @@ pub(crate) async fn serve(
     }
     let mut states = health.watch();
     let registrar = Registrar::register(checked.clone(), registration, states.borrow_and_update().mode()).await?;
-    let new_collector =
-        || collector(setup, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
+    let new_collector = || collector(setup, checked.clone(), (&cluster, &identity.id), Arc::clone(&storage), &remote);
     let garbage = GarbageTask::start(new_collector(), garbage_intervals(keys));
     let collector = new_collector();
     let lifecycle = Arc::new(Lifecycle::default());
@@ -544,9 +545,9 @@ async fn track_health(states: &mut tokio::sync::watch::Receiver<State>, registra
 fn collector(
     &Setup { keys, node, .. }: &Setup<'_>,
     store: Arc<dyn MetadataStore>,
-    cluster: Cluster,
-    bookie: BookieId,
+    (cluster, bookie): (&Cluster, &BookieId),
     storage: Arc<Storage>,
+    remote: &Result<RemoteConfig, String>,
 ) -> Collector {
     let config = GarbageConfig {
         passes: 2,
@@ -554,8 +555,13 @@ fn collector(
         always_allowed: 100,
         reads_per_second: keys.gc_metadata_op_rate_limit.0,
     };
-    let collector = Collector::new(store, cluster, bookie, storage, config).trusting_empty_listings();
-    collector.paced(node.is_some_and(|node| node.paces_garbage))
+    let mut collector = Collector::new(store.clone(), cluster.clone(), bookie.clone(), storage, config);
+    if let Ok(remote) = remote {
+        let bookies =
+            RemoteBookies::new(store, cluster.root.clone(), remote.clone(), tokio::runtime::Handle::current());
+        collector = collector.asking(Arc::new(peers::RemoteHolders(bookies)));
+    }
+    collector.trusting_empty_listings().paced(node.is_some_and(|node| node.paces_garbage))
 }
 
 fn garbage_intervals(keys: &Keys) -> Intervals {

@@ -25,8 +25,16 @@ impl LocalLedgers for Local {
         self.bookie.ledgers()
     }
 
+    fn kept_fences(&self) -> Vec<LedgerId> {
+        self.bookie.kept_fences()
+    }
+
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError> {
         self.access.forget(ledger).await
+    }
+
+    async fn delete_copy(&self, ledger: LedgerId) -> Result<(), BookieError> {
+        self.bookie.delete_copy(ledger).await
     }
 }
 

@@ -1,8 +1,10 @@
-//! Access to other bookies for the admin API and for repairs, through the ledger client.
+//! Access to other bookies for the admin API, repairs and garbage collection, through the ledger client.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use auto_recovery::GapSearch;
+use bookie_server::garbage::{Holders, SilentBookie};
 use bookie_server::http::{PeerError, Peers, Space};
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerId, LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
@@ -23,6 +25,9 @@ pub(super) struct RemotePeers {
     /// The settings for connections to bookies, or the reason why they are invalid.
     pub(super) remote: Result<RemoteConfig, String>,
 }
+
+/// Asks the bookies of a ledger for the lists of their entries.
+pub(super) struct RemoteHolders(pub(super) RemoteBookies);
 
 impl RemotePeers {
     /// Returns a client for the bookies of one ledger.
@@ -92,6 +97,15 @@ impl Peers for RemotePeers {
         let field =
             |field: Option<i64>| field.and_then(|bytes| u64::try_from(bytes).ok()).ok_or(PeerError::SpaceUnknown);
         Ok(Space { free: field(info.free_disk_bytes)?, total: field(info.total_disk_bytes)? })
+    }
+}
+
+#[async_trait]
+impl Holders for RemoteHolders {
+    async fn have_all_entries(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<bool, SilentBookie> {
+        let search = GapSearch::new(&self.0);
+        let answer = search.has_all_replicas(ledger, metadata).await;
+        search.into_silent().pop_first().map_or(Ok(answer == Some(true)), |bookie| Err(SilentBookie(bookie)))
     }
 }
 

@@ -132,7 +132,7 @@ impl Summary {
 #[async_trait]
 impl OwnDisk for NodeDisk {
     fn ledgers(&self) -> Vec<LedgerId> {
-        Vec::from_iter(self.storage.ledgers().into_iter().filter(|ledger| !self.storage.is_fenced(*ledger)))
+        self.storage.ledgers()
     }
 
     async fn measure(&self) -> Result<(Usage, u64), LevelingError> {
@@ -167,7 +167,7 @@ impl OwnDisk for NodeDisk {
     }
 
     async fn delete_surplus(&self, ledger: LedgerId) -> Result<bool, LevelingError> {
-        Ok(!self.storage.is_fenced(ledger) && self.collector.lock().await.delete_if_elsewhere(ledger).await?)
+        Ok(self.collector.lock().await.delete_if_elsewhere(ledger).await?)
     }
 }
 

@@ -170,12 +170,17 @@ impl<'a> GapSearch<'a> {
     }
 
     /// Whether each bookie of a closed ledger lists all entries that it should hold. `None` if one does not tell.
-    pub(crate) async fn has_all_replicas(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Option<bool> {
+    pub async fn has_all_replicas(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Option<bool> {
         let mut held = BTreeMap::new();
         for bookie in BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies)) {
             held.insert(bookie.clone(), self.list(bookie, ledger).await?);
         }
         Some(missing_replicas(Quorums::of(metadata)?, metadata, &held).is_none())
+    }
+
+    /// Returns the bookies that have not answered in time.
+    pub fn into_silent(self) -> BTreeSet<BookieId> {
+        self.silent.into_inner()
     }
 
     pub(crate) async fn list(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {

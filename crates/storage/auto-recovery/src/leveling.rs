@@ -4,9 +4,8 @@
 //! `plan` decides how much goes where, and `worker::moving` moves one replica. No plan is stored: after a crash, the
 //! next one starts from the disks as they are.
 //!
-//! **Invariants:** a ledger never has fewer replicas because of a move. Leveling deletes a copy only after each bookie
-//! that the metadata names instead has listed all its entries, and never one with a fence. No move begins while a ledger
-//! is marked for repair.
+//! **Invariants:** a ledger never has fewer replicas because of a move. The node's garbage collection proves that
+//! the old copy is surplus. No move begins while a ledger is marked for repair.
 
 mod disks;
 mod plan;
@@ -63,8 +62,7 @@ pub type LevelingError = Box<dyn Error + Send + Sync>;
 /// What leveling needs of the node in which it runs.
 #[async_trait]
 pub trait OwnDisk: Send + Sync {
-    /// Returns the stored ledgers in ascending order, without the fenced ones. Their former writer may still run, and
-    /// would get its entries confirmed by bookies that have forgotten the ledger.
+    /// Returns the stored ledgers in ascending order.
     fn ledgers(&self) -> Vec<LedgerId>;
 
     /// Returns how full the disks are, and how many of the used bytes a compaction would free.
@@ -76,7 +74,7 @@ pub trait OwnDisk: Send + Sync {
     /// Whether the ledger's owner is expected to delete it soon.
     async fn ends_soon(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> bool;
 
-    /// Deletes the copy of an unfenced ledger if, under its lock, the metadata names only other, registered bookies.
+    /// Deletes the copy of a ledger if other bookies have taken its place and list all their entries. A fence stays.
     async fn delete_surplus(&self, ledger: LedgerId) -> Result<bool, LevelingError>;
 }
 
@@ -392,18 +390,19 @@ impl Rounds {
 
     /// Deletes this node's copy of a ledger on proof that it is surplus. Returns whether it has.
     async fn free(&mut self, ledger: LedgerId, lists: &GapSearch<'_>) -> Result<bool, LevelingError> {
-        let Some(found) = self.catalog.find(ledger).await? else { return Ok(false) };
-        match lists.has_all_replicas(ledger, &found.metadata).await {
-            Some(true) => self.leveler.disk.delete_surplus(ledger).await.inspect(|is_gone| self.has_freed |= is_gone),
-            // The target's garbage collection may have deleted the copy while this node was paused without its lock.
-            Some(false) => {
-                self.nodes.mark(ledger, &[], None).await?;
-                // A repair overlooks a gap in the middle, and marking that in each round would hinder all nodes.
-                self.failed.insert(ledger);
-                Ok(false)
-            }
-            None => Ok(false),
+        if self.leveler.disk.delete_surplus(ledger).await? {
+            self.has_freed = true;
+            return Ok(true);
         }
+        // The target's garbage collection may have deleted the copy while this node was paused without its lock.
+        if let Some(found) = self.catalog.find(ledger).await?
+            && lists.has_all_replicas(ledger, &found.metadata).await == Some(false)
+        {
+            self.nodes.mark(ledger, &[], None).await?;
+            // A repair overlooks a gap in the middle, and marking that in each round would hinder all nodes.
+            self.failed.insert(ledger);
+        }
+        Ok(false)
     }
 }
 

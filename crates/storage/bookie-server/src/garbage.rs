@@ -14,6 +14,7 @@ mod task;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use metadata::{MetadataError, MetadataStore};
 use tracing::info;
 
 pub use self::candidates::{Candidates, Verdict};
+pub use self::overreplicated::{Holders, SilentBookie};
 use self::rate_limit::ReadRateLimit;
 pub use self::task::{GarbageStats, GarbageTask, Intervals};
 use crate::cluster::Cluster;
@@ -40,6 +42,9 @@ pub trait LocalLedgers: Send + Sync {
     /// Returns all ledgers that are not deleted, in ascending order.
     fn ledgers(&self) -> Vec<LedgerId>;
 
+    /// Returns the ledgers of which [`Self::delete_copy`] has left a fence.
+    fn kept_fences(&self) -> Vec<LedgerId>;
+
     /// Whether the bookie refuses entries, as it does when its disks are full.
     fn is_read_only(&self) -> bool {
         false
@@ -47,6 +52,9 @@ pub trait LocalLedgers: Send + Sync {
 
     /// Deletes a ledger; durable on return, and idempotent.
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError>;
+
+    /// Like [`Self::delete`], but a fence stays, because the ledger lives on and its former writer may still run.
+    async fn delete_copy(&self, ledger: LedgerId) -> Result<(), BookieError>;
 }
 
 /// The safety limits and the rate limit of garbage collection.
@@ -92,6 +100,10 @@ pub struct Collector {
     cluster: Cluster,
     bookie: BookieId,
     ledgers: Arc<dyn LocalLedgers>,
+    /// Without them, no copy of a ledger is proven to be surplus.
+    holders: Option<Arc<dyn Holders>>,
+    /// The holders that have not answered during this pass for over-replicated ledgers.
+    silent: BTreeSet<BookieId>,
     config: GarbageConfig,
     candidates: Candidates,
     rate_limit: ReadRateLimit,
@@ -116,6 +128,8 @@ impl Collector {
             cluster,
             bookie,
             ledgers,
+            holders: None,
+            silent: BTreeSet::new(),
             config,
             candidates,
             rate_limit,
@@ -128,6 +142,11 @@ impl Collector {
     /// Also collects the last ledgers of a cluster. The store must be a [`crate::continuity::CheckedStore`].
     pub fn trusting_empty_listings(self) -> Self {
         Self { trusts_empty_listing: true, ..self }
+    }
+
+    /// Also deletes over-replicated ledgers, on the word of their holders.
+    pub fn asking(self, holders: Arc<dyn Holders>) -> Self {
+        Self { holders: Some(holders), ..self }
     }
 
     /// Lengthens the interval between periodic passes with the number of ledgers, if `is_paced`.
@@ -160,7 +179,10 @@ impl Collector {
     pub async fn pass(&mut self) -> Result<u64, GarbageError> {
         self.check_cluster().await?;
         // Local ledgers are listed before the metadata, because a ledger's metadata exists before its first entry.
-        let stored = self.ledgers.ledgers();
+        let mut stored = self.ledgers.ledgers();
+        stored.extend(self.ledgers.kept_fences());
+        stored.sort_unstable();
+        stored.dedup();
         let unreconciled = crate::continuity::unreconciled_path(&self.cluster);
         if stored.is_empty() || self.store.exists(&unreconciled).await.map_err(cannot_read(&unreconciled))? {
             self.candidates.clear();
@@ -181,19 +203,14 @@ impl Collector {
         self.check_cluster().await?;
         let mut deleted = 0;
         for ledger in dead {
-            self.delete(ledger).await?;
+            self.ledgers.delete(ledger).await.map_err(|source| GarbageError::Delete { ledger, source })?;
+            self.candidates.forget(ledger);
             deleted += 1;
         }
         if deleted > 0 {
             info!(deleted, "deleted ledgers whose metadata is gone");
         }
         Ok(deleted)
-    }
-
-    async fn delete(&mut self, ledger: LedgerId) -> Result<(), GarbageError> {
-        self.ledgers.delete(ledger).await.map_err(|source| GarbageError::Delete { ledger, source })?;
-        self.candidates.forget(ledger);
-        Ok(())
     }
 
     /// Lists all ledgers of the cluster, in any path format. Fails rather than return an incomplete list.

@@ -234,11 +234,6 @@ impl BookieReader {
         })
     }
 
-    /// Whether the log has a fence of the ledger.
-    pub(crate) fn is_fenced(&self, id: LedgerId) -> bool {
-        self.shared.state.read().ledgers.get(&id).is_some_and(|ledger| ledger.fenced)
-    }
-
     /// Builds the response to a fence request, once the fence is durable.
     ///
     /// A corrupt last entry is omitted: the client that recovers the ledger will read it and get the error then.

@@ -83,6 +83,11 @@ impl Ledger {
         }
     }
 
+    /// Whether the log needs to know the ledger only while other records of it exist.
+    pub(crate) fn may_be_forgotten(&self) -> bool {
+        self.deleted && !self.fenced
+    }
+
     /// Undoes a deletion. The active segment may still have earlier entries, which the ledger then lists again. So until
     /// the next start, any of its segments may hold any entry.
     pub(crate) fn revive(&mut self, key: MasterKey) {

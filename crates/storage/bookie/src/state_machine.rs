@@ -80,8 +80,14 @@ pub enum Request {
         blob: Bytes,
         done: RequestCallback,
     },
-    /// Deletes a ledger. Deleting an unknown ledger is not an error.
+    /// Deletes a ledger, and ends its fence. Deleting an unknown ledger is not an error.
     Delete {
+        ledger: LedgerId,
+        done: RequestCallback,
+    },
+    /// Like `Delete`, for a ledger that lives on elsewhere. If it is fenced, its former writer may still run, so its
+    /// tombstone stays and refuses adds until a `Delete`.
+    DeleteCopy {
         ledger: LedgerId,
         done: RequestCallback,
     },
@@ -123,6 +129,7 @@ impl Request {
             Request::Fence { ledger, .. }
             | Request::WriteLac { ledger, .. }
             | Request::Delete { ledger, .. }
+            | Request::DeleteCopy { ledger, .. }
             | Request::Force { ledger, .. } => *ledger,
         }
     }
@@ -143,14 +150,22 @@ impl Request {
             Request::Fence { done, .. }
             | Request::WriteLac { done, .. }
             | Request::Delete { done, .. }
+            | Request::DeleteCopy { done, .. }
             | Request::Force { done, .. } => done(Err(error)),
         }
+    }
+
+    /// Whether the request requires no work for a ledger that is unknown. The others create it.
+    pub(crate) fn ignores_unknown_ledger(&self) -> bool {
+        matches!(self, Request::Delete { .. } | Request::DeleteCopy { .. } | Request::Force { .. })
     }
 
     /// Completes a request that required no work.
     pub(crate) fn complete(self) {
         match self {
-            Request::Delete { done, .. } | Request::Force { done, .. } => done(Ok(())),
+            Request::Delete { done, .. } | Request::DeleteCopy { done, .. } | Request::Force { done, .. } => {
+                done(Ok(()))
+            }
             Request::Add { .. } | Request::Fence { .. } | Request::WriteLac { .. } => {
                 unreachable!("these requests always change state")
             }
@@ -162,7 +177,9 @@ impl Request {
         match self {
             Request::Add { op, .. } => Self::OVERHEAD_BYTES + op.bytes.len(),
             Request::WriteLac { blob, .. } => Self::OVERHEAD_BYTES + blob.len(),
-            Request::Fence { .. } | Request::Delete { .. } | Request::Force { .. } => Self::OVERHEAD_BYTES,
+            Request::Fence { .. } | Request::Delete { .. } | Request::DeleteCopy { .. } | Request::Force { .. } => {
+                Self::OVERHEAD_BYTES
+            }
         }
     }
 
@@ -171,7 +188,9 @@ impl Request {
         let state = RECORD_HEAD_LEN + STATE_LEN + MAX_LAC_BLOB_LEN;
         match self {
             Request::Add { op, .. } => state + RECORD_HEAD_LEN + op.bytes.len(),
-            Request::Fence { .. } | Request::WriteLac { .. } | Request::Delete { .. } => state,
+            Request::Fence { .. } | Request::WriteLac { .. } | Request::Delete { .. } | Request::DeleteCopy { .. } => {
+                state
+            }
             Request::Force { .. } => 0,
         }
     }

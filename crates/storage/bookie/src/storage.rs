@@ -720,9 +720,11 @@ impl Shared {
             return Err(NotRouted::Refuse(error));
         }
         let priority = match request {
-            Request::Delete { .. } | Request::Force { .. } if ledger.0 < below => return Err(NotRouted::NoOp),
+            _ if request.ignores_unknown_ledger() && ledger.0 < below => return Err(NotRouted::NoOp),
             // A request that creates this ledger may be waiting for the announcement.
-            Request::Delete { .. } | Request::Force { .. } => return Err(NotRouted::Announce),
+            Request::Delete { .. } | Request::DeleteCopy { .. } | Request::Force { .. } => {
+                return Err(NotRouted::Announce);
+            }
             Request::Add { priority, .. } => *priority,
             // These requests create the ledger. Entries may follow, so choose a directory that would accept them.
             Request::Fence { .. } | Request::WriteLac { .. } => Priority::Normal,
@@ -767,17 +769,18 @@ impl Shared {
 
     /// Wraps a delete request so that the ledger's route is removed once the deletion succeeds.
     fn with_route_cleanup(&self, request: Request, posted: u32) -> Request {
+        let forgetting = |ledger, done: crate::RequestCallback| {
+            let routes = self.routes.clone();
+            Box::new(move |result: Result<(), BookieError>| {
+                if result.is_ok() {
+                    routes.forget(ledger, posted);
+                }
+                done(result);
+            })
+        };
         match request {
-            Request::Delete { ledger, done } => {
-                let routes = self.routes.clone();
-                let done = Box::new(move |result: Result<(), BookieError>| {
-                    if result.is_ok() {
-                        routes.forget(ledger, posted);
-                    }
-                    done(result);
-                });
-                Request::Delete { ledger, done }
-            }
+            Request::Delete { ledger, done } => Request::Delete { ledger, done: forgetting(ledger, done) },
+            Request::DeleteCopy { ledger, done } => Request::DeleteCopy { ledger, done: forgetting(ledger, done) },
             request => request,
         }
     }

@@ -17,7 +17,8 @@ use disk::{BLOCK, Disk, OpenMode};
 
 use crate::common;
 use crate::common::{
-    add, add_all, add_op, at, compact, config, delete, entry_bytes, fence, read, with_aggressive_compaction, write_lac,
+    add, add_all, add_op, ask, at, compact, config, delete, entry_bytes, fence, read, with_aggressive_compaction,
+    write_lac,
 };
 
 fn open_with(disk: &SimDisk, config: BookieConfig) -> (BookieStateMachine, Compactor, Recovered) {
@@ -609,6 +610,45 @@ fn a_few_records_do_not_keep_a_segment_until_the_next_compaction() {
         assert_eq!(!disk.files().contains_key(Path::new("log/1.seg")), is_freed, "{minor:?} {is_suspended} {live_len}");
         assert_eq!(read(&bookie, 2, 0).unwrap(), entry_bytes(2, 0, -1, live_len, 0));
     }
+}
+
+#[test]
+fn the_fence_of_a_deleted_copy_outlives_its_segments_and_ends_with_the_ledger() {
+    let config = || BookieConfig { revives_ledgers: true, ..with_aggressive_compaction(config()) };
+    let mut disk = SimDisk::new(0);
+    let (mut bookie, _, _) = open_with(&disk, config());
+    let delete_copy = |bookie: &mut _, ledger| ask(bookie, |done| bookie::Request::DeleteCopy { ledger, done });
+    let mut fillers = 100..;
+    // Frees every segment that exists now, and then cuts the power.
+    let mut outlive_segments = |mut bookie| {
+        for filler in fillers.by_ref().take(4) {
+            let entries = 0..config().segment_bytes as i64 / 2000;
+            entries.for_each(|entry| drop(add(&mut bookie, filler, entry, 2000).unwrap()));
+            delete(&mut bookie, filler).unwrap();
+        }
+        disk = disk.after_crash(0);
+        open_with(&disk, config()).0
+    };
+    for ledger in [1, 2] {
+        add(&mut bookie, ledger, 0, 700).unwrap();
+    }
+    fence(&mut bookie, 1).unwrap();
+    for ledger in [1, 1, 2] {
+        delete_copy(&mut bookie, LedgerId(ledger)).unwrap();
+    }
+    let mut bookie = outlive_segments(bookie);
+    assert_eq!(bookie.reader().ledgers(), []);
+    assert_eq!(add(&mut bookie, 1, 1, 700), Err(BookieError::NoLedger { ledger: LedgerId(1) }));
+    assert!(add(&mut bookie, 2, 1, 700).is_ok(), "a copy without a fence is forgotten");
+
+    // A repair brings the ledger back, and it moves away again.
+    assert!(add_all(&mut bookie, vec![AddOp { recovery: true, ..add_op(1, 0, 700) }])[0].is_ok());
+    assert_eq!(add(&mut bookie, 1, 1, 700), Err(BookieError::Fenced { ledger: LedgerId(1) }));
+    delete_copy(&mut bookie, LedgerId(1)).unwrap();
+    for ledger in [1, 2] {
+        delete(&mut bookie, ledger).unwrap();
+    }
+    assert!(add(&mut outlive_segments(bookie), 1, 1, 700).is_ok());
 }
 
 #[test]

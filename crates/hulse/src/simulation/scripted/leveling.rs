@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use auto_recovery::{Bookies as _, Catalog, GapSearch, set_leveling_paused};
-use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState, LedgersRoot};
+use bookkeeper_proto::{BookieError, BookieId, LedgerId, LedgerMetadata, LedgerState, LedgersRoot, MasterKey};
 use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
 use runtime::random;
@@ -62,6 +62,33 @@ fn a_new_node_gets_its_share_unless_leveling_is_paused() {
         wait(MINUTE).await;
         let paths = cluster.nodes[0].take_metadata_reads_by_path();
         assert!(!paths.keys().any(|path| path.contains("/disks") || path.contains("leveling")), "{paths:?}");
+        announce_the_final_stop();
+    });
+}
+
+#[test]
+fn fenced_ledgers_move_and_leave_their_fences_behind() {
+    script(async || {
+        let cluster = Grown::start(FOR_EVER).await;
+        let fence = async |bookie: &BookieId, ledger| {
+            cluster.bookies.access_to(bookie).await.unwrap().fence(ledger, MasterKey::from_password(b"")).await
+        };
+        let before = cluster.closed_ledgers().await;
+        for (ledger, metadata) in &before {
+            for bookie in &metadata.segments[0].bookies {
+                fence(bookie, *ledger).await.unwrap();
+            }
+        }
+        cluster.resume().await;
+        cluster.until_level().await;
+        wait(5 * MINUTE).await;
+        // A bookie that has forgotten a ledger would create it again.
+        for ((ledger, old), (_, new)) in before.into_iter().zip(cluster.closed_ledgers().await) {
+            for source in old.segments[0].bookies.iter().filter(|bookie| !new.segments[0].bookies.contains(bookie)) {
+                assert_eq!(fence(source, ledger).await.err(), Some(BookieError::NoLedger { ledger }));
+            }
+        }
+        cluster.check_messages().await;
         announce_the_final_stop();
     });
 }

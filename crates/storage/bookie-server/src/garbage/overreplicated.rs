@@ -1,8 +1,12 @@
 //! Deletes over-replicated ledgers, which were moved to other bookies by a repair or to level the disks.
+//!
+//! **Invariant:** a copy is deleted only if, under the ledger's lock, the ledger is closed, names only other bookies, and
+//! each of those is registered and lists all its entries. The fence of the copy stays.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bookkeeper_proto::under_replication::encode_holder;
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState, UnderReplicationPaths};
 use bytes::Bytes;
@@ -15,6 +19,17 @@ use super::{Collector, GarbageError, cannot_read};
 /// Delay between attempts to release a ledger's lock.
 const RELEASE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
+/// Asks the bookies that the metadata of a closed ledger names.
+#[async_trait]
+pub trait Holders: Send + Sync {
+    /// Whether each of them lists all entries that it should hold. One that has no list does not.
+    async fn have_all_entries(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<bool, SilentBookie>;
+}
+
+/// A bookie that has not answered in time.
+#[derive(Clone, Debug)]
+pub struct SilentBookie(pub BookieId);
+
 impl Collector {
     /// Deletes closed ledgers whose metadata does not name this bookie in any ensemble, and returns their number.
     ///
@@ -24,9 +39,11 @@ impl Collector {
     pub async fn pass_over_replicated(&mut self) -> Result<u64, GarbageError> {
         self.check_cluster().await?;
         let (mut deleted, registered) = (0, self.registered().await?);
+        self.silent.clear();
         for ledger in self.ledgers.ledgers() {
             // Check without the lock first, because most ledgers are not over-replicated.
-            if self.other_holders(ledger).await?.is_some_and(|holders| holders.is_subset(&registered)) {
+            let Some(metadata) = self.metadata_if_moved(ledger).await? else { continue };
+            if members(&metadata).iter().all(|member| registered.contains(member) && !self.silent.contains(member)) {
                 deleted += u64::from(self.delete_under_lock(ledger).await?);
             }
         }
@@ -48,7 +65,10 @@ impl Collector {
         self.rate_limit.acquire().await;
         let result = match self.store.create(&lock, holder.clone(), CreateMode::Ephemeral).await {
             Ok(_) => match self.is_elsewhere(ledger).await {
-                Ok(true) => self.delete(ledger).await.map(|()| true),
+                Ok(true) => match self.ledgers.delete_copy(ledger).await {
+                    Ok(()) => Ok(true),
+                    Err(source) => Err(GarbageError::Delete { ledger, source }),
+                },
                 other => other,
             },
             // The ledger is being replicated, perhaps to this bookie.
@@ -90,15 +110,27 @@ impl Collector {
         }
     }
 
-    /// Whether the ledger has [other holders](Self::other_holders), which are all registered at this moment. Otherwise this
-    /// copy may be the last one, and `hulse node abandon` may be assigning it to this bookie without the ledger's lock.
+    /// Whether the ledger has moved to bookies that have all its entries. Otherwise this copy may be the last one.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
-        let Some(holders) = self.other_holders(ledger).await? else { return Ok(false) };
-        'holders: for holder in holders {
-            for path in [self.cluster.root.writable_bookie(&holder), self.cluster.root.read_only_bookie(&holder)] {
+        let Some(metadata) = self.metadata_if_moved(ledger).await? else { return Ok(false) };
+        let Some(holders) = &self.holders else { return Ok(false) };
+        match holders.have_all_entries(ledger, &metadata).await {
+            Ok(true) => self.are_registered(members(&metadata)).await,
+            Ok(false) => Ok(false),
+            Err(SilentBookie(bookie)) => {
+                self.silent.insert(bookie);
+                Ok(false)
+            }
+        }
+    }
+
+    /// `hulse node abandon` takes no lock when it assigns the ledger of a bookie that is not registered to this one.
+    async fn are_registered(&mut self, bookies: BTreeSet<BookieId>) -> Result<bool, GarbageError> {
+        'bookies: for bookie in bookies {
+            for path in [self.cluster.root.writable_bookie(&bookie), self.cluster.root.read_only_bookie(&bookie)] {
                 self.rate_limit.acquire().await;
                 if self.store.exists(&path).await.map_err(cannot_read(&path))? {
-                    continue 'holders;
+                    continue 'bookies;
                 }
             }
             return Ok(false);
@@ -106,16 +138,15 @@ impl Collector {
         Ok(true)
     }
 
-    /// Returns the ledger's bookies if the metadata proves that it is closed and stored only on other bookies. Metadata
-    /// that cannot be parsed is no proof.
-    async fn other_holders(&mut self, ledger: LedgerId) -> Result<Option<BTreeSet<BookieId>>, GarbageError> {
+    /// Returns the ledger's metadata if that says that it is closed and stored only on other bookies. Metadata that cannot
+    /// be parsed is no proof.
+    async fn metadata_if_moved(&mut self, ledger: LedgerId) -> Result<Option<LedgerMetadata>, GarbageError> {
         for path in Vec::from_iter(self.cluster.root.possible_paths(ledger)) {
             self.rate_limit.acquire().await;
             let Some(node) = self.store.get(&path).await.map_err(cannot_read(&path))? else { continue };
             let Ok(metadata) = LedgerMetadata::decode(&node.value) else { return Ok(None) };
             let is_closed = matches!(metadata.state, LedgerState::Closed { .. });
-            let members = BTreeSet::from_iter(metadata.segments.into_iter().flat_map(|segment| segment.bookies));
-            return Ok((is_closed && !members.contains(&self.bookie)).then_some(members));
+            return Ok((is_closed && !members(&metadata).contains(&self.bookie)).then_some(metadata));
         }
         // Ledgers without metadata are left to the regular pass.
         Ok(None)
@@ -130,4 +161,8 @@ impl Collector {
         }
         Ok(bookies)
     }
+}
+
+fn members(metadata: &LedgerMetadata) -> BTreeSet<BookieId> {
+    metadata.segments.iter().flat_map(|segment| &segment.bookies).cloned().collect()
 }

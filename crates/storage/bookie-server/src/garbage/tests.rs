@@ -16,7 +16,20 @@ const INSTANCE: &str = "instance";
 #[derive(Default)]
 struct MemoryLedgers {
     ledgers: Mutex<BTreeSet<LedgerId>>,
+    /// Every copy leaves a fence.
+    fences: Mutex<BTreeSet<LedgerId>>,
     refuses: Mutex<bool>,
+}
+
+/// Holders that give one answer about all ledgers, and count the questions.
+struct FixedHolders(Result<bool, SilentBookie>, Mutex<u32>);
+
+#[async_trait]
+impl Holders for FixedHolders {
+    async fn have_all_entries(&self, _: LedgerId, _: &LedgerMetadata) -> Result<bool, SilentBookie> {
+        *self.1.lock() += 1;
+        self.0.clone()
+    }
 }
 
 #[async_trait]
@@ -25,11 +38,22 @@ impl LocalLedgers for MemoryLedgers {
         self.ledgers.lock().iter().copied().collect()
     }
 
+    fn kept_fences(&self) -> Vec<LedgerId> {
+        self.fences.lock().iter().copied().collect()
+    }
+
+    async fn delete_copy(&self, ledger: LedgerId) -> Result<(), BookieError> {
+        self.delete(ledger).await?;
+        self.fences.lock().insert(ledger);
+        Ok(())
+    }
+
     async fn delete(&self, ledger: LedgerId) -> Result<(), BookieError> {
         if *self.refuses.lock() {
             return Err(BookieError::Gone { ledger });
         }
         self.ledgers.lock().remove(&ledger);
+        self.fences.lock().remove(&ledger);
         Ok(())
     }
 }
@@ -133,6 +157,7 @@ impl Fixture {
         let cluster = Cluster { root, instance_id: Some(INSTANCE.to_owned()) };
         let config = GarbageConfig { passes: 2, max_share: 0.5, always_allowed: 0, reads_per_second: u32::MAX };
         let collector = Collector::new(store.clone(), cluster, "me:1".into(), held.clone(), config);
+        let collector = collector.asking(Arc::new(FixedHolders(Ok(true), Mutex::default())));
         let fixture = Fixture { store, held, collector };
         for ledger in [1, 2, 3, 4, LONG_ID] {
             fixture.held.ledgers.lock().insert(LedgerId(ledger));
@@ -359,6 +384,28 @@ async fn over_replicated_ledgers_are_deleted() {
     let mut fixture = Fixture::new().await;
     fixture.remove(3).await;
     assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn a_copy_stays_until_its_holders_have_all_entries_and_its_fence_until_the_ledger_is_deleted() {
+    let mut fixture = Fixture::new().await;
+    for ledger in [2, 3] {
+        fixture.put(ledger, metadata(LedgerState::Closed { last_entry: EntryId(7), length: 70 }, &["other:1"])).await;
+    }
+    // A holder that is silent is asked once in a pass.
+    for (answer, questions, deleted) in
+        [(Ok(false), 2, 0), (Err(SilentBookie("other:1".into())), 1, 0), (Ok(true), 2, 2)]
+    {
+        let holders = Arc::new(FixedHolders(answer, Mutex::default()));
+        fixture.collector.holders = Some(holders.clone());
+        assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), deleted);
+        assert_eq!(*holders.1.lock(), questions);
+    }
+    fixture.remove(2).await;
+    for _ in 0..2 {
+        fixture.collector.pass().await.unwrap();
+    }
+    assert_eq!(fixture.held.kept_fences(), [LedgerId(3)]);
 }
 
 /// A leaked lock would block replication of its ledger for as long as the bookie runs.

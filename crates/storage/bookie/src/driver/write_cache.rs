@@ -54,7 +54,9 @@ impl WriteCache {
                 self.may_be_fencing = true;
                 false
             }
-            Request::WriteLac { .. } | Request::Delete { .. } | Request::Force { .. } => false,
+            Request::WriteLac { .. } | Request::Delete { .. } | Request::DeleteCopy { .. } | Request::Force { .. } => {
+                false
+            }
         }
     }
 

@@ -106,6 +106,13 @@ impl CommitPlan {
     }
 }
 
+/// What a deletion does to the fence of its ledger.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fence {
+    Ends,
+    Stays,
+}
+
 impl BookieStateMachine {
     /// Takes as many requests from the front of the queue as fit into one commit, and decides each.
     pub(super) fn plan(&mut self, requests: &mut VecDeque<Request>) -> CommitPlan {
@@ -166,7 +173,11 @@ impl BookieStateMachine {
                     plan.steps.push(completion_step(ledger, result, done));
                 }
                 Request::Delete { ledger, done } => {
-                    let result = self.decide_delete(&mut state, ledger, &mut plan);
+                    let result = self.decide_delete(&mut state, ledger, Fence::Ends, &mut plan);
+                    plan.steps.push(completion_step(ledger, result, done));
+                }
+                Request::DeleteCopy { ledger, done } => {
+                    let result = self.decide_delete(&mut state, ledger, Fence::Stays, &mut plan);
                     plan.steps.push(completion_step(ledger, result, done));
                 }
                 // Every commit is fsynced, so a force only has to wait for the commit that it is part of.
@@ -263,13 +274,20 @@ impl BookieStateMachine {
         Ok(())
     }
 
-    fn decide_delete(&mut self, state: &mut LogState, id: LedgerId, plan: &mut CommitPlan) -> Result<(), BookieError> {
+    fn decide_delete(
+        &mut self,
+        state: &mut LogState,
+        id: LedgerId,
+        fence: Fence,
+        plan: &mut CommitPlan,
+    ) -> Result<(), BookieError> {
         if let Mode::Failed(reason) = &self.mode {
             return Err(BookieError::ReadOnly { ledger: id, reason: reason.clone() });
         }
         self.may_collect |= state.clear_suspect(id);
         let Some(ledger) = state.ledgers.get(&id) else { return Ok(()) };
-        if ledger.deleted && ledger.saved_in.is_some() {
+        let is_fenced = ledger.fenced && fence == Fence::Stays;
+        if ledger.deleted && ledger.saved_in.is_some() && ledger.fenced == is_fenced {
             return Ok(());
         }
         plan.deletion_visits += ledger.segments.len();
@@ -277,6 +295,7 @@ impl BookieStateMachine {
         state.pending_tombstones.insert(id);
         self.may_collect = true;
         if let Some(ledger) = state.ledgers.get_mut(&id) {
+            ledger.fenced = is_fenced;
             ledger.saved_in = None;
             plan.push_state_if_any(ledger.record(id));
         }

@@ -433,7 +433,7 @@ impl BookieStateMachine {
                 for ledger_id in &segment.states {
                     let Some(ledger) = state.ledgers.get(ledger_id) else { continue };
                     let newest_is_here = ledger.saved_in.is_none_or(|saved_in| saved_in == id);
-                    let action = action_for_state_record(newest_is_here, ledger.deleted, ledger.holders > 1);
+                    let action = action_for_state_record(newest_is_here, ledger.may_be_forgotten(), ledger.holders > 1);
                     if action == StateRecordAction::WriteAgain && !plan.saving.contains(ledger_id) {
                         plan.push_state_if_any(ledger.record(*ledger_id));
                     }
@@ -604,7 +604,7 @@ impl BookieStateMachine {
             return false;
         }
         let lives_here = |ledger: &&LedgerId| {
-            state.ledgers.get(ledger).is_some_and(|ledger| !ledger.deleted && ledger.saved_in == Some(id))
+            state.ledgers.get(ledger).is_some_and(|ledger| !ledger.may_be_forgotten() && ledger.saved_in == Some(id))
         };
         let states = segment.states.iter().filter(lives_here).count() * (RECORD_HEAD_LEN + STATE_LEN);
         let live_bytes = segment.live.bytes() + states as u64;
@@ -664,12 +664,12 @@ enum StateRecordAction {
     /// A newer state record is durable in another segment.
     Superseded,
     WriteAgain,
-    /// The record is the tombstone of a ledger that has no other records left.
+    /// The record is the tombstone of a ledger that has no fence and no other records left.
     Forgotten,
 }
 
-fn action_for_state_record(newest_is_here: bool, is_deleted: bool, is_held_elsewhere: bool) -> StateRecordAction {
-    match (newest_is_here, is_deleted, is_held_elsewhere) {
+fn action_for_state_record(newest_is_here: bool, may_be_forgotten: bool, is_held_elsewhere: bool) -> StateRecordAction {
+    match (newest_is_here, may_be_forgotten, is_held_elsewhere) {
         (false, _, _) => StateRecordAction::Superseded,
         (true, false, _) => StateRecordAction::WriteAgain,
         (true, true, true) => StateRecordAction::WriteAgain,

@@ -78,8 +78,7 @@ impl NewLedgers {
         if ledger.0 < self.below() {
             return WaitResult::AlreadyAnnounced(request);
         }
-        let changes_nothing = matches!(request, Request::Delete { .. } | Request::Force { .. });
-        if changes_nothing && queue.requests.iter().all(|waiting| waiting.ledger() != ledger) {
+        if request.ignores_unknown_ledger() && queue.requests.iter().all(|waiting| waiting.ledger() != ledger) {
             return WaitResult::NoOp(request);
         }
         if queue.is_closed {

@@ -35,9 +35,14 @@ impl Storage {
         Ok(sum)
     }
 
-    /// Whether the ledger is fenced here. The fence of a deleted ledger ends when its space is freed.
-    pub fn is_fenced(&self, ledger: LedgerId) -> bool {
-        self.shared.folders.iter().any(|folder| folder.reader.is_fenced(ledger))
+    /// Returns the deleted ledgers whose [fence has stayed](crate::Request::DeleteCopy), in no order.
+    pub fn kept_fences(&self) -> Vec<LedgerId> {
+        let mut kept = Vec::new();
+        for folder in &self.shared.folders {
+            let state = folder.reader.shared.state.read();
+            kept.extend(state.ledgers.iter().filter(|(_, ledger)| ledger.deleted && ledger.fenced).map(|(id, _)| *id));
+        }
+        kept
     }
 
     /// Starts a major compaction in each directory, unless the operator has suspended or limited it. Until it has ended,
