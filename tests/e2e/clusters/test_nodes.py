@@ -303,6 +303,23 @@ def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
 
 
 @pytest.mark.long
+def test_a_removed_node_leaves_no_empty_ledger_behind_of_which_it_was_the_only_bookie(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, second, _ = nodes.start(3, **FEW_PARTITIONS, **QUICK)
+        nodes.run("status", "--wait")
+        nodes.announce(AFTER_A_FAULT)
+        single = {"bookkeeperEnsemble": 1, "bookkeeperWriteQuorum": 1, "bookkeeperAckQuorum": 1}
+        assert second.call("PUT", "/admin/v2/namespaces/public/single", {"persistence": single})[0] == 204
+        with connected(second) as client:
+            topics = [f"public/single/t{number}" for number in range(24)]
+            producers = [client.create_producer(topic, send_timeout_millis=120_000) for topic in topics]
+            nodes.run("remove", first.id, "--accept-fewer-replicas")
+            assert first.process.wait(120) == 0
+            for producer in producers:
+                producer.send(b"after")
+
+
+@pytest.mark.long
 def test_a_node_is_drained_and_a_lost_disk_is_replaced(tmp_path):
     with running_nodes(tmp_path) as nodes:
         first, second, third = nodes.start(3, **FEW_PARTITIONS, **QUICK)

@@ -3,24 +3,27 @@
 //! The command asks the node to take no more entries, copies its ledgers, asks it to stop, and deletes its cookie. Its
 //! requests are ephemeral, so the node goes back to work if the command is interrupted.
 //!
-//! **Invariant:** the cookie is deleted only while the node is down and no ledger names it.
+//! A ledger can name a node that has none of its entries, and the store has no index of that. So all ledgers are read
+//! once. Before and after that, only new ones are read, and those that the node says it stores.
+//!
+//! **Invariant:** the cookie is deleted only while the node is down, and after each ledger was seen without it while it
+//! took no entries. For a ledger of which it stores anything, that was after it had stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{
-    CONCURRENT_COPIES, Catalog, Decommission, LedgersOf, Locks, RESTARTING, Repairer, UnderReplication,
-};
+use auto_recovery::{CONCURRENT_COPIES, Catalog, LedgersOf, Locks, RESTARTING, Repairer};
 use bookie_server::cluster::{self, Cluster, LayoutMode};
 use bookie_server::continuity::{node_path, removal};
 use bookie_server::health::Health;
-use bookkeeper_proto::BookieId;
+use bookkeeper_proto::{BookieId, LedgerId};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hulse_config::Bookie as BookieKeys;
-use ledger::directory::RETURNS;
+use ledger::directory::{RETURNS, RemoteBookies};
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
+use metadata_backup::Inventory as _;
 use runtime::{BackgroundJob, Next, Work, clock};
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
@@ -52,8 +55,8 @@ enum RemovalError {
     FewerReplicas { replicas: usize, others: usize },
     #[error("{0} does not react: stop it, and run the command again")]
     NoReaction(BookieId),
-    #[error("{0} has started again, or ledgers still need it: run the command again")]
-    StillNeeded(BookieId),
+    #[error("{0} has started again: run the command again")]
+    StartedAgain(BookieId),
     #[error(
         "cannot move {count} ledgers, so the node stays in the cluster (if its disk is lost, use `hulse node abandon`); ledger {ledger}"
     )]
@@ -118,28 +121,25 @@ pub(super) async fn remove(
     let catalog = super::catalog(store);
     let cluster = cluster::join(&**store, &catalog.root, LayoutMode::NotMaintained).await?;
     hold(&**store, LOCK).await?;
-    let mut own = LedgersOf::new(id.clone());
-    check(&catalog, id, &mut own, accepts_fewer).await?;
+    let bookies = super::bookies(store, keys)?;
+    check(&catalog, &bookies, id, accepts_fewer).await?;
     let (repairer, mut locks) = super::repair_tools(store, keys, id, Arc::default())?;
     let repairer = repairer.without(vec![id.clone()]);
-    // The second round finds what a broker with an old list of bookies has placed there during the first.
+    let mut own = LedgersOf::new(id.clone());
+    let is_down = async || catalog.registered().await.map(|registered| registered.presence(id) == Presence::Gone);
+    // The second round finds what a process with an old list of bookies has placed there during the first.
     for (request, step, awaited) in [("drain", "draining", Presence::ReadOnly), ("stop", "stopping", Presence::Gone)] {
         cli_tools::print_error(&format!("{step} {id}"));
+        if awaited == Presence::Gone && !is_down().await? {
+            own.read_again(&stored_on(&catalog, &bookies, id).await?);
+        }
         hold(&**store, &format!("{REQUESTS}/{request}-{id}")).await?;
         let reaction = timeout(PATIENCE, until_registered_as(&catalog, id, awaited)).await;
         reaction.map_err(|_| RemovalError::NoReaction(id.clone()))??;
         move_ledgers(&catalog, &mut own, &repairer, &mut locks).await?;
     }
-    let nodes = UnderReplication::new(store.clone(), &catalog.root);
-    let decommission = Decommission { catalog, nodes, bookie: id.clone(), poll_interval: Duration::ZERO };
-    let mut survey = decommission.survey().await?;
-    if survey.ledgers_named > 0 {
-        // A ledger has gained the node after it was read.
-        move_ledgers(&decommission.catalog, &mut LedgersOf::new(id.clone()), &repairer, &mut locks).await?;
-        survey = decommission.survey().await?;
-    }
-    if survey.is_running || survey.ledgers_named > 0 {
-        return Err(RemovalError::StillNeeded(id.clone()).into());
+    if !is_down().await? {
+        return Err(RemovalError::StartedAgain(id.clone()).into());
     }
     removal::record(&**store, &cluster, id).await?;
     forget(&**store, &cluster, id).await?;
@@ -190,7 +190,17 @@ pub(super) async fn hold(store: &dyn MetadataStore, path: &str) -> Result<(), Me
     }
 }
 
-async fn check(catalog: &Catalog, id: &BookieId, own: &mut LedgersOf, accepts_fewer: bool) -> Result<(), AnyError> {
+/// Returns the ledgers of which a running node stores anything, or all ledgers if it does not tell.
+async fn stored_on(catalog: &Catalog, bookies: &RemoteBookies, id: &BookieId) -> Result<Vec<LedgerId>, AnyError> {
+    let stored = async { bookies.find(id).await?.ledgers().await.ok() };
+    match stored.await {
+        // A Java bookie lists none.
+        Some(stored) if !stored.is_empty() => Ok(Vec::from_iter(stored)),
+        Some(_) | None => Ok(catalog.ledgers().await?),
+    }
+}
+
+async fn check(catalog: &Catalog, bookies: &RemoteBookies, id: &BookieId, accepts_fewer: bool) -> Result<(), AnyError> {
     if !catalog.store.exists(&catalog.root.cookie(id)).await? {
         return Err(RemovalError::Unknown(id.clone()).into());
     }
@@ -203,7 +213,8 @@ async fn check(catalog: &Catalog, id: &BookieId, own: &mut LedgersOf, accepts_fe
     if accepts_fewer || registered.presence(id) == Presence::Gone {
         return Ok(());
     }
-    match own.search(catalog).await?.into_iter().map(|(_, replicas)| replicas).max() {
+    let own = LedgersOf::new(id.clone()).search(catalog, stored_on(catalog, bookies, id).await?).await?;
+    match own.into_iter().map(|(_, replicas)| replicas).max() {
         Some(replicas) if replicas > others => Err(RemovalError::FewerReplicas { replicas, others }.into()),
         Some(_) | None => Ok(()),
     }
@@ -226,7 +237,7 @@ async fn move_ledgers(
         Ok::<_, AnyError>((ledger, resized))
     };
     loop {
-        let ledgers = own.search(catalog).await?;
+        let ledgers = own.search(catalog, catalog.ledgers().await?).await?;
         if ledgers.is_empty() {
             return Ok(());
         }

@@ -83,9 +83,9 @@ impl Registered {
 /// Maps each bookie to the ledgers that use it.
 pub type BookieIndex = BTreeMap<BookieId, Vec<LedgerId>>;
 
-/// Finds the ledgers of a bookie that is leaving, again and again. Only the first search reads all ledgers.
+/// Finds the ledgers of a bookie that is leaving, again and again. A ledger of other bookies is read only once.
 ///
-/// It proves nothing: a ledger that did not name the bookie may have been given to it since.
+/// A ledger that did not name the bookie may have been given to it since; see [`Self::read_again`].
 pub struct LedgersOf {
     bookie: BookieId,
     /// The ledgers that did not name the bookie, and were closed or found it not writable.
@@ -97,13 +97,27 @@ impl LedgersOf {
         LedgersOf { bookie, unrelated: BTreeSet::new() }
     }
 
-    /// Returns each ledger that names the bookie, with its [wanted replicas](ledger::wanted_replicas).
-    pub async fn search(&mut self, catalog: &Catalog) -> Result<Vec<(LedgerId, usize)>, CatalogError> {
+    /// Makes the next search read these ledgers, whatever the earlier ones have found.
+    pub fn read_again(&mut self, ledgers: &[LedgerId]) {
+        ledgers.iter().for_each(|ledger| _ = self.unrelated.remove(ledger));
+    }
+
+    /// Returns each of the `candidates` that names the bookie, with its [wanted replicas](ledger::wanted_replicas).
+    ///
+    /// # Errors
+    /// Also fails if the metadata of one cannot be parsed, because that ledger may name the bookie.
+    pub async fn search(
+        &mut self,
+        catalog: &Catalog,
+        mut candidates: Vec<LedgerId>,
+    ) -> Result<Vec<(LedgerId, usize)>, CatalogError> {
         let is_writable = catalog.registered().await?.presence(&self.bookie) == Presence::Writable;
-        let mut unknown = catalog.ledgers().await?;
-        unknown.retain(|ledger| !self.unrelated.contains(ledger));
-        let (mut ledgers, mut own) = (pin!(catalog.read_each(unknown, BATCHED_READS)), Vec::new());
-        while let Some((ledger, metadata)) = ledgers.try_next().await? {
+        candidates.retain(|ledger| !self.unrelated.contains(ledger));
+        let read = |ledger| async move { Ok::<_, CatalogError>((ledger, catalog.find(ledger).await?)) };
+        let mut ledgers = pin!(stream::iter(candidates).map(read).buffered(BATCHED_READS));
+        let mut own = Vec::new();
+        while let Some((ledger, found)) = ledgers.try_next().await? {
+            let Some(VersionedMetadata { metadata, .. }) = found else { continue };
             if metadata.segments.iter().any(|segment| segment.bookies.contains(&self.bookie)) {
                 own.push((ledger, ledger::wanted_replicas(&metadata)));
             } else if !is_writable || matches!(metadata.state, LedgerState::Closed { .. }) {

@@ -17,8 +17,6 @@ pub struct Survey {
     pub is_running: bool,
     /// The ledgers that name the bookie, or are marked as under-replicated because of it.
     pub ledgers_left: usize,
-    /// Those of them that name it.
-    pub ledgers_named: usize,
     /// Why these ledgers would not be copied once the bookie has stopped.
     pub obstacles: Vec<DecommissionError>,
 }
@@ -66,7 +64,7 @@ impl Decommission {
         // A bookie that ran at either end of the scan may have been given a ledger that the scan has missed.
         let at_end = self.catalog.registered().await?;
         let is_running = [registered, at_end].iter().any(|all| all.presence(&self.bookie) != Presence::Gone);
-        Ok(Survey { is_running, ledgers_left, ledgers_named: named, obstacles })
+        Ok(Survey { is_running, ledgers_left, obstacles })
     }
 
     /// Makes auto-recovery copy the bookie's ledgers now, or deletes its cookie if none is left. Returns their number.
