@@ -67,6 +67,7 @@ impl Parse for SheddingStrategy {
     const EXPECTED: &'static str = "ThresholdShedder, OverloadShedder, UniformLoadShedder or AvgShedder";
     fn parse(text: &str) -> Option<Self> {
         match class_name(text) {
+            "" => Some(Self::ThresholdWithGain),
             "ThresholdShedder" => Some(Self::Threshold),
             "OverloadShedder" => Some(Self::Overload),
             "UniformLoadShedder" => Some(Self::Uniform),
@@ -141,7 +142,7 @@ keys! {
     "loadBalancerBrokerMaxTopics" max_topics: u32 = "50000", "topics", "Number of open topics above which a broker gets no bundles while another can take them.";
     "loadBalancerAverageResourceUsageDifferenceThresholdPercentage" usage_difference: f64 = "10", "%", "LeastResourceUsageWithWeight prefers brokers whose resource usage is this far below the average.";
     "loadBalancerSheddingEnabled" sheds: bool = "true", "", "Let the leader move bundles away from busy brokers.";
-    "loadBalancerLoadSheddingStrategy" shedding: SheddingStrategy = "ThresholdShedder", "", "How bundles are chosen to leave a broker: ThresholdShedder, OverloadShedder, UniformLoadShedder or AvgShedder. Pulsar's full class names work too.";
+    "loadBalancerLoadSheddingStrategy" shedding: SheddingStrategy = "", "", "How bundles are chosen to leave a broker: ThresholdShedder, OverloadShedder, UniformLoadShedder or AvgShedder. Pulsar's full class names work too. If empty, it is ThresholdShedder, but a move must gain more than it costs.";
     "loadBalancerSheddingIntervalMinutes" shedding_interval: Minutes = "1", "min", "Pause between two rounds in which the leader moves and splits bundles. With 0, a round follows every load sample.";
     "loadBalancerSheddingGracePeriodMinutes" grace_period: Minutes = "30", "min", "Time for which the leader does not move a bundle again. Shedding by traffic waits only a sixth of it if no other move helps.";
     "loadBalancerSheddingExcludedNamespaces" excluded_namespaces: Names = "", "", "Comma-separated namespaces whose bundles are not moved for their load.";
@@ -255,6 +256,7 @@ mod tests {
             values.insert(key.to_owned(), text, Source::Set);
         }
         let mut of_pulsar = LoadBalancing::default();
+        of_pulsar.shedding.strategy = SheddingStrategy::Threshold;
         of_pulsar.splitting.unloads = true;
         of_pulsar.splitting.max_bundles = Some(128);
         assert_eq!(LoadBalancerKeys::parse(&values).unwrap().settings(), of_pulsar);

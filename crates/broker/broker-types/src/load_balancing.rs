@@ -18,6 +18,8 @@ pub enum PlacementStrategy {
 /// How bundles are chosen to leave a busy broker (`loadBalancerLoadSheddingStrategy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SheddingStrategy {
+    /// The default: like `Threshold`, but a move must gain more than it costs.
+    ThresholdWithGain,
     Threshold,
     Overload,
     Uniform,
@@ -208,7 +210,7 @@ impl Default for LoadBalancing {
             },
             shedding: LoadShedding {
                 is_enabled: true,
-                strategy: SheddingStrategy::Threshold,
+                strategy: SheddingStrategy::ThresholdWithGain,
                 interval: minutes(1),
                 grace_period: minutes(30),
                 excluded_namespaces: Vec::new(),

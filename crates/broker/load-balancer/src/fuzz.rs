@@ -35,9 +35,13 @@ pub fn load_report(input: &[u8]) {
     let (mut balancer, mut config) = (Balancer::default(), LoadBalancing::default());
     balancer.set_report("a", Arc::new(report));
     balancer.set_report("b", Arc::new(idle));
-    for strategy in
-        [SheddingStrategy::Threshold, SheddingStrategy::Overload, SheddingStrategy::Uniform, SheddingStrategy::Avg]
-    {
+    for strategy in [
+        SheddingStrategy::ThresholdWithGain,
+        SheddingStrategy::Threshold,
+        SheddingStrategy::Overload,
+        SheddingStrategy::Uniform,
+        SheddingStrategy::Avg,
+    ] {
         config.shedding.strategy = strategy;
         for decision in balancer.preview(&Rules::new(), &config, Duration::ZERO).decisions {
             assert_ne!(decision.action, Action::Move { to: decision.owner });

@@ -271,6 +271,14 @@ fn a_move_must_gain_more_than_it_costs() {
 }
 
 #[test]
+fn a_threshold_shedder_that_was_asked_for_needs_no_gain() {
+    let mut config = LoadBalancing::default();
+    config.shedding.strategy = SheddingStrategy::Threshold;
+    let mut balancer = cluster("a: 80% CPU, x 20000/s, y 8000/s; b: 20% CPU, z 7000/s");
+    assert_eq!(round(&mut balancer, &config, 1), "move x to b");
+}
+
+#[test]
 fn only_a_round_that_moves_a_bundle_treats_the_borderline_brokers() {
     let borderline = "c: p 900/s, q 100/s, r 100/s; d: s 900/s";
     for (others, expected) in [

@@ -35,7 +35,7 @@ impl Measure {
 impl Round<'_> {
     pub(super) fn apply_strategy(&mut self) {
         match self.config.shedding.strategy {
-            SheddingStrategy::Threshold => self.threshold_shedder(),
+            SheddingStrategy::ThresholdWithGain | SheddingStrategy::Threshold => self.threshold_shedder(),
             SheddingStrategy::Overload => self.overload_shedder(),
             SheddingStrategy::Uniform => self.uniform_shedder(),
             SheddingStrategy::Avg => self.avg_shedder(),
@@ -149,9 +149,10 @@ impl Round<'_> {
     /// placement strategy chooses among the brokers that are used less than the source.
     fn shed_at_least(&mut self, source: usize, mut amount: f64, target: Option<usize>, reason: &Reason) {
         let config = &self.config.shedding;
-        // The other strategies, the lower boundary, and any without shedding by traffic act as in Pulsar.
-        let needs_gain =
-            config.strategy == SheddingStrategy::Threshold && config.traffic_threshold.is_some() && target.is_none();
+        // A strategy that an operator has named, the lower boundary, and any without shedding by traffic act as in Pulsar.
+        let needs_gain = config.strategy == SheddingStrategy::ThresholdWithGain
+            && config.traffic_threshold.is_some()
+            && target.is_none();
         self.sort_largest_first(source, Measure::Throughput);
         let mut index = 0;
         while amount > 0.0 && self.brokers[source].bundles.len() > index.max(1) {
