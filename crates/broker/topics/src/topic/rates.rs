@@ -28,10 +28,14 @@ impl<const N: usize> Rates<N> {
         self.per_second
     }
 
-    /// Estimates the rates of the last `window_ms`, `elapsed_ms` into the current window. Before the first window with
-    /// traffic has ended, they are those of the current one, so that a topic that has just been opened does not seem idle.
-    pub(crate) fn sliding(&self, current: [u64; N], elapsed_ms: u64, window_ms: u64) -> [f64; N] {
-        let earlier_ms = if self.before == [0; N] { 0 } else { window_ms.saturating_sub(elapsed_ms) };
+    /// Estimates the rates of the last `window_ms`, `elapsed_ms` into the current window.
+    ///
+    /// Before the first window with traffic has ended, they are those of the current one, so that a topic that has just
+    /// been opened does not seem idle. Its first message has often opened it, and says nothing about a rate. So they are
+    /// at most `samples` times what the counters come to over a whole window.
+    pub(crate) fn sliding(&self, current: [u64; N], samples: u64, elapsed_ms: u64, window_ms: u64) -> [f64; N] {
+        let span_ms = if self.before == [0; N] { window_ms / samples.max(1) } else { window_ms };
+        let earlier_ms = span_ms.saturating_sub(elapsed_ms);
         std::array::from_fn(|index| {
             let grown = current[index].saturating_sub(self.before[index]) as f64;
             (1000.0 * grown + self.per_second[index] * earlier_ms as f64) / (elapsed_ms + earlier_ms).max(1000) as f64
@@ -71,11 +75,14 @@ mod tests {
     #[test]
     fn sliding_rates_need_no_whole_window() {
         let mut rates = Rates::<1>::default();
-        assert_eq!(rates.sliding([50], 5000, 60_000), [10.0]);
+        assert_eq!(rates.sliding([50], 50, 5000, 60_000), [10.0]);
+        for elapsed_ms in [0, 1000, 30_000] {
+            assert_eq!(rates.sliding([120], 1, elapsed_ms, 60_000), [2.0], "one batch counts as one in a window");
+        }
         rates.roll([600], 60_000);
-        assert_eq!(rates.sliding([600], 0, 60_000), [10.0]);
-        assert_eq!(rates.sliding([1500], 30_000, 60_000), [20.0]);
-        assert_eq!(rates.sliding([600], 70_000, 60_000), [0.0]);
+        assert_eq!(rates.sliding([600], 600, 0, 60_000), [10.0]);
+        assert_eq!(rates.sliding([1500], 1500, 30_000, 60_000), [20.0]);
+        assert_eq!(rates.sliding([600], 600, 70_000, 60_000), [0.0]);
     }
 
     #[test]

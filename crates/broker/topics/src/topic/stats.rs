@@ -145,9 +145,10 @@ impl Topic {
             (&self.meters, self.meters.out_counters(&self.consuming));
         let current = [counters.messages_in, counters.bytes_in, messages_out, bytes_out];
         let window_ms = env.config.stats_window.as_millis() as u64;
+        let samples = if counters.entries_in > 0 { counters.entries_in } else { messages_out };
         TopicTraffic {
             topic: self.name.clone(),
-            rates: rates.sliding(current, window.elapsed_ms(now.monotonic_ms), window_ms),
+            rates: rates.sliding(current, samples, window.elapsed_ms(now.monotonic_ms), window_ms),
             producers: self.publishing.producers.len() as u64,
             consumers: self.consuming.consumers.len() as u64,
         }

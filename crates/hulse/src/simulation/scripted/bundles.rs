@@ -93,3 +93,26 @@ fn new_partitions_spread_over_nodes_and_zones_and_close_no_topic() {
         assert_eq!(openings(), 22);
     });
 }
+
+/// Each node measures at its own time. If a young partition's one message counted as a rate, they would seem to differ.
+#[test]
+fn partitions_that_are_opened_evenly_do_not_move() {
+    script(async || {
+        let keys = "loadBalancerTrafficShedderMinMsgRate=2 loadBalancerSheddingIntervalMinutes=0";
+        let nodes: [Server; 3] = nodes(keys).await;
+        nodes[0].put(NAMESPACE, json!({"bundles": {"numBundles": 1}})).await;
+        wait(10 * SECOND).await;
+        for topic in 0..3 {
+            nodes[0].put(&format!("persistent/public/one/t{topic}/partitions"), 12).await;
+            for index in 0..12 {
+                nodes[0].publish(&format!("public/one/t{topic}-partition-{index}"), ["first"]).await;
+            }
+            wait(6 * SECOND).await;
+            for node in &nodes {
+                let rate = node.get("broker-stats/load-report").await["msgRateIn"].as_f64().unwrap();
+                assert_eq!((60.0 * rate).round(), f64::from(4 * (topic + 1)));
+            }
+        }
+        assert_eq!(openings(), 36);
+    });
+}
