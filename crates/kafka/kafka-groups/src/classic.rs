@@ -17,7 +17,7 @@ use crate::api::{
 };
 use crate::consumer_protocol::{PROTOCOL_TYPE, Subscription};
 use crate::format::{self, Key};
-use crate::limits::{Grower, MemberMemory};
+use crate::limits::{self, Grower, MemberMemory};
 use crate::step::{Outcome, Step, Stop};
 
 /// An estimate of the memory of a member without its strings, and of each string or protocol that it has a list of.
@@ -42,6 +42,8 @@ pub(crate) struct ClassicGroup {
     /// When the members that have not asked for their assignment in this generation are removed.
     sync_deadline: Option<u64>,
     memory: MemberMemory,
+    /// What the tenant is charged. It does not fall during a rebalance, whose end may need it again.
+    charged_bytes: usize,
     /// An upper bound of what the members take in the record.
     stored_bytes: usize,
 }
@@ -72,6 +74,8 @@ pub(crate) struct Member {
     pub(crate) topics: Vec<String>,
     /// The member has not been part of a generation yet.
     pub(crate) is_new: bool,
+    /// See [`limits::expected_bytes`].
+    pub(crate) expected_bytes: usize,
     pub(crate) session: Session,
 }
 
@@ -116,6 +120,13 @@ impl Member {
     fn keep_alive(&mut self, step: &mut Step<'_>) {
         self.session.expires_at = step.timer(self.session_timeout_ms);
     }
+}
+
+/// Returns the [`limits::expected_bytes`] of a member with these protocols. Any of them may be the one that is stored.
+fn expected_bytes(protocol_type: &str, protocols: &[Protocol]) -> usize {
+    let subscriptions = protocols.iter().filter(|_| protocol_type == PROTOCOL_TYPE);
+    let subscriptions = subscriptions.filter_map(|protocol| Subscription::decode(&protocol.metadata).ok());
+    subscriptions.map(|one| limits::expected_bytes(&one.topics)).fold(limits::expected_bytes([]), usize::max)
 }
 
 /// Returns whether one of the protocols is supported by all others.
@@ -168,12 +179,15 @@ impl ClassicGroup {
     }
 
     pub(crate) fn start(&mut self, step: &mut Step<'_>) {
-        self.members.values_mut().for_each(|member| member.keep_alive(step));
+        for member in self.members.values_mut() {
+            member.expected_bytes = expected_bytes(&self.protocol_type, &member.protocols);
+            member.keep_alive(step);
+        }
         if let State::Preparing { .. } = self.state {
             self.state = State::Preparing { not_before: 0, deadline: step.timer(self.rebalance_timeout_ms()) };
         }
         self.weigh();
-        self.memory = MemberMemory::granted(self.bytes());
+        self.charged_bytes = self.memory.charge();
     }
 
     pub(crate) fn is_unused(&self) -> bool {
@@ -181,11 +195,7 @@ impl ClassicGroup {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.memory.bytes()
-    }
-
-    pub(crate) fn memory(&self) -> MemberMemory {
-        self.memory
+        self.charged_bytes
     }
 
     /// Returns the leader as it is stored: only while the group is stable.
@@ -252,6 +262,7 @@ impl ClassicGroup {
             client: join.client,
             session_timeout_ms: join.session_timeout_ms,
             rebalance_timeout_ms: join.rebalance_timeout_ms,
+            expected_bytes: expected_bytes(&join.protocol_type, &join.protocols),
             protocols: join.protocols,
             assignment: old.map(|(_, old)| old.assignment.clone()).unwrap_or_default(),
             topics: join.topics,
@@ -260,9 +271,14 @@ impl ClassicGroup {
         };
         let old_bytes = old.map_or(0, |(old_id, old)| old.bytes(old_id));
         let old_stored_bytes = old.map_or(0, |(old_id, old)| old.stored_bytes(old_id));
-        let bytes = self.bytes() + member.bytes(&id) + join.protocol_type.len() - old_bytes - self.protocol_type.len();
+        let new_bytes = member.bytes(&id) + join.protocol_type.len();
+        let old_expected_bytes = old.map_or(0, |(_, old)| old.expected_bytes);
+        let memory = MemberMemory {
+            bytes: self.memory.bytes + new_bytes - old_bytes - self.protocol_type.len(),
+            expected_bytes: self.memory.expected_bytes + member.expected_bytes - old_expected_bytes,
+        };
         let by = if old.is_some() { Grower::Admitted } else { Grower::Newcomer };
-        self.resize(bytes, self.stored_bytes + member.stored_bytes(&id) - old_stored_bytes, by, step)?;
+        self.resize(memory, self.stored_bytes + member.stored_bytes(&id) - old_stored_bytes, by, step)?;
 
         self.protocol_type = join.protocol_type;
         let mut old = old_id.as_ref().and_then(|old_id| self.members.remove(old_id));
@@ -334,12 +350,14 @@ impl ClassicGroup {
             let given = |id: &String| sync.assignments.get(id).cloned().unwrap_or_default();
             let sizes = self.members.iter().map(|(id, member)| (member.assignment.len(), given(id).len()));
             let (old_bytes, new_bytes) = sizes.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-            let [bytes, stored_bytes] = [self.bytes(), self.stored_bytes].map(|size| size - old_bytes + new_bytes);
-            if let Err(error) = self.resize(bytes, stored_bytes, Grower::Admitted, step) {
+            let [bytes, stored_bytes] = [self.memory.bytes, self.stored_bytes].map(|size| size - old_bytes + new_bytes);
+            if let Err(error) = self.resize(MemberMemory { bytes, ..self.memory }, stored_bytes, Grower::Admitted, step)
+            {
                 self.prepare(false, step);
                 return Err(error.into());
             }
             self.members.iter_mut().for_each(|(id, member)| member.assignment = given(id));
+            self.charged_bytes = self.memory.charge();
             self.state = State::Stable;
             self.store(step);
             let ids: Vec<String> = self.members.keys().cloned().collect();
@@ -424,25 +442,37 @@ impl ClassicGroup {
     }
 
     /// Changes the sizes of the members in memory and in the record, if that is allowed.
-    fn resize(&mut self, bytes: usize, stored_bytes: usize, by: Grower, step: &Step<'_>) -> Result<(), GroupError> {
+    fn resize(
+        &mut self,
+        memory: MemberMemory,
+        stored_bytes: usize,
+        by: Grower,
+        step: &Step<'_>,
+    ) -> Result<(), GroupError> {
         let max_bytes = step.max_classic_bytes();
         let fits = match by {
             // Assignments repeat the subscriptions, and cooperative members report them once more. Kafka's whole record is
             // smaller than this quarter by default. Metadata that names few topics needs less headroom.
-            Grower::Newcomer => stored_bytes <= max_bytes / 4 || bytes <= step.config.max_batch_bytes / 2,
+            Grower::Newcomer => stored_bytes <= max_bytes / 4 || memory.bytes <= step.config.max_batch_bytes / 2,
             Grower::Admitted => stored_bytes <= max_bytes.max(self.stored_bytes),
         };
         if !fits {
             return Err(GroupError::GroupTooLarge);
         }
-        self.memory.resize(bytes, by, step)?;
+        self.charged_bytes = step.admit(self.charged_bytes, memory, by)?.max(self.charged_bytes);
+        self.memory = memory;
         self.stored_bytes = stored_bytes;
         Ok(())
     }
 
     fn weigh(&mut self) {
-        self.memory
-            .shrink(self.protocol_type.len() + self.members.iter().map(|(id, one)| one.bytes(id)).sum::<usize>());
+        self.memory = MemberMemory {
+            bytes: self.protocol_type.len() + self.members.iter().map(|(id, one)| one.bytes(id)).sum::<usize>(),
+            expected_bytes: self.members.values().map(|one| one.expected_bytes).sum(),
+        };
+        if self.members.is_empty() {
+            self.charged_bytes = self.memory.charge();
+        }
         self.stored_bytes = self.members.iter().map(|(id, one)| one.stored_bytes(id)).sum();
     }
 

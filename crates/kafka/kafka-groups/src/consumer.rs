@@ -18,7 +18,7 @@ use crate::api::{
 };
 use crate::assignors::{self, Assignor};
 use crate::format::{self, Key};
-use crate::limits::{Grower, MemberMemory};
+use crate::limits::{self, Grower, MemberMemory};
 use crate::step::{Outcome, Step};
 
 /// The epochs with which a member leaves for good, and for a restart under the same instance id.
@@ -53,7 +53,7 @@ pub(crate) struct ConsumerGroup {
     /// Set if the group has just been upgraded and has no record yet, so that the next member rebalances it in any case.
     /// It is what the partitions that the classic members hold take in the log.
     upgrade_bytes: Option<usize>,
-    memory: MemberMemory,
+    charged_bytes: usize,
 }
 
 #[derive(Default)]
@@ -115,11 +115,22 @@ fn partitions_of<'a>(members: impl Iterator<Item = &'a ConsumerMember>) -> usize
 }
 
 /// Returns an upper bound of the memory of a group with these members, once all partitions are assigned.
-fn bytes_of<'a>(members: impl Iterator<Item = &'a ConsumerMember> + Clone, group: &str) -> usize {
-    partitions_of(members.clone()) * PARTITION_BYTES + members.map(|member| member.bytes(group)).sum::<usize>()
+fn memory_of<'a>(members: impl Iterator<Item = &'a ConsumerMember> + Clone, group: &str) -> MemberMemory {
+    memory_with_partitions(members.clone(), partitions_of(members), group)
 }
 
-/// Like [`bytes_of`], for their records.
+fn memory_with_partitions<'a>(
+    members: impl Iterator<Item = &'a ConsumerMember> + Clone,
+    partitions: usize,
+    group: &str,
+) -> MemberMemory {
+    MemberMemory {
+        bytes: partitions * PARTITION_BYTES + members.clone().map(|member| member.bytes(group)).sum::<usize>(),
+        expected_bytes: members.map(|member| limits::expected_bytes(&member.names)).sum(),
+    }
+}
+
+/// Like [`memory_of`], for their records.
 fn stored_bytes_of<'a>(members: impl Iterator<Item = &'a ConsumerMember> + Clone, group: &str) -> usize {
     partitions_of(members.clone()) * STORED_PARTITION_BYTES + members.map(|one| one.stored_bytes(group)).sum::<usize>()
 }
@@ -138,7 +149,7 @@ impl ConsumerGroup {
             let is_revoking = !member.stored.revoking.is_empty();
             member.deadline = is_revoking.then(|| step.timer(member.stored.rebalance_timeout_ms));
         }
-        self.memory = MemberMemory::granted(bytes_of(self.stored(), step.group));
+        self.charged_bytes = memory_of(self.stored(), step.group).charge();
     }
 
     /// Repeats a rebalance whose records were not all stored.
@@ -159,7 +170,7 @@ impl ConsumerGroup {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.memory.bytes()
+        self.charged_bytes
     }
 
     /// Returns the topics of each member.
@@ -339,15 +350,15 @@ impl ConsumerGroup {
         let id = new.identity.member_id.clone();
         let old = old_id.map(|old_id| &self.members[old_id].stored);
         if old != Some(&new) {
-            self.memory = match (self.memory_with(old_id, &new, step), old) {
+            self.charged_bytes = match (self.charge_with(old_id, &new, step), old) {
                 // The topics have grown by themselves. The member goes on with what it had, unless that is gone.
                 (Err(_), Some(old)) if old.names == new.names && old.regex == new.regex => {
                     let is_left = |topic: &&Topic| new.topics.binary_search_by_key(&topic.id, |now| now.id).is_ok();
                     new.topics = old.topics.iter().filter(is_left).cloned().collect();
                     step.output.is_withholding = true;
-                    self.memory_with(old_id, &new, step)?
+                    self.charge_with(old_id, &new, step)?
                 }
-                (memory, _) => memory?,
+                (charge, _) => charge?,
             };
         }
         let needs_rebalance = old.is_none_or(|old| old.topics != new.topics || old.assignor != new.assignor);
@@ -371,13 +382,8 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Returns the memory of the group with `new` in the place of `old_id`, if it may be that large.
-    fn memory_with(
-        &self,
-        old_id: Option<&String>,
-        new: &ConsumerMember,
-        step: &Step<'_>,
-    ) -> Result<MemberMemory, GroupError> {
+    /// Returns the charge for the group with `new` in the place of `old_id`, if it may be that large.
+    fn charge_with(&self, old_id: Option<&String>, new: &ConsumerMember, step: &Step<'_>) -> Result<usize, GroupError> {
         let members = self.stored().filter(|other| Some(&other.identity.member_id) != old_id).chain([new]);
         let batch = step.config.max_batch_bytes;
         let partitions = partitions_of(members.clone());
@@ -390,11 +396,8 @@ impl ConsumerGroup {
         if !fits {
             return Err(GroupError::GroupTooLarge);
         }
-        let mut memory = self.memory;
         let by = if old_id.is_some() { Grower::Admitted } else { Grower::Newcomer };
-        let bytes = partitions * PARTITION_BYTES + members.map(|member| member.bytes(step.group)).sum::<usize>();
-        memory.resize(bytes, by, step)?;
-        Ok(memory)
+        step.admit(self.charged_bytes, memory_with_partitions(members, partitions, step.group), by)
     }
 
     fn remove(&mut self, ids: Vec<String>, step: &mut Step<'_>) {
@@ -403,7 +406,7 @@ impl ConsumerGroup {
         }
         ids.iter().for_each(|id| drop(self.members.remove(id)));
         self.changed.extend(ids);
-        self.memory.shrink(bytes_of(self.stored(), step.group));
+        self.charged_bytes = memory_of(self.stored(), step.group).charge();
         // The classic members that remain are about to rebalance under their own protocol.
         if !self.can_downgrade(step) {
             self.rebalance(step);

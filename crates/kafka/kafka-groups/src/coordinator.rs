@@ -154,8 +154,8 @@ impl Coordinator {
         self.room_bytes = bytes;
     }
 
-    /// Keeps the last bytes of the room from new groups, and half of them from new offsets. So abandoned groups, however
-    /// many, leave room for the members of the existing ones.
+    /// Keeps the last bytes of the room from new groups, half of them from new offsets, and a quarter from new members. So
+    /// abandoned groups, however many, leave room for the members of the existing ones, and those for their partitions.
     pub fn set_reserve(&mut self, bytes: usize) {
         self.reserve_bytes = bytes;
     }
@@ -300,16 +300,24 @@ impl Coordinator {
             None => self.groups.entry(id.to_owned()).or_default(),
         };
         let room_beyond = |reserve: usize| self.room_bytes.saturating_sub(reserve);
-        let (room_bytes, offset_room_bytes) = if slot.group.offsets.is_empty() && !slot.group.has_members() {
-            (room_beyond(self.reserve_bytes), room_beyond(self.reserve_bytes))
-        } else {
-            // A replay or other coordinators may have used up the reserve too.
-            let guaranteed = (self.reserve_bytes / GUARANTEED_PART).saturating_sub(self.active_bytes);
-            (self.room_bytes.max(guaranteed), room_beyond(self.reserve_bytes / 2))
+        let is_new = slot.group.offsets.is_empty() && !slot.group.has_members();
+        // A replay or other coordinators may have used up the reserve too.
+        let guaranteed = (self.reserve_bytes / GUARANTEED_PART).saturating_sub(self.active_bytes);
+        let mut step = Step {
+            now,
+            config: &self.config,
+            group: id,
+            resolved,
+            admitted_room_bytes: self.room_bytes.max(guaranteed),
+            room_bytes: match is_new {
+                true => room_beyond(self.reserve_bytes),
+                false => room_beyond(self.reserve_bytes / 4).max(guaranteed),
+            },
+            offset_room_bytes: room_beyond(if is_new { self.reserve_bytes } else { self.reserve_bytes / 2 }),
+            moved_since_ms: None,
+            wake_at: slot.wake_at,
+            output,
         };
-        let (config, wake_at, moved_since_ms) = (&self.config, slot.wake_at, None);
-        let mut step =
-            Step { now, config, group: id, resolved, room_bytes, offset_room_bytes, moved_since_ms, wake_at, output };
         let result = act(&mut slot.group, &mut step);
         slot.group.release_memory();
         if let Some(since_ms) = step.moved_since_ms {

@@ -1,14 +1,22 @@
 //! How large the members of a group may become: in their tenant's memory, and in one atomic batch of the log.
 //!
 //! A limit refuses the newcomer. Those that were admitted must still be able to rebalance, although that makes their
-//! metadata and their assignments grow, so they have headroom in both respects.
+//! metadata and their assignments grow, so they have headroom in both respects. In memory, it is charged when they join.
+//! It depends only on their number and their subscriptions, so neither a rebalance nor a replay adds to it.
 
 use crate::api::GroupError;
 use crate::format::MAX_STRING_BYTES;
 use crate::step::Step;
 
-/// When their tenant has no room, admitted members may grow to this many times the size for which it last had some.
-const HEADROOM: usize = 8;
+/// What a member is expected to take without its topics, and what each topic adds besides the copies of its name.
+const EXPECTED_MEMBER_BYTES: usize = 1536;
+const EXPECTED_TOPIC_BYTES: usize = 160;
+
+/// A topic is named by the member itself, by its assignment, and twice by each of the two protocols of Java's consumer.
+const COPIES_OF_A_NAME: usize = 6;
+
+/// What the partitions of a group are expected to take.
+const EXPECTED_PARTITIONS_BYTES: usize = 4096;
 
 /// An upper bound of what the record of a classic group takes besides its members: the group id in two keys, the
 /// protocol with its type, and the leader.
@@ -21,42 +29,41 @@ pub(crate) enum Grower {
     Admitted,
 }
 
-/// The memory of a group's members.
+/// The memory of one member, or the sum for several.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct MemberMemory {
-    bytes: usize,
-    /// The size up to which admitted members need no room.
-    assured_bytes: usize,
+    pub(crate) bytes: usize,
+    /// See [`expected_bytes`].
+    pub(crate) expected_bytes: usize,
 }
 
 impl MemberMemory {
-    /// Returns the memory of members that are not asked for room, as after a replay.
-    pub(crate) fn granted(bytes: usize) -> Self {
-        Self { bytes, assured_bytes: HEADROOM * bytes }
-    }
-
-    pub(crate) fn bytes(self) -> usize {
-        self.bytes
-    }
-
-    /// Changes the size if that is allowed.
-    pub(crate) fn resize(&mut self, bytes: usize, by: Grower, step: &Step<'_>) -> Result<(), GroupError> {
-        match bytes.saturating_sub(self.bytes) {
-            0 => self.shrink(bytes),
-            growth if growth <= step.room_bytes => *self = Self::granted(bytes),
-            _ if by == Grower::Admitted && bytes <= self.assured_bytes => self.bytes = bytes,
-            _ => return Err(GroupError::GroupTooLarge),
+    /// Returns what the tenant is charged for a group with these members.
+    pub(crate) fn charge(self) -> usize {
+        match self.expected_bytes {
+            0 => self.bytes,
+            expected_bytes => self.bytes.max(expected_bytes + EXPECTED_PARTITIONS_BYTES),
         }
-        Ok(())
-    }
-
-    pub(crate) fn shrink(&mut self, bytes: usize) {
-        self.bytes = bytes;
-        self.assured_bytes = self.assured_bytes.min(HEADROOM * bytes);
     }
 }
 
+/// Returns the memory that a member of these topics is expected to stay below in all its rebalances.
+pub(crate) fn expected_bytes<'a>(topics: impl IntoIterator<Item = &'a String>) -> usize {
+    let of_topic = |name: &String| EXPECTED_TOPIC_BYTES + COPIES_OF_A_NAME * name.len();
+    EXPECTED_MEMBER_BYTES + topics.into_iter().map(of_topic).sum::<usize>()
+}
+
 impl Step<'_> {
+    /// Checks that a group which is charged `charged_bytes` has room for these members, and returns their charge.
+    pub(crate) fn admit(&self, charged_bytes: usize, members: MemberMemory, by: Grower) -> Result<usize, GroupError> {
+        let room_bytes = match by {
+            Grower::Newcomer => self.room_bytes,
+            Grower::Admitted => self.admitted_room_bytes,
+        };
+        let charge = members.charge();
+        if charge.saturating_sub(charged_bytes) <= room_bytes { Ok(charge) } else { Err(GroupError::GroupTooLarge) }
+    }
+
     /// Returns the most that the members of a classic group may take in its record.
     pub(crate) fn max_classic_bytes(&self) -> usize {
         self.config.max_batch_bytes.saturating_sub(CLASSIC_HEAD_BYTES)

@@ -39,9 +39,9 @@ pub(crate) struct Step<'a> {
     pub(crate) config: &'a Config,
     pub(crate) group: &'a str,
     pub(crate) resolved: &'a Resolved,
-    /// The bytes by which the group may grow.
+    /// The bytes by which the group may grow for the members that it has, for a new member, and for its offsets.
+    pub(crate) admitted_room_bytes: usize,
     pub(crate) room_bytes: usize,
-    /// The part of them that its offsets may take.
     pub(crate) offset_room_bytes: usize,
     /// The earliest commit time of the offsets that have moved in this step.
     pub(crate) moved_since_ms: Option<i64>,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{ConsumerGroup, bytes_of, stored_bytes_of};
+use super::{ConsumerGroup, memory_of, stored_bytes_of};
 use crate::api::{
     Answer, Assignment, ConsumerHeartbeat, ConsumerMember, GroupError, Identity, Join, Joined, Membership, SyncGroup,
     Topic,
@@ -90,8 +90,9 @@ impl ConsumerGroup {
         if listed * LISTED_PARTITION_BYTES > step.config.max_batch_bytes / 4 {
             return Err(GroupError::GroupTooLarge.into());
         }
-        let bytes = bytes_of(members.iter(), step.group) + listed * super::PARTITION_BYTES;
-        old.memory().resize(bytes, Grower::Newcomer, step)?;
+        let mut memory = memory_of(members.iter(), step.group);
+        memory.bytes += listed * super::PARTITION_BYTES;
+        step.admit(old.bytes(), memory, Grower::Newcomer)?;
 
         let mut group = Self::restore(old.generation, step.now.unix_ms, members.into_iter());
         group.changed = group.members.keys().cloned().collect();

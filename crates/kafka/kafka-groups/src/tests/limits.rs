@@ -32,6 +32,7 @@ fn fill_and_rebalance(h: &mut Harness, offered: usize, topics: usize) -> usize {
         }
     }
     h.coordinator.set_room(0);
+    let charged = h.coordinator.used_bytes();
     h.wait(1u32);
     let owned: NamedPartitions = topic_names(topics).map(|name| (name, [0].into())).collect();
     let assignment = consumer_protocol::encode_assignment(&owned);
@@ -46,6 +47,7 @@ fn fill_and_rebalance(h: &mut Harness, offered: usize, topics: usize) -> usize {
         }
     }
     assert!(h.replies.values().all(Result::is_ok));
+    assert_eq!(h.coordinator.used_bytes(), charged, "the headroom was charged at the admission");
     ids.len()
 }
 
@@ -70,9 +72,13 @@ fn members_that_fill_their_tenants_memory_still_get_their_assignments() {
         let assignments = [("a".to_owned(), vec![0; bytes].into())].into();
         Call::Sync(SyncGroup { member: member("a", generation), assignments, ..SyncGroup::default() })
     };
+    let charged = h.coordinator.used_bytes();
     assert!(h.call(sync(1, 4000)).is_ok());
+    h.restart();
+    h.coordinator.set_room(0);
+    assert_eq!(h.coordinator.used_bytes(), charged);
     h.send(Call::Join(rejoin("a", "")));
-    assert_eq!(h.call(sync(2, 8000)), Err(GroupTooLarge), "the headroom does not grow without room");
+    assert_eq!(h.call(sync(2, 8000)), Err(GroupTooLarge), "a replay brings no more headroom");
 }
 
 /// Returns a KIP-848 group whose records take several batches. Each member has two partitions.

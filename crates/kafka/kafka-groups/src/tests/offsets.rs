@@ -128,7 +128,7 @@ fn the_reserve_is_for_existing_groups_and_their_members_need_no_room() {
         let token = h.send(Call::Join(new_member(&number.to_string())));
         h.replies.get(&token) == Some(&Err(GroupTooLarge))
     };
-    assert!(matches!((0..100).find(&mut is_refused), Some(30..50)));
+    assert!(matches!((0..100).find(&mut is_refused), Some(15..20)), "32 KB are guaranteed");
 }
 
 #[test]
