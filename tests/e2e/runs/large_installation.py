@@ -180,7 +180,8 @@ def scrapes(folder: pathlib.Path, _: Any) -> None:
             list(pool.map(scrape, [encoding] * 20))
             times = meter.lap() / one
             line = f"{encoding}: {size / len(topics) / PARTITIONS:.0f} bytes a topic and {one:.2f} s of CPU"
-            report(f"{line}; twenty at once cost {times:.1f} times one", times < 4 or encoding != "gzip")
+            # Without gzip, the sending of twenty large pages cannot be shared.
+            report(f"{line}; twenty at once cost {times:.1f} times one", times < (4 if encoding == "gzip" else 10))
 
 
 CASES = {case.__name__: case for case in [placement, splits, groups, deletion, scrapes]}

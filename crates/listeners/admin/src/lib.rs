@@ -211,7 +211,9 @@ struct Inner {
     next_partition: AtomicU32,
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
-    compressed_pages: metrics::CompressedPages,
+    compressed_pages: metrics::Turns<bytes::Bytes>,
+    scraped_figures: metrics::Turns<Arc<metrics::Figures>>,
+    shared_chunks: Arc<Semaphore>,
     /// The router of `allowed`. It is built for the first question to a broker with authorization.
     decisions: OnceLock<Router>,
 }
@@ -234,7 +236,9 @@ impl Admin {
                 next_partition: AtomicU32::new(0),
                 decisions: OnceLock::new(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
-                compressed_pages: metrics::CompressedPages::default(),
+                compressed_pages: metrics::Turns::new(),
+                scraped_figures: metrics::Turns::new(),
+                shared_chunks: Arc::new(Semaphore::new(metrics::MAX_SHARED_CHUNKS)),
             }),
             network: network.clone(),
             websockets: None,

@@ -3,7 +3,7 @@
 //!
 //! The format requires all values of one metric to be adjacent. So the numbers of all topics are collected first, in
 //! batches, at a few hundred bytes per topic. The text, which takes several kilobytes per topic, is then generated in
-//! chunks as fast as the client reads it, or as it is [`compressed`].
+//! chunks as fast as the client reads it, or as it is [`compressed`]. Scrapes that wait take [`turns`] together.
 
 mod bundles;
 mod compressed;
@@ -13,11 +13,14 @@ mod load_balancer;
 mod managed_ledgers;
 mod monitoring;
 mod snapshots;
+mod text;
 mod topic_memory;
 mod transactions;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use authentication::Authenticator;
 use authorization::Permission;
@@ -29,25 +32,20 @@ use broker::api::TopicBatch;
 use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishLatencyStats, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
-use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt as _};
+use futures_util::stream::{self, StreamExt as _};
 use telemetry::{Labels, Number};
 
 use crate::Admin;
 use crate::permission_checks::{Routes, get};
 
 use self::bundles::Bundles;
-pub(crate) use self::compressed::CompressedPages;
-use self::families::{FAMILIES, Family, OF_BACKLOGS, QUOTA_TYPES};
+use self::compressed::compress;
+use self::families::{Family, OF_BACKLOGS, QUOTA_TYPES};
 pub(crate) use self::monitoring::monitoring;
+pub(crate) use self::text::{Figures, MAX_SHARED_CHUNKS};
 use self::transactions::Transactions;
+pub(crate) use self::turns::Turns;
 
-/// A chunk of the response is sent when it reaches about this size.
-const CHUNK_BYTES: usize = 192 << 10;
-/// The capacity of a chunk, which ends only after a whole batch of topics.
-const CHUNK_CAPACITY: usize = 256 << 10;
-/// A chunk is also sent after this many rows, because most rows have no value for most metric families.
-const CHUNK_ROWS: usize = 8192;
 const CLOSED_TOPICS_PER_BATCH: usize = 128;
 
 /// A scrape waits while other scrapes hold the metrics of this many topics in memory. One scrape counts for at most a
@@ -66,16 +64,16 @@ async fn redirect() -> Response {
 
 async fn scrape(State(admin): State<Admin>, request_headers: HeaderMap) -> Response {
     let headers = [(header::CONTENT_TYPE, "text/plain;charset=utf-8"), (header::VARY, "Accept-Encoding")];
-    let text = Box::pin(collect(admin.clone()));
+    let figures = Box::pin(collect(admin.clone()));
     if http_server::accepts_gzip(&request_headers) {
-        let page = admin.inner.compressed_pages.next(stream::once(text).flatten()).await;
+        let page = admin.inner.compressed_pages.next(async { compress(text::chunks(figures.await)).await }).await;
         return (headers, [(header::CONTENT_ENCODING, "gzip")], page).into_response();
     }
-    (headers, Body::from_stream(text.await.map(Ok::<_, std::convert::Infallible>))).into_response()
+    let chunks = text::chunks(admin.inner.scraped_figures.next(figures).await);
+    (headers, Body::from_stream(chunks.map(Ok::<_, std::convert::Infallible>))).into_response()
 }
 
-/// Collects the figures, and returns the chunks of their text.
-async fn collect(admin: Admin) -> impl Stream<Item = Bytes> + Send {
+async fn collect(admin: Admin) -> Arc<Figures> {
     let settings = admin.settings();
     let detail = MetricsDetail {
         consumers: settings.consumer_metrics,
@@ -175,13 +173,8 @@ async fn collect(admin: Admin) -> impl Stream<Item = Bytes> + Send {
         let row = |(name, sum): (String, Sum)| Row::new(&[("namespace", &name)], sum.metrics);
         rows.extend(sums.namespaces.into_iter().map(|sum| Rows::new(vec![row(sum)])));
     }
-    let writer = MetricsWriter { page, rows, family: 0, batch: 0 };
-    stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
-        // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
-        tokio::task::yield_now().await;
-        let chunk = writer.next_chunk()?;
-        Some((chunk, (writer, scrape_permit)))
-    })
+    let cluster = broker.config().cluster.to_string();
+    Arc::new(Figures::new(cluster, page, rows, admin.inner.shared_chunks.clone(), scrape_permit))
 }
 
 /// The topic metrics summed for the whole broker and per namespace.
@@ -282,48 +275,6 @@ impl Rows {
             Family::Replication(..) => self.has_replication,
         };
         if has_values && (!self.are_closed || OF_BACKLOGS.contains(&family.name())) { &self.rows } else { &[] }
-    }
-}
-
-/// The state of the streamed response.
-struct MetricsWriter {
-    page: Page,
-    /// The rows, in the batches in which they were collected.
-    rows: Vec<Rows>,
-    /// Indexes of the next family to write, and of the next batch within that family.
-    family: usize,
-    batch: usize,
-}
-
-impl MetricsWriter {
-    /// The next chunk of text, which may be empty. `None` when the response is complete.
-    fn next_chunk(&mut self) -> Option<Bytes> {
-        FAMILIES.get(self.family)?;
-        let mut seen = 0;
-        while self.page.text().len() < CHUNK_BYTES && seen < CHUNK_ROWS {
-            let Some(family) = FAMILIES.get(self.family) else { break };
-            let Some(rows) = self.rows.get_mut(self.batch) else {
-                (self.family, self.batch) = (self.family + 1, 0);
-                continue;
-            };
-            if self.batch == 0 {
-                self.page.family(family.name(), "gauge");
-            }
-            rows.of(family).iter().for_each(|row| self.page.values_of(family, row));
-            seen += 1 + rows.of(family).len();
-            self.batch += 1;
-            // Free each batch after its last family, because freeing all of them at once would take long.
-            if self.family + 1 == FAMILIES.len() {
-                seen += rows.rows.len();
-                *rows = Rows::default();
-            }
-        }
-        // A short chunk is shrunk, so that a slow client's chunks hold no more memory than they have text.
-        let mut chunk = self.page.take(if self.family < FAMILIES.len() { CHUNK_CAPACITY } else { 0 });
-        if chunk.len() < CHUNK_BYTES {
-            chunk.shrink_to_fit();
-        }
-        Some(chunk.into())
     }
 }
 
@@ -563,7 +514,7 @@ mod tests {
         ];
         for topic in topics {
             let rows = Rows::new([TopicMetrics::default(), topic].map(Row::of_topic).into());
-            for family in FAMILIES {
+            for family in families::FAMILIES {
                 let mut page = Page::new("here");
                 rows.rows.iter().for_each(|row| page.values_of(family, row));
                 assert_eq!(rows.of(family).is_empty(), page.text().is_empty(), "{}", family.name());
@@ -606,6 +557,6 @@ mod tests {
         // Every family appears, except those of consumers, producers and replicators, because the topics have none.
         let is_absent =
             |family: &&Family| matches!(family, Family::Consumer(..) | Family::Producer(..) | Family::Replication(..));
-        assert_eq!(seen.len(), FAMILIES.len() - FAMILIES.iter().filter(is_absent).count());
+        assert_eq!(seen.len(), families::FAMILIES.len() - families::FAMILIES.iter().filter(is_absent).count());
     }
 }
