@@ -5,7 +5,7 @@ use futures_util::future::{join_all, try_join_all};
 use managed_ledger::Position;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
-use tokio::sync::oneshot;
+use tokio::sync::{MutexGuard, oneshot};
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
 use topics::{Command, MovingTopics, SHADOW_SOURCE, SubscriptionStart, TopicRequest};
 
@@ -61,20 +61,16 @@ impl Broker {
         topic: &TopicName,
         metadata: PartitionedTopicMetadata,
     ) -> Result<(), BrokerError> {
-        self.inner().catalog.namespace_for_new_topic(topic).await?;
-        self.check_partitions(metadata.partitions)?;
-        // This may take seconds, so the checks come after it.
-        let spreading = self.inner().bundle_moves.spread_partitions(topic, 0..metadata.partitions).await;
-        let namespace = self.inner().catalog.namespace_for_new_topic(topic).await?;
-        if self.partitioned_metadata(topic).await?.is_some_and(|stored| stored == metadata) {
-            // The refusal below must not leave an earlier attempt half done.
-            self.store_partitions(topic, metadata.partitions).await?;
-        }
-        self.check_topic_name_unused(topic).await?;
-        self.inner().catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
-        if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
-            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
-        }
+        let spreading = match self.create_partitioned_node(topic, &metadata).await {
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {
+                if self.partitioned_metadata(topic).await?.is_some_and(|stored| stored == metadata) {
+                    // The refusal must not leave an earlier attempt half done.
+                    self.store_partitions(topic, metadata.partitions).await?;
+                }
+                return Err(error);
+            }
+            created => created?,
+        };
         let partitions = self.store_partitions(topic, metadata.partitions).await?;
         drop(spreading);
         self.open_partitions(topic, &partitions).await
@@ -82,24 +78,38 @@ impl Broker {
 
     /// Creates a partitioned topic for its first client, and returns the number of partitions that the topic really has.
     pub(crate) async fn auto_create_partitioned(&self, topic: &TopicName, partitions: u32) -> Result<u32, BrokerError> {
-        let inner = self.inner();
-        self.check_partitions(partitions)?;
-        // This may take seconds, so the checks come after it.
-        let spreading = inner.bundle_moves.spread_partitions(topic, 0..partitions).await;
-        let namespace = inner.catalog.namespace_for_new_topic(topic).await?;
-        if inner.catalog.is_stored_or_open(topic).await? {
-            return Ok(0);
-        }
-        inner.catalog.check_topic_limit_for(topic, &namespace, partitions).await?;
         let metadata = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
-        if !inner.tenancy.create_partitioned(topic, &metadata).await? {
-            // A concurrent request created the topic first.
-            return Ok(inner.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions));
+        match self.create_partitioned_node(topic, &metadata).await {
+            Ok(Some(_spreading)) => self.store_partitions(topic, partitions).await.map(|_| partitions),
+            Ok(None) => Ok(partitions),
+            // A concurrent request has created the topic first, with or without partitions.
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {
+                Ok(self.partitioned_metadata(topic).await?.map_or(0, |metadata| metadata.partitions))
+            }
+            Err(error) => Err(error),
         }
-        if spreading.is_some() {
-            self.store_partitions(topic, partitions).await?;
+    }
+
+    /// Spreads the partitions of a new topic, and stores its metadata. Keep the result until the partitions are stored.
+    async fn create_partitioned_node<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        metadata: &PartitionedTopicMetadata,
+    ) -> Result<Option<MutexGuard<'a, ()>>, BrokerError> {
+        let inner = self.inner();
+        // This may take seconds, so the checks come after it.
+        let spreading = match self.check_partitions(metadata.partitions) {
+            Ok(()) => Ok(inner.bundle_moves.spread_partitions(topic, 0..metadata.partitions).await),
+            Err(error) => Err(error),
+        };
+        let namespace = inner.catalog.namespace_for_new_topic(topic).await?;
+        let spreading = spreading?;
+        self.check_topic_name_unused(topic).await?;
+        inner.catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
+        if !inner.tenancy.create_partitioned(topic, metadata).await? {
+            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
-        Ok(partitions)
+        Ok(spreading)
     }
 
     /// Returns the number of partitions of a new partitioned topic whose creator names none, and whether the topic may

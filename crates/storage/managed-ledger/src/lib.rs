@@ -103,6 +103,7 @@ pub use entry::Entry;
 pub use expired::Expired;
 pub use find::Scanned;
 pub use ledger_list::LedgerIter;
+pub use limits::trimmable_count;
 pub use managed_ledger::creation::{CREATED_MS, node_property};
 pub use managed_ledger::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger};
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 
 use crate::config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
-use crate::ledger_list::LedgerList;
+use crate::ledger_list::{LedgerList, LedgerSummary};
 use crate::position::Position;
 
 /// Returns whether the open ledger should be rolled over. It must be non-empty, have reached a limit (entries, bytes or
@@ -52,6 +52,17 @@ pub(crate) fn trimmable(
     chosen
 }
 
+/// Returns how many consumed ledgers would be trimmed at `unix_ms`. `closed` has the time at which each was closed and its
+/// bytes, oldest first, and an open ledger of `open_bytes` follows them. This is a forecast, and permits nothing.
+pub fn trimmable_count(closed: &[(u64, u64)], open_bytes: u64, retention: Retention, unix_ms: u64) -> usize {
+    let mut ledger_list = LedgerList::default();
+    let all = closed.iter().map(|&(closed_ms, bytes)| (Some(closed_ms), bytes)).chain([(None, open_bytes)]);
+    for (id, (closed_ms, bytes)) in (0..).zip(all) {
+        ledger_list.insert(LedgerId(id), LedgerSummary { entries: 1, bytes, closed_ms, ..LedgerSummary::default() });
+    }
+    trimmable(&ledger_list, None, retention, unix_ms).len()
+}
+
 /// Whether a ledger that was closed at `closed_ms` is older than the retention time.
 pub(crate) fn has_expired(retention: Retention, closed_ms: u64, unix_ms: u64) -> bool {
     match retention.time {
@@ -63,7 +74,6 @@ pub(crate) fn has_expired(retention: Retention, closed_ms: u64, unix_ms: u64) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger_list::LedgerSummary;
 
     #[test]
     fn rollover() {

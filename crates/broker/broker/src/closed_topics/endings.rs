@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use managed_ledger::formats::LedgerInfo;
-use managed_ledger::{Retention, RetentionSize, RetentionTime};
+use managed_ledger::{Retention, trimmable_count};
 
 /// A deletion within this time is soon.
 const SOON_MS: u64 = 6 * 3_600_000;
@@ -20,33 +20,21 @@ pub(super) fn ending_soon(
     now_ms: u64,
 ) -> Vec<LedgerId> {
     let closed_ms = |ledger: &LedgerInfo| ledger.timestamp.filter(|ms| *ms > 0).map_or(now_ms, |ms| ms as u64);
-    let mut written_bytes = Vec::with_capacity(ledgers.len());
-    for ledger in ledgers {
-        written_bytes.push(written_bytes.last().unwrap_or(&0) + ledger.size.unwrap_or(0).max(0) as u64);
-    }
-    let total_bytes = written_bytes.last().copied().unwrap_or(0);
-    let old = ledgers.partition_point(|ledger| closed_ms(ledger) + SOON_MS < now_ms);
-    let recent_bytes = total_bytes - old.checked_sub(1).map_or(0, |last| written_bytes[last]);
-    // When the ledgers after this one reach the size limit. The topic is taken to grow as it has done lately.
-    let displaced_ms = |index: usize| {
-        let RetentionSize::Bytes(limit) = retention.size else { return None };
-        let needed_bytes = written_bytes[index].saturating_add(limit);
-        match ledgers.get(index + written_bytes[index..].partition_point(|bytes| *bytes < needed_bytes)) {
-            Some(displacing) => Some(closed_ms(displacing)),
-            None => (needed_bytes - total_bytes <= recent_bytes).then_some(now_ms),
-        }
-    };
+    let closed = Vec::from_iter(ledgers.iter().map(|it| (closed_ms(it), it.size.unwrap_or(0).max(0) as u64)));
+    let closed_by = |unix_ms: u64| closed.partition_point(|(closed_ms, _)| *closed_ms <= unix_ms);
+    // The topic is taken to grow as it has done lately.
+    let recent_bytes = closed[closed_by(now_ms.saturating_sub(SOON_MS))..].iter().map(|(_, bytes)| bytes).sum();
+    let past_ms = now_ms.saturating_sub(TRIMMING_MS);
+    let future_ms = now_ms + SOON_MS;
+    let released = trimmable_count(&closed[..closed_by(past_ms)], 0, retention, past_ms)
+        ..trimmable_count(&closed, recent_bytes, retention, future_ms);
+    let expired = ttl.map_or(0..0, |ttl| {
+        let expired_by = |unix_ms: u64| closed_by(unix_ms.saturating_sub(ttl.as_millis() as u64));
+        released.start.min(expired_by(past_ms))..released.end.min(expired_by(future_ms))
+    });
     let ends_soon = |(index, ledger): &(usize, &LedgerInfo)| {
-        let after = |time: Duration| closed_ms(ledger).saturating_add(time.as_millis() as u64);
-        let aged_ms = match retention.time {
-            RetentionTime::For(time) => Some(after(time)),
-            RetentionTime::Unlimited => None,
-        };
-        let released_ms = aged_ms.into_iter().chain(displaced_ms(*index)).min();
-        let expired_ms = released_ms.zip(ttl).map(|(released_ms, ttl)| released_ms.max(after(ttl)));
-        let soon = now_ms.saturating_sub(TRIMMING_MS)..=now_ms + SOON_MS;
         let is_offloaded = ledger.offload_context.as_ref().is_some_and(|context| context.complete == Some(true));
-        is_offloaded || released_ms.into_iter().chain(expired_ms).any(|end_ms| soon.contains(&end_ms))
+        is_offloaded || released.contains(index) || expired.contains(index)
     };
     ledgers.iter().enumerate().filter(ends_soon).map(|(_, ledger)| LedgerId(ledger.ledger_id)).collect()
 }
