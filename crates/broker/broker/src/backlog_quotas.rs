@@ -1,9 +1,11 @@
 //! Checks the backlogs (unacknowledged messages) of all open topics against their quotas. Each shard thread checks its
 //! own topics; this module triggers the check and measures how long it takes.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, TaskKind, clock};
 use topics::Command;
@@ -48,11 +50,7 @@ impl BacklogQuotaChecker {
 
     /// Runs the check periodically, until the shard that runs this task stops.
     async fn keep_checking_quotas(self: Arc<Self>, interval: Duration) {
-        let mut job = BackgroundJob::new("check the backlog quotas");
-        loop {
-            job.wait(interval).await;
-            self.check_backlog_quotas().await;
-            job.succeeded();
-        }
+        let check = || self.check_backlog_quotas().map(Ok::<_, Infallible>);
+        BackgroundJob::new("check the backlog quotas").after_each(interval, check).await;
     }
 }

@@ -8,7 +8,7 @@ use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use futures_util::{StreamExt, stream};
 use policies::{ClusterPolicies, ClusterUrl, Policies};
 use pulsar_proto::TopicName;
-use runtime::{BackgroundJob, TaskKind};
+use runtime::{BackgroundJob, Stateful, TaskKind};
 use tenancy::Tenancy;
 use topics::{Command, TopicRequest};
 
@@ -92,11 +92,8 @@ impl Migration {
 
     async fn keep_checking_migration(self: Arc<Self>, interval: Duration) {
         let mut target = None;
-        let mut job = BackgroundJob::new("migrate all topics to the other cluster").urgent();
-        loop {
-            job.record(self.check_migration(&mut target).await);
-            job.wait(interval).await;
-        }
+        let check = Stateful(async move || self.check_migration(&mut target).await);
+        BackgroundJob::new("migrate all topics to the other cluster").urgent().every(interval, check).await;
     }
 
     /// Starts every migration that is due, and returns the last failure. `target` is what the shards were last told.

@@ -53,10 +53,6 @@ const RESUME_ROUNDS: u64 = 3;
 /// The metadata of the coordinators' logs is below this path.
 const LOGS_PATH: &str = "/managed-ledgers/pulsar/system";
 
-/// While there is no log, the broker looks again when [`LOGS_PATH`] changes, and after this time, because it may have
-/// read the last known state of a store that was away.
-const UNUSED_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Capacity of a coordinator's request queue. When it is full, callers wait.
 const MAX_WAITING: usize = 1000;
 
@@ -233,7 +229,8 @@ impl Transactions {
                 match resumed {
                     // No other broker creates a log for a standalone broker, so wait until a coordinator starts here.
                     Ok(0) if self.config.initializes_cluster => self.started.notified().await,
-                    Ok(0) => drop(tokio::time::timeout(UNUSED_INTERVAL, changes.next()).await),
+                    // It may have read the last known state of a store that was away.
+                    Ok(0) => drop(tokio::time::timeout(runtime::RECHECK_INTERVAL, changes.next()).await),
                     Ok(_) | Err(_) => {}
                 }
             }

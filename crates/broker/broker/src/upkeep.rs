@@ -49,7 +49,8 @@ pub(crate) struct Upkeep {
 impl Upkeep {
     /// Runs until its shard stops.
     pub(crate) async fn run(self) {
-        let ((), ()) = tokio::join!(Box::pin(self.follow_records()), Box::pin(self.keep_surveying()));
+        let this = Arc::new(self);
+        let ((), ()) = tokio::join!(Box::pin(this.follow_records()), Box::pin(this.clone().keep_surveying()));
     }
 
     async fn follow_records(&self) {

@@ -1,11 +1,13 @@
 //! The ephemeral nodes `/hulse/brokers/<broker id>`: this broker's own, and a cache of the others.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
+use futures_util::StreamExt as _;
 use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, TaskKind};
@@ -208,25 +210,19 @@ async fn keep_registered(
     store: Arc<dyn MetadataStore>,
     path: String,
     value: Bytes,
-    (mut node, mut session): (Watch, SessionWatch),
-    mut is_settled: bool,
+    (node, session): (Watch, SessionWatch),
+    is_settled: bool,
 ) {
-    let mut job = BackgroundJob::new("register for calls between brokers");
-    loop {
-        if is_settled {
-            // Both branches are cancel-safe, and lead to the same check.
-            runtime::select! {
-                _ = session.changed() => {}
-                event = node.next() => if event.is_none() { return },
-            }
-        } else {
-            job.back_off().await;
-        }
-        // The node of an expired session is left alone: the watch reports when it disappears.
-        match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
-            Ok(_) | Err(MetadataError::BadVersion { .. }) => job.succeeded(),
-            Err(error) => job.failed(&error),
-        }
-        is_settled = !job.is_failing();
+    let mut causes = pin!(node.with_session(session));
+    if is_settled && causes.next().await.is_none() {
+        return;
     }
+    // The node of an expired session is left alone: the watch reports when it disappears.
+    let create = || async {
+        match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
+            Ok(_) | Err(MetadataError::BadVersion { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    };
+    BackgroundJob::new("register for calls between brokers").run(causes, create).await;
 }

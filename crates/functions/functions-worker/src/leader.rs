@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use client::{OutgoingMessage, Producer, ProducerAccessMode, ProducerOptions};
 use function_model::InstanceName;
+use futures_util::stream;
 use http_client::{Method, StatusCode};
 use pulsar_proto::TopicName;
-use runtime::BackgroundJob;
+use runtime::{BackgroundJob, Next, Stateful, changes_of};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -38,76 +39,61 @@ impl Member {
     }
 
     pub(crate) async fn follow_election(self: Arc<Self>) {
-        let settings = &self.worker.settings;
         let mut leader_seen_at = Instant::now();
-        let mut job = BackgroundJob::new("find the leader of the functions workers");
-        loop {
+        let look = Stateful(async move || {
+            let settings = &self.worker.settings;
             let stats = self.worker.admin_get::<Value>(&topic_path(&settings.coordination_topic, "/stats")).await;
-            if let Some(stats) = job.record(stats.map_err(|refusal| refusal.reason)) {
-                let subscription = &stats["subscriptions"][PARTICIPANTS];
-                let active = &subscription["activeConsumerName"];
-                let leader = active.as_str().and_then(parse_participant);
-                let mut consumers = subscription["consumers"].as_array().into_iter().flatten();
-                let has_lease =
-                    consumers.any(|one| one["consumerName"] == *active && one["metadata"][LEASE_PROPERTY].is_string());
-                let is_gone = |id: &String| {
-                    let peers = self.peers.borrow();
-                    has_lease && !peers.is_empty() && !peers.contains_key(id)
-                };
-                if !leader.as_ref().is_some_and(|leader| is_gone(&leader.worker_id)) {
-                    leader_seen_at = Instant::now();
-                } else if leader_seen_at.elapsed() > 3 * RETRY_DELAY {
-                    // The leader has lost its lease but not its connection. Only live workers subscribe again.
-                    leader_seen_at = Instant::now();
-                    let _ = self
-                        .worker
-                        .admin(Method::PUT, &topic_path(&settings.coordination_topic, "/unload"), Body::default())
-                        .await;
-                }
-                self.leader.send_if_modified(|known| std::mem::replace(known, leader.clone()) != leader);
+            let stats = stats.map_err(|refusal| refusal.reason)?;
+            let subscription = &stats["subscriptions"][PARTICIPANTS];
+            let active = &subscription["activeConsumerName"];
+            let leader = active.as_str().and_then(parse_participant);
+            let mut consumers = subscription["consumers"].as_array().into_iter().flatten();
+            let has_lease =
+                consumers.any(|one| one["consumerName"] == *active && one["metadata"][LEASE_PROPERTY].is_string());
+            let is_gone = |id: &String| {
+                let peers = self.peers.borrow();
+                has_lease && !peers.is_empty() && !peers.contains_key(id)
+            };
+            if !leader.as_ref().is_some_and(|leader| is_gone(&leader.worker_id)) {
+                leader_seen_at = Instant::now();
+            } else if leader_seen_at.elapsed() > 3 * RETRY_DELAY {
+                // The leader has lost its lease but not its connection. Only live workers subscribe again.
+                leader_seen_at = Instant::now();
+                let _ = self
+                    .worker
+                    .admin(Method::PUT, &topic_path(&settings.coordination_topic, "/unload"), Body::default())
+                    .await;
             }
+            self.leader.send_if_modified(|known| std::mem::replace(known, leader.clone()) != leader);
             let is_settled = settings.lease.is_none() && self.is_leader();
-            job.wait(if is_settled { 30 * RETRY_DELAY } else { RETRY_DELAY }).await;
-        }
+            Ok::<_, String>(Next::Within(if is_settled { 30 * RETRY_DELAY } else { RETRY_DELAY }))
+        });
+        BackgroundJob::new("find the leader of the functions workers").run(stream::pending::<()>(), look).await;
     }
 
     /// Brings the assignments in line with the functions and the workers whenever one of them changes.
     pub(crate) async fn lead(self: Arc<Self>) {
-        let (mut leader, mut tables, mut peers) =
-            (self.leader.subscribe(), self.logs.tables.subscribe(), self.peers.subscribe());
+        let roles = stream::select(changes_of(self.leader.subscribe()), changes_of(self.peers.subscribe()));
+        let causes = stream::select(roles, changes_of(self.logs.tables.subscribe()));
         let mut uncompacted = 0;
-        let mut job = BackgroundJob::new("assign the instances of functions");
-        loop {
+        let assign = Stateful(async move || {
             let mut writers = self.writers.lock().await;
-            if !self.is_leader() {
-                *writers = None;
+            if self.is_leader() {
+                let written = self.schedule(&mut writers).await;
+                uncompacted += written.inspect_err(|_| *writers = None).map_err(|refusal| refusal.reason)?;
             } else {
-                match self.schedule(&mut writers).await {
-                    Ok(written) => uncompacted += written,
-                    Err(refusal) => {
-                        job.failed(&refusal.reason);
-                        *writers = None;
-                        drop(writers);
-                        job.back_off().await;
-                        continue;
-                    }
-                }
+                *writers = None;
             }
             drop(writers);
-            job.succeeded();
             let compaction = topic_path(&self.worker.settings.assignments_topic, "/compaction");
             if uncompacted >= COMPACTION_MESSAGES
                 && self.worker.admin(Method::PUT, &compaction, Body::default()).await.is_ok()
             {
                 uncompacted = 0;
             }
-            // Every branch is cancel-safe, and leads to the same check.
-            runtime::select! {
-                _ = leader.changed() => {}
-                _ = tables.changed() => {}
-                _ = peers.changed() => {}
-            }
-        }
+            Ok::<_, String>(())
+        });
+        BackgroundJob::new("assign the instances of functions").run(causes, assign).await;
     }
 
     /// Returns the number of assignments that it wrote.

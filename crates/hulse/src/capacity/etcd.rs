@@ -8,7 +8,7 @@ use metadata::{Address, ConnectError, ConnectOptions};
 use metadata_remote::{EtcdMembers, EtcdUpkeep, EtcdUsage, History};
 use parking_lot::Mutex;
 use runtime::clock::since_start;
-use runtime::{BackgroundJob, TaskKind};
+use runtime::{BackgroundJob, Next, Stateful, TaskKind};
 use serde::{Deserialize, Serialize};
 use telemetry::Sample;
 use tracing::{error, info, warn};
@@ -168,12 +168,11 @@ impl Outlook {
 
 async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
     let (mut trend, mut warned, began) = (Trend::over(HOUR), None, since_start());
-    let mut job = BackgroundJob::new("measure and compact etcd");
-    while forecast.strong_count() > 0 {
-        let Some(usage) = job.record(upkeep.check().await) else {
-            job.back_off().await;
-            continue;
-        };
+    let measure = Stateful(async move || {
+        if forecast.strong_count() == 0 {
+            return Ok(Next::Never);
+        }
+        let usage = upkeep.check().await.map_err(|error| error.to_string())?;
         let (pause, now) = (usage.pause(), since_start());
         let EtcdUsage { used_bytes, quota_bytes, is_full, history } = usage;
         let is_compacted = history == History::Compacted;
@@ -207,6 +206,7 @@ async fn run(mut upkeep: EtcdUpkeep, forecast: Weak<EtcdForecast>) {
             }
             warned = Some((now, is_full));
         }
-        job.wait(pause).await;
-    }
+        Ok::<_, String>(Next::Within(pause))
+    });
+    BackgroundJob::new("measure and compact etcd").run(futures_util::stream::pending::<()>(), measure).await;
 }

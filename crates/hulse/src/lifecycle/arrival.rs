@@ -16,7 +16,7 @@ use futures_util::future::try_join_all;
 use ledger::directory::RegisteredBookies;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use peers::Peers;
-use runtime::{BackgroundJob, random};
+use runtime::{BackgroundJob, Next, random};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -60,19 +60,16 @@ impl Arrival {
     /// Returns when the witnesses have reached this process, and at once if there are none.
     pub(crate) async fn until_confirmed(&self, store: &dyn MetadataStore) {
         let began = Instant::now();
-        let mut job = BackgroundJob::new("ask the brokers whether they reach this server");
-        loop {
+        let ask = || async {
             let suffix = format!("@{}", random::uuid());
             let asked = self.ask(store, &suffix, began).await;
             for witness in names_with(store, &suffix).await.unwrap_or_default() {
                 // A node that is left disappears with the session.
                 let _ = store.delete(&format!("{ARRIVALS}/{witness}{suffix}"), Expected::Any).await;
             }
-            if job.record(asked) == Some(true) {
-                return;
-            }
-            job.wait(RETRY_DELAY).await;
-        }
+            asked.map(|is_confirmed| if is_confirmed { Next::Never } else { Next::OnCause })
+        };
+        BackgroundJob::new("ask the brokers whether they reach this server").every(RETRY_DELAY, ask).await;
     }
 
     /// Returns false if the question must be repeated, because the session or all witnesses have gone.
@@ -143,10 +140,8 @@ impl Witness {
 
     /// Returns when the node is gone.
     async fn confirm(self: Arc<Self>, path: String) {
-        let mut job = BackgroundJob::new("reach a server that has started");
-        while job.record(self.try_confirm(&path).await).is_none() {
-            job.wait(RETRY_DELAY).await;
-        }
+        let confirm = || async { self.try_confirm(&path).await.map(|_| Next::Never) };
+        BackgroundJob::new("reach a server that has started").every(RETRY_DELAY, confirm).await;
     }
 
     async fn try_confirm(&self, path: &str) -> Result<(), AnyError> {

@@ -74,13 +74,7 @@ async fn run(trail: Arc<AuditTrail>, may_store: MayStore) {
             job.wait_for(trail.appended.notified()).await;
         }
     };
-    let trimming = async {
-        let mut job = BackgroundJob::new("delete old audit records");
-        loop {
-            job.record(trail.trim(&Stream::ALL).await);
-            job.wait(TRIM_INTERVAL).await;
-        }
-    };
+    let trimming = BackgroundJob::new("delete old audit records").every(TRIM_INTERVAL, || trail.trim(&Stream::ALL));
     tokio::join!(storing, trimming);
 }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bookkeeper_proto::{BookieId, LedgerId};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryFutureExt as _, stream};
 use ledger::ErrorChain;
 use ledger::placement::Policy;
 use metadata::MetadataStore;
@@ -255,13 +255,8 @@ impl AuditorDriver {
 
 /// Repeats `read` until the metadata store answers. Without it the auditor could only guess.
 async fn until_read<T, E: std::error::Error, F: Future<Output = Result<T, E>>>(mut read: impl FnMut() -> F) -> T {
-    let mut job = BackgroundJob::new("read the metadata for the auditor").urgent();
-    loop {
-        if let Some(value) = job.record(read().await.map_err(|error| ErrorChain(&error).to_string())) {
-            return value;
-        }
-        job.back_off().await;
-    }
+    let read = || read().map_err(|error| ErrorChain(&error).to_string());
+    BackgroundJob::new("read the metadata for the auditor").urgent().retry(read).await
 }
 
 /// Returns each ledger that uses a lost bookie, with the lost bookies that it uses.

@@ -25,7 +25,7 @@ use ledger::directory::RETURNS;
 use ledger::placement::{Policy, RACKS_PATH};
 use metadata::{Event, MetadataStore};
 use rand::Rng;
-use runtime::{BackgroundJob, TaskKind, random};
+use runtime::{BackgroundJob, RECHECK_INTERVAL, TaskKind, random};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -44,9 +44,6 @@ use crate::stats::{Stats, count};
 
 /// How many ledgers one task of a process copies at the same time. Their reads and metadata requests then overlap.
 pub const CONCURRENT_COPIES: usize = 4;
-
-/// Interval at which the markers are listed again, in case a watch event was missed.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// At one rescan in this many, the ledgers that wait for a bookie are looked for, to remove the markers of deleted ones.
 const RESCANS_PER_REVIEW: u32 = 60;
@@ -150,7 +147,7 @@ impl Worker {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut events = self.store.watch(self.nodes.paths().as_str());
         let (mut changes, mut finished) = (self.changes_of_bookies(), None);
-        let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
+        let mut rescan = tokio::time::interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut job = BackgroundJob::new("look for ledgers to re-replicate").urgent();
         loop {
@@ -160,7 +157,7 @@ impl Worker {
             // Cancelling a step is safe: its work is repeated later, and metadata changes only after a complete copy.
             let next = runtime::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
-                next = self.step(finished.take()) => job.record(next).unwrap_or(Next::Sleep(RESCAN_INTERVAL)),
+                next = self.step(finished.take()) => job.record(next).unwrap_or(Next::Sleep(RECHECK_INTERVAL)),
             };
             let Next::Sleep(time) = next else { continue };
             // Any branch order is correct, because all branches are cancel-safe.
@@ -212,7 +209,7 @@ impl Worker {
             return Ok(Next::Continue);
         }
         if self.running.len() >= CONCURRENT_COPIES {
-            return Ok(Next::Sleep(RESCAN_INTERVAL));
+            return Ok(Next::Sleep(RECHECK_INTERVAL));
         }
         if let Some(due) = self.deferrals.due(self.began.elapsed()) {
             self.handle_due(due).await?;
@@ -220,7 +217,7 @@ impl Worker {
         }
         // Most events are about other bookies, and must not cost every worker a read.
         if !self.candidates.is_empty() && !self.nodes.is_enabled().await? {
-            return Ok(Next::Sleep(RESCAN_INTERVAL));
+            return Ok(Next::Sleep(RECHECK_INTERVAL));
         }
         if self.candidates.wants_list() {
             let locked = self.locks.unavailable().await?;
@@ -254,7 +251,7 @@ impl Worker {
             }
         }
         let due_in = self.deferrals.next_at().map(|at| at.saturating_sub(self.began.elapsed()));
-        Ok(Next::Sleep(due_in.unwrap_or(RESCAN_INTERVAL).min(RESCAN_INTERVAL)))
+        Ok(Next::Sleep(due_in.unwrap_or(RECHECK_INTERVAL).min(RECHECK_INTERVAL)))
     }
 
     async fn handle_due(&mut self, due: Due) -> Result<(), NodeError> {
@@ -486,12 +483,12 @@ pub(crate) mod tests {
         tokio::spawn(Worker::new(store.clone(), nodes.clone(), repairer, &config(), stats.clone()).run(stopped));
         let attempts = || stats.worker.rereplications.failed.load(Ordering::Relaxed);
 
-        tokio::time::sleep(RESCAN_INTERVAL / 2).await;
+        tokio::time::sleep(RECHECK_INTERVAL / 2).await;
         assert_eq!(attempts(), LEDGERS);
         assert_eq!(store.children(&nodes.paths().locks()).await.unwrap(), [""; 0]);
         store.put(&format!("{RETURNS}/b:0"), "".into(), Expected::Any).await.unwrap();
         store.delete(&root.ledger(LedgerId(0)), Expected::Any).await.unwrap();
-        tokio::time::sleep(2 * RESCANS_PER_REVIEW * RESCAN_INTERVAL).await;
+        tokio::time::sleep(2 * RESCANS_PER_REVIEW * RECHECK_INTERVAL).await;
         assert_eq!((attempts(), nodes.count().await.unwrap() as u64), (LEDGERS, LEDGERS - 1));
         register("spare:1").await;
         tokio::time::sleep(DEFERRAL / 2).await;

@@ -10,15 +10,11 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore, SessionState};
-use runtime::BackgroundJob;
+use runtime::{BackgroundJob, Next};
 use tokio::sync::{Mutex, watch};
-
-/// The interval at which the node is read even without an event.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a candidate knows about the election.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,29 +63,24 @@ impl Election {
 
     /// Takes part in the election until the store is closed or the candidate has resigned.
     pub async fn run(&self) {
-        let (mut events, mut session) = (self.store.watch(&self.path), self.store.session());
-        let mut job = BackgroundJob::new("take part in a leader election").about(&self.path);
-        loop {
+        let session = self.store.session();
+        let causes = self.store.watch(&self.path).with_session(self.store.session());
+        let stand = || async {
             let mut candidacy = self.candidacy.lock().await;
             if *candidacy == Candidacy::Resigned {
-                return;
+                return Ok(Next::Never);
             }
-            let (mut role, current) = (Role::Unknown, session.current());
+            let current = session.current();
+            let standing = Candidacy::Standing { generation: current.generation };
+            let mut found = Ok(Role::Unknown);
             if current.state == SessionState::Alive {
-                let standing = Candidacy::Standing { generation: current.generation };
-                if let Some(found) = job.record(self.attempt(*candidacy != standing).await) {
-                    (role, *candidacy) = (found, standing);
-                }
+                found = self.attempt(*candidacy != standing).await.inspect(|_| *candidacy = standing);
             }
-            self.set_role(role);
-            drop(candidacy);
-            // Every branch is cancel-safe, and leads to the same check.
-            runtime::select! {
-                event = events.next() => if event.is_none() { return self.set_role(Role::Unknown) },
-                _ = session.changed() => {}
-                _ = job.wait_for(tokio::time::sleep(RECHECK_INTERVAL)) => {}
-            }
-        }
+            self.set_role(found.as_ref().map_or(Role::Unknown, Role::clone));
+            found.map(|_| Next::Within(runtime::RECHECK_INTERVAL))
+        };
+        BackgroundJob::new("take part in a leader election").about(&self.path).run(causes, stand).await;
+        self.set_role(Role::Unknown);
     }
 
     /// Leaves the election for good, and deletes the node if this candidate leads. Idempotent.
@@ -153,7 +144,7 @@ mod tests {
 
     /// Returns the roles once all candidates are idle, which is when the paused clock advances.
     async fn roles<const N: usize>(elections: [&Election; N]) -> [Role; N] {
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         elections.map(Election::role)
     }
 

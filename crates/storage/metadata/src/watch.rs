@@ -13,7 +13,7 @@ use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::path;
+use crate::{SessionWatch, path};
 
 /// Capacity of a watch's queue. On overflow, the queued events are replaced by one [`Event::Resync`].
 pub const WATCH_QUEUE_EVENTS: usize = 1024;
@@ -85,6 +85,18 @@ impl Watch {
     /// not suit a watch [with announcements](Self::with_announcements).
     pub fn into_stream(mut self) -> impl Stream<Item = Event> + Send + Unpin {
         stream::poll_fn(move |cx| self.poll_next(cx))
+    }
+
+    /// Like [`Self::into_stream`], for a job that keeps an ephemeral node: each change of the session is a cause too.
+    pub fn with_session(self, session: SessionWatch) -> impl Stream<Item = ()> + Send {
+        stream::unfold((self, session), |(mut watch, mut session)| async {
+            // Both branches are cancel-safe, and mean the same.
+            runtime::select! {
+                event = watch.next() => drop(event?),
+                _ = session.changed() => {}
+            }
+            Some(((), (watch, session)))
+        })
     }
 
     /// Makes this watch also report the changes that other processes [announce](crate::View::take_announcement), as

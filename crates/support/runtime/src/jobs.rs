@@ -11,12 +11,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::{Backoff, clock, server_local};
+
+/// The period of work that must not depend on its causes alone, because a missed one would stop a whole cluster.
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A job that waits for events mostly keeps a copy of something, which is out of date until it succeeds.
 const EVENT_BACKOFF: Backoff = Backoff::from_millis(250, 2000);
@@ -49,13 +53,17 @@ pub struct BackgroundJob {
     backoff: Backoff,
 }
 
-/// What a [`BackgroundJob`] repeats: a closure that returns a future, or a type that keeps state between the runs.
+/// What a [`BackgroundJob`] repeats: a closure that returns a future, a [`Stateful`] one, or a type of its own.
 pub trait Work {
     /// It must contain no secret.
     type Error: Display;
 
     fn run(&mut self) -> impl Future<Output = Result<Next, Self::Error>>;
 }
+
+/// An `async move` closure that changes what it owns from one run to the next. It must capture no reference, or the
+/// compiler does not see that its task is `Send`.
+pub struct Stateful<W>(pub W);
 
 /// When [`Work`] that has succeeded runs again. A closure that returns `()` asks for [`Next::OnCause`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +118,11 @@ pub fn job_reports() -> Vec<JobReport> {
     server_local::<Registry>().0.lock().values().filter_map(Weak::upgrade).map(report).collect()
 }
 
+/// Returns the changes of a value as the causes of a job. They end with its sender.
+pub fn changes_of<T>(value: watch::Receiver<T>) -> impl Stream<Item = ()> {
+    stream::unfold(value, |mut value| async { value.changed().await.ok().map(|()| ((), value)) })
+}
+
 impl From<()> for Next {
     fn from((): ()) -> Next {
         Next::OnCause
@@ -127,6 +140,14 @@ where
 
     async fn run(&mut self) -> Result<Next, E> {
         self().await.map(Into::into)
+    }
+}
+
+impl<W: AsyncFnMut() -> Result<T, E>, T: Into<Next>, E: Display> Work for Stateful<W> {
+    type Error = E;
+
+    async fn run(&mut self) -> Result<Next, E> {
+        (self.0)().await.map(Into::into)
     }
 }
 
@@ -190,13 +211,27 @@ impl BackgroundJob {
     }
 
     /// Does the work now, and again `period` after each run, which is its cause. A failure [shortens](Self::wait) that.
-    pub async fn every(mut self, period: Duration, mut work: impl Work) {
+    pub async fn every(self, period: Duration, work: impl Work) {
+        self.every_or(period, stream::pending::<()>(), work).await;
+    }
+
+    /// Like [`Self::every`], but the first run also waits for `period`.
+    pub async fn after_each(self, period: Duration, work: impl Work) {
+        self.wait(period).await;
+        self.every(period, work).await;
+    }
+
+    /// Like [`Self::every`], but each of the `causes` ends the wait, also after a failure. Returns when they have ended.
+    pub async fn every_or(mut self, period: Duration, causes: impl Stream, mut work: impl Work) {
+        let mut causes = pin!(causes.map(drop));
         loop {
-            let next = self.record(work.run().await);
-            match next {
-                Some(Next::OnCause) | None => self.wait(period).await,
-                Some(Next::Within(time)) => self.wait(time.min(period)).await,
+            let pause = match self.record(work.run().await) {
+                Some(Next::OnCause) | None => period,
+                Some(Next::Within(time)) => time.min(period),
                 Some(Next::Never) => return,
+            };
+            if self.wait_or(pause, causes.next()).await == Some(None) {
+                return;
             }
         }
     }
@@ -366,8 +401,7 @@ mod tests {
     /// Returns causes at these milliseconds from now, after which the stream ends.
     fn causes_at(times_ms: &[u64]) -> impl Stream {
         let began = Instant::now();
-        futures_util::stream::iter(times_ms)
-            .then(move |ms| tokio::time::sleep_until(began + Duration::from_millis(*ms)))
+        stream::iter(times_ms).then(move |ms| tokio::time::sleep_until(began + Duration::from_millis(*ms)))
     }
 
     #[tokio::test(start_paused = true)]
@@ -391,6 +425,13 @@ mod tests {
         let (results, mut times) = ([Ok(Next::OnCause), Err("e"), Ok(Next::OnCause), Ok(Next::Never)], Vec::new());
         BackgroundJob::new("test").every(PERIOD, scripted(&results, &mut times)).await;
         assert_eq!(times, [0, 5000, 6000, 11_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cause_brings_periodic_work_forward_also_after_a_failure() {
+        let (results, mut times) = ([Ok(Next::OnCause), Err("e"), Ok(Next::OnCause), Ok(Next::OnCause)], Vec::new());
+        BackgroundJob::new("test").every_or(PERIOD, causes_at(&[5100, 5200]), scripted(&results, &mut times)).await;
+        assert_eq!(times, [0, 5000, 5100, 5200]);
     }
 
     #[test]

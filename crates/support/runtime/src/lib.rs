@@ -64,7 +64,7 @@ pub use cutoff::{Cutoff, GuardedSocket};
 pub use error_chain::ErrorChain;
 pub use hashing::{HashMap, HashSet, RandomState};
 pub use heartbeat::{Heartbeat, Liveness, Silence, probe};
-pub use jobs::{BackgroundJob, JobReport, Next, Work, job_reports};
+pub use jobs::{BackgroundJob, JobReport, Next, RECHECK_INTERVAL, Stateful, Work, changes_of, job_reports};
 pub use server_local::server_local;
 pub use spawning::{
     Task, blocking, blocking_future, spawn, spawn_in, spawn_local, spawn_local_in, spawn_on, spawn_with_result,

@@ -3,13 +3,15 @@
 //! A topic's nodes go before its ledgers, so the ledgers are first listed in nodes below [`ROOT`]. Such a record
 //! deletes nothing while its topic exists.
 
+use std::future::ready;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
+use futures_util::StreamExt as _;
 use ledger::ErrorChain;
 use managed_ledger::{Context, ManagedLedger, SHADOW_SOURCE, has_deletions, node_created_ms, stored_list};
-use metadata::{Event, Expected, Watch};
+use metadata::{Event, Expected};
 use pulsar_proto::TopicName;
 use runtime::BackgroundJob;
 use serde::{Deserialize, Serialize};
@@ -77,17 +79,17 @@ pub(super) async fn forget(storage: &Context, path: &str) {
 
 /// Finishes the recorded deletions of ledgers and of offloaded objects: now, when a broker leaves, and periodically.
 pub(crate) async fn delete_leftover_ledgers(storage: Context) {
-    let mut brokers = storage.metadata.watch(REGISTRATIONS);
-    let mut job = BackgroundJob::new("delete the ledgers of deleted topics");
-    loop {
+    let brokers = storage.metadata.watch(REGISTRATIONS).into_stream();
+    let departures = brokers.filter(|event| ready(matches!(event, Event::Deleted { .. } | Event::Resync)));
+    let finish = || async {
         if let Some(tiered) = &storage.tiered
             && has_deletions(&storage).await.unwrap_or(false)
         {
             tiered.retry_deletions(&storage);
         }
-        job.record(finish_recorded_deletions(&storage).await);
-        job.wait_or(INTERVAL, departure(&mut brokers)).await;
-    }
+        finish_recorded_deletions(&storage).await
+    };
+    BackgroundJob::new("delete the ledgers of deleted topics").every_or(INTERVAL, departures, finish).await;
 }
 
 /// Deletes the recorded ledgers whose topics are gone. Tries all records, and returns the first error.
@@ -97,16 +99,6 @@ pub(crate) async fn finish_recorded_deletions(storage: &Context) -> Result<(), B
         outcome = outcome.and(finish(storage, &format!("{ROOT}/{name}")).await);
     }
     outcome
-}
-
-/// Waits until a broker may have left the cluster.
-async fn departure(brokers: &mut Watch) {
-    while let Some(event) = brokers.next().await {
-        if matches!(event, Event::Deleted { .. } | Event::Resync) {
-            return;
-        }
-    }
-    std::future::pending().await
 }
 
 #[expect(clippy::disallowed_methods, reason = "the deletion is recorded, and the node is gone or another topic's")]

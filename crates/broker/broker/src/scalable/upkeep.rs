@@ -8,7 +8,7 @@ use managed_ledger::discarding::Reason;
 use metadata::{Expected, MetadataStore as _};
 use policies::Policies;
 use pulsar_proto::{NamespaceName, TopicName};
-use runtime::BackgroundJob;
+use runtime::{BackgroundJob, Stateful};
 use scalable::group::{GroupKind, Presence};
 use scalable::{Layout, Load, Segment, SegmentId, Survey, overridden};
 use serde_json::{Value, json};
@@ -71,15 +71,14 @@ impl ScalableTopics {
     pub(crate) async fn tend(self: Arc<Self>) {
         self.tenancy.wait_for_scalable_topics().await;
         let config = &self.config.scalable;
-        let reporting = async {
-            let mut reported = BTreeMap::new();
-            let mut job = BackgroundJob::new("report the load of segments");
-            loop {
-                job.wait(config.load_report_interval).await;
-                reported = self.report_segment_loads(&reported).await;
-                job.succeeded();
-            }
-        };
+        let this = self.clone();
+        let mut reported = BTreeMap::new();
+        let report = Stateful(async move || {
+            reported = this.report_segment_loads(&reported).await;
+            Ok::<_, BrokerError>(())
+        });
+        let reporting =
+            BackgroundJob::new("report the load of segments").after_each(config.load_report_interval, report);
         let elect = || async {
             let mut result = Ok(());
             for topic in self.tenancy.all_scalable_names().await.map_err(|error| error.to_string())? {
@@ -89,9 +88,8 @@ impl ScalableTopics {
             }
             result
         };
-        let electing = async {
-            BackgroundJob::new("elect the controllers of scalable topics").every(config.survey_interval, elect).await;
-        };
+        let electing =
+            BackgroundJob::new("elect the controllers of scalable topics").every(config.survey_interval, elect);
         if config.enabled {
             let ((), (), ()) = tokio::join!(self.follow_java_brokers(), reporting, electing);
         }

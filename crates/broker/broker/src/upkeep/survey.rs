@@ -19,7 +19,7 @@ use metadata::{Event, Watch};
 use policies::Effective;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
-use runtime::{BackgroundJob, HashMap, HashSet};
+use runtime::{BackgroundJob, HashMap, HashSet, Stateful};
 use tenancy::Owner;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
@@ -86,11 +86,10 @@ struct Assigning {
 }
 
 impl Upkeep {
-    pub(super) async fn keep_surveying(&self) {
-        let (mut passes, mut assigning) = (HashMap::default(), None);
-        let mut job = BackgroundJob::new("look for unloaded topics");
-        loop {
-            job.wait(CHECK_INTERVAL).await;
+    pub(super) async fn keep_surveying(self: Arc<Self>) {
+        let mut passes = HashMap::default();
+        let mut assigning = None;
+        let look = Stateful(async move || {
             if self.registration.election.as_ref().is_some_and(|election| election.role() != Role::Leader) {
                 assigning = None;
             } else {
@@ -111,8 +110,9 @@ impl Upkeep {
                     result = Err(format!("{name}: {error}"));
                 }
             }
-            job.record(result);
-        }
+            result
+        });
+        BackgroundJob::new("look for unloaded topics").after_each(CHECK_INTERVAL, look).await;
     }
 
     /// Drops the records of the bundles that have gone, whose next owner is about to count them in its metrics.

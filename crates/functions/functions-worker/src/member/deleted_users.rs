@@ -32,9 +32,7 @@ impl Member {
     /// Takes their creator from the functions of deleted users whenever this worker leads.
     pub(super) async fn follow_deleted_users(self: Arc<Self>) {
         let notices = self.deleted_users.lock().await.watch().into_stream().map(drop);
-        let elections = stream::unfold(self.leader.subscribe(), |mut leader| async move {
-            leader.changed().await.ok().map(|()| ((), leader))
-        });
+        let elections = runtime::changes_of(self.leader.subscribe());
         let work = || self.stop_functions_of_users().map_err(|refusal| refusal.reason);
         BackgroundJob::new("stop the functions of a deleted user").run(stream::select(notices, elections), work).await;
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use broker::api::Deletion;
 use function_model::FunctionName;
 use function_runtime::Needs;
-use runtime::BackgroundJob;
+use futures_util::{StreamExt as _, stream};
+use runtime::{BackgroundJob, changes_of};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -64,22 +65,12 @@ impl Member {
 
     /// Deletes the functions of deleted namespaces whenever this worker leads.
     pub(super) async fn follow_deletions(self: Arc<Self>) {
-        let (mut watch, mut leader) = (self.deletions.lock().await.watch(), self.leader.subscribe());
-        let mut job = BackgroundJob::new("delete the functions of a deleted namespace");
-        loop {
-            while self.is_leader()
-                && let Err(refusal) = self.delete_namespaces().await
-            {
-                job.failed(&refusal.reason);
-                job.back_off().await;
-            }
-            job.succeeded();
-            // Both branches are cancel-safe, and lead to the same check.
-            runtime::select! {
-                Some(_) = watch.next() => {}
-                _ = leader.changed() => {}
-            }
-        }
+        let notices = self.deletions.lock().await.watch().into_stream().map(drop);
+        let causes = stream::select(notices, changes_of(self.leader.subscribe()));
+        let delete = || async {
+            if self.is_leader() { self.delete_namespaces().await.map_err(|refusal| refusal.reason) } else { Ok(()) }
+        };
+        BackgroundJob::new("delete the functions of a deleted namespace").run(causes, delete).await;
     }
 
     async fn delete_namespaces(&self) -> Result<(), Refusal> {

@@ -2,7 +2,6 @@
 //! do that in different ways; see [`ElectionProtocol`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bookkeeper_proto::under_replication::{decode_holder, encode_holder};
 use leader_election::{Election, Role};
@@ -14,9 +13,6 @@ use tracing::{info, warn};
 
 use super::AuditorDriver;
 use crate::nodes::{NodeError, failed};
-
-/// Interval at which a candidate rechecks the election, in case it missed an event.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How the auditor is elected. Java daemons choose by their `metadataServiceUri`, and all daemons must agree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,7 +128,7 @@ impl Candidate {
                 if is_auditor {
                     self.audit().await;
                 } else {
-                    job.wait_for(tokio::time::sleep(RECHECK_INTERVAL)).await;
+                    job.wait_for(tokio::time::sleep(runtime::RECHECK_INTERVAL)).await;
                 }
             };
             let own = self.node_path.clone();
