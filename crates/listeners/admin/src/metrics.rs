@@ -522,8 +522,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn thousands_of_topics_are_streamed_in_chunks_with_each_family_contiguous() {
+    #[tokio::test]
+    async fn thousands_of_topics_are_streamed_in_chunks_with_each_family_contiguous() {
         let topic = |index| TopicMetrics {
             topic: format!("persistent://public/default/topic-{index}"),
             msg_in: index,
@@ -537,10 +537,11 @@ mod tests {
         };
         let portion = |first| Rows::new((first..first + 10).map(topic).map(Row::of_topic).collect());
         let rows = (0..5000).step_by(10).map(portion).collect();
-        let mut writing = MetricsWriter { page: Page::new("here"), rows, family: 0, batch: 0 };
+        let room = Arc::new(tokio::sync::Semaphore::new(0));
+        let figures = Arc::new(Figures::new("here".to_owned(), Page::new("here"), rows, room, None));
         let mut all = String::new();
-        while let Some(piece) = writing.next_chunk() {
-            assert!(piece.len() < CHUNK_BYTES + 4096, "{}", piece.len());
+        for piece in text::chunks(figures).collect::<Vec<_>>().await {
+            assert!(piece.len() < text::CHUNK_BYTES + 4096, "{}", piece.len());
             all.push_str(std::str::from_utf8(&piece).unwrap());
         }
         let line = "pulsar_in_messages_total{cluster=\"here\",namespace=\"public/default\",\

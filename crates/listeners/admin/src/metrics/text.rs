@@ -14,7 +14,7 @@ use super::families::FAMILIES;
 use super::{Page, Rows};
 
 /// A chunk of the response is sent when it reaches about this size.
-const CHUNK_BYTES: usize = 192 << 10;
+pub(super) const CHUNK_BYTES: usize = 192 << 10;
 /// The capacity of a chunk, which ends only after a whole batch of topics.
 const CHUNK_CAPACITY: usize = 256 << 10;
 /// A chunk is also sent after this many rows, because most rows have no value for most metric families.
