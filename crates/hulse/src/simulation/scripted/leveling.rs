@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use auto_recovery::{Bookies as _, Catalog, GapSearch, set_leveling_paused};
-use bookkeeper_proto::{BookieError, BookieId, LedgerId, LedgerMetadata, LedgerState, LedgersRoot, MasterKey};
+use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState, LedgersRoot, MasterKey};
 use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
+use metadata_backup::Inventory as _;
 use runtime::random;
 
 use crate::simulation::node::shrink_logs;
@@ -82,12 +83,18 @@ fn fenced_ledgers_move_and_leave_their_fences_behind() {
         cluster.resume().await;
         cluster.until_level().await;
         wait(5 * MINUTE).await;
-        // A bookie that has forgotten a ledger would create it again.
-        for ((ledger, old), (_, new)) in before.into_iter().zip(cluster.closed_ledgers().await) {
-            for source in old.segments[0].bookies.iter().filter(|bookie| !new.segments[0].bookies.contains(bookie)) {
-                assert_eq!(fence(source, ledger).await.err(), Some(BookieError::NoLedger { ledger }));
+        // A bookie that has forgotten a ledger creates it again for a fence, as it would for the former writer.
+        let mut deleted_copies = 0;
+        for id in cluster.nodes[..3].iter().map(id_of) {
+            let bookie = cluster.bookies.find(&id).await.unwrap();
+            let stored = bookie.ledgers().await.unwrap();
+            for (ledger, _) in before.iter().filter(|(ledger, _)| !stored.contains(ledger)) {
+                fence(&id, *ledger).await.unwrap();
+                assert!(!bookie.ledgers().await.unwrap().contains(ledger), "{id} has forgotten ledger {ledger}");
+                deleted_copies += 1;
             }
         }
+        assert!(deleted_copies > 10, "{deleted_copies}");
         cluster.check_messages().await;
         announce_the_final_stop();
     });
