@@ -505,3 +505,38 @@ def test_the_unacknowledged_ids_of_a_websocket_are_charged(configured):
         for one in unacknowledged:
             session.send({"messageId": one})
     until(lambda: charged_mb(server) == before, what="the ids to be released")
+
+
+def test_the_retries_of_a_long_outage_wait_in_their_tenants_memory_and_new_jobs_pass_them(configured):
+    server, count = configured("--memory-limit", "512MB", **amqp.listening()), 655_360
+    with amqp.connect(server, heartbeat=0) as connection, connected(server) as client:
+        channel = connection.channel()
+        channel.queue_declare("q", durable=True, arguments={"x-queue-type": "quorum", "x-delayed-retry-min": 3_600_000})
+        producer = client.create_producer(
+            "q", batching_enabled=False, block_if_queue_full=True, max_pending_messages=2000
+        )
+        for _ in range(count):
+            producer.send_async(b"job", None)
+        producer.flush()
+        channel.basic_qos(prefetch_count=2048)
+        for method, _, _ in channel.consume("q", inactivity_timeout=amqp.SECONDS):
+            assert method, "the queue has stopped delivering"
+            if method.delivery_tag % 1024 == 0:
+                channel.basic_nack(method.delivery_tag, multiple=True)
+            if method.delivery_tag == count:
+                break
+
+    def serve_a_new_job():
+        with amqp.connect(server) as connection:
+            channel = amqp.confirming(connection)
+            amqp.publish(channel, "q", b"new")
+            assert amqp.drain(channel, "q") == [b"new"]
+        assert server.get("/api/queues/%2F/q")["messages_delayed"] == count
+        assert 36 < charged_mb(server) < 38
+
+    serve_a_new_job()
+    server.stop()
+    server.start()
+    serve_a_new_job()
+    assert server.call("DELETE", "/api/queues/%2F/q/contents")[0] == 204
+    until(lambda: charged_mb(server) < 1, what="the release of the memory")

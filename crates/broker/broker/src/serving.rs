@@ -262,6 +262,7 @@ impl Broker {
         let (remotes, remote_tasks) = Remotes::new();
         let (unacked, rotations) = (Arc::new(topics::BrokerUnacked::default()), Arc::default());
         let topic_memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, storage.cache.clone()));
+        let client_memory = TenantBudget::new("--memory-limit", config.max_client_bytes);
         let discards = Arc::new(DiscardCounts::default());
         let symptoms = Arc::<Symptoms>::default();
         let compaction_pool = Arc::new(topics::CompactionPool::default());
@@ -279,6 +280,7 @@ impl Broker {
                 unacked: unacked.clone(),
                 rotations: Arc::clone(&rotations),
                 memory: topic_memory.clone(),
+                client_memory: client_memory.clone(),
                 discards: discards.clone(),
                 symptoms: symptoms.clone(),
                 compaction_pool: compaction_pool.clone(),
@@ -302,7 +304,7 @@ impl Broker {
             registration: registration.clone(),
             shards: Arc::new(Shards::new(shards, threads.into(), shard_placement, outbound)),
             peers: Arc::default(),
-            memory: TenantBudget::new("--memory-limit", config.max_client_bytes),
+            memory: client_memory,
             tenant_limiters,
             symptoms: symptoms.clone(),
         };

@@ -8,7 +8,7 @@
 //!
 //! A run is nine numbers with commas between them, without the zeros at its end: the ledger, the first entry, the number
 //! of entries, the failures, the other returns, 1 if it is in doubt, the due time in Unix seconds, and the first index
-//! and the end of its records.
+//! and the end of its records. It says nothing about the acknowledged entries that it covers.
 
 use managed_ledger::Position;
 

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 
 use ledger::ErrorChain;
 use managed_ledger::{Ack, Entry, Position, Read, ReadError, ReadLimit};
+use tenant_budget::Purpose;
 
 use super::delayed::IndexCursor;
 use super::followers::compaction::{Compaction, Source};
@@ -29,6 +30,7 @@ impl Topic {
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
             subscription.release_postponed(ctx.now.unix_ms);
+            subscription.charge_attempts(|| ctx.env.client_memory.account(self.name.tenant(), Purpose::Stored));
             if subscription.delays.is_some() {
                 subscription.discard_unwanted_delays();
                 step_over_delayed(subscription, &self.ledger);
@@ -162,8 +164,9 @@ fn dispatch(
         {
             return;
         }
+        let cursor = subscription.cursor;
         let (from, scattered) = match request.kind {
-            ReadKind::Next => (ledger.next_unacked(subscription.cursor, request.from), None),
+            ReadKind::Next => (subscription.next_to_read(request.from, |from| ledger.next_unacked(cursor, from)), None),
             ReadKind::Replay => (request.from, subscription.scattered_positions(request.from, ctx.out)),
         };
         let max_entries = scattered.as_ref().map_or(subscription.entries_to_read(request), Vec::len);

@@ -161,6 +161,8 @@ pub struct Env {
     pub unacked: Arc<BrokerUnacked>,
     pub rotations: Arc<crate::subscription::rotation::Rotations>,
     pub memory: Arc<TopicMemory>,
+    /// The budget for the state that clients make the broker keep.
+    pub client_memory: tenant_budget::TenantBudget,
     pub discards: Arc<DiscardCounts>,
     pub symptoms: Arc<crate::symptoms::Symptoms>,
     pub compaction_pool: Arc<crate::CompactionPool>,

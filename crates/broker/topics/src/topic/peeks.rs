@@ -120,14 +120,7 @@ impl Topic {
     /// The `n`th entry that the subscription has neither acknowledged nor postponed, counted from 1.
     pub(super) fn peek(&mut self, name: &Arc<str>, n: u64, reply: Reply<Option<Entry>>, ctx: &mut ShardContext<'_>) {
         let position = self.consuming.subscriptions.get(name).and_then(|subscription| {
-            let mut position = self.ledger.nth_unacked(subscription.cursor, n)?;
-            for postponed in subscription.attempts.postponed_positions() {
-                if postponed > position {
-                    break;
-                }
-                position = self.ledger.next_unacked(subscription.cursor, position.next_entry());
-            }
-            Some(position)
+            subscription.attempts.nth_ready(n, |n| self.ledger.nth_unacked(subscription.cursor, n))
         });
         self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
     }
@@ -140,10 +133,10 @@ impl Topic {
         reply: Reply<Vec<Unacked>>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let Some(cursor) = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor) else {
-            return;
-        };
-        self.start_peek(self.ledger.next_unacked(cursor, from), Peek::Unacked { cursor, reply }, ctx);
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        let cursor = subscription.cursor;
+        let first = subscription.attempts.next_ready(from, |from| self.ledger.next_unacked(cursor, from));
+        self.start_peek(first, Peek::Unacked { cursor, reply }, ctx);
     }
 
     pub(super) fn start_peek(&mut self, position: Position, peek: Peek, ctx: &mut ShardContext<'_>) {
@@ -228,11 +221,10 @@ impl Topic {
                     remaining: self.ledger.ack_set(cursor, entry.position).map(<[i64]>::to_vec),
                     entry,
                 };
-                match (unacked.map(with_bits).collect::<Vec<_>>(), next) {
-                    // All are acknowledged or postponed. An empty reply would signal the end, so read on.
-                    (none, Some(next)) if none.is_empty() => {
-                        self.start_peek(self.ledger.next_unacked(cursor, next), Peek::Unacked { cursor, reply }, ctx);
-                    }
+                let name = subscription.map(|subscription| subscription.name.clone());
+                match (unacked.map(with_bits).collect::<Vec<_>>(), name.zip(next)) {
+                    // All were acknowledged or postponed during the read. An empty reply would signal the end, so read on.
+                    (none, Some((name, next))) if none.is_empty() => self.unacked(&name, next, reply, ctx),
                     (unacked, _) => drop(reply.send(Ok(unacked))),
                 }
             }

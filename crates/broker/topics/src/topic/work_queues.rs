@@ -62,7 +62,7 @@ impl WorkQueues {
         ctx: &mut ShardContext<'_>,
     ) {
         self.joining.insert(token, JoiningWorker { deadline_ms: ctx.now.monotonic_ms + RECORD_MS, request, reply });
-        let record = subscription.running_record(Some(Handover::UNKNOWN), ctx);
+        let record = subscription.running_record(Some(Handover::UNKNOWN), log, ctx);
         log.set_record(ctx.now, subscription.cursor, Some(record), Some(token), ctx.effects);
     }
 
@@ -108,7 +108,7 @@ impl Consuming {
             let handover = record.handover;
             let runs = record.into_runs();
             if !runs.is_empty() {
-                subscription.attempts.restore(&runs, |position| !log.is_acked(cursor, position));
+                subscription.attempts.restore(&runs, |from| log.next_unacked(cursor, from));
             }
             let Some(mut handover) = handover else { continue };
             handover.delivered_through = handover.delivered_through.min(log.last_confirmed());
@@ -122,7 +122,7 @@ impl Consuming {
         for subscription in self.subscriptions.values_mut() {
             if subscription.queue.is_some() || subscription.attempts.concern_records() {
                 subscription.doubt_held_entries();
-                let record = subscription.record(subscription.handover(), MAX_RUNS, |_| true, ctx);
+                let record = subscription.record(subscription.handover(), MAX_RUNS, |_| true, log, ctx);
                 log.set_record(ctx.now, subscription.cursor, Some(record), None, ctx.effects);
             }
             for reply in subscription.queue.iter_mut().flat_map(|queue| queue.purges.drain(..)) {
@@ -148,8 +148,7 @@ impl Consuming {
                 queue.handover.absent = Some(0);
             }
             purges.extend(queue.purges.drain(..).filter(|reply| !reply.is_closed()).map(|reply| (name.clone(), reply)));
-            // A dispatch sets the timer for a postponed entry when its time is near.
-            *dirty |= subscription.review_turn() || subscription.attempts.postponed() > 0;
+            *dirty |= subscription.review_turn() || subscription.attempts.need_dispatch();
         }
         purges
     }
@@ -166,7 +165,7 @@ impl Subscription {
     pub(super) fn restart_attempts(&mut self, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
         self.reset_attempts();
         if let Some(stored) = log.record::<AttemptsRecord>(self.cursor) {
-            let record = self.running_record(stored.handover.map(|_| Handover::UNKNOWN), ctx);
+            let record = self.running_record(stored.handover.map(|_| Handover::UNKNOWN), log, ctx);
             log.set_record(ctx.now, self.cursor, Some(record), None, ctx.effects);
         }
     }
@@ -178,13 +177,14 @@ impl Subscription {
             queue => queue.as_ref().map(|_| Handover::UNKNOWN),
         };
         if self.attempts.if_used().is_some_and(|attempts| attempts.take_changes(handover.is_some())) {
-            log.set_record(ctx.now, self.cursor, Some(self.running_record(handover, ctx)), None, ctx.effects);
+            let record = self.running_record(handover, log, ctx);
+            log.set_record(ctx.now, self.cursor, Some(record), None, ctx.effects);
         }
     }
 
     /// Returns what the next owner finds after a crash. All entries are in doubt then, so only counts matter.
-    fn running_record(&self, handover: Option<Handover>, ctx: &ShardContext<'_>) -> AttemptsRecord {
-        self.record(handover, MAX_RUNNING_RUNS, |attempt| attempt.returns.all > 0, ctx)
+    fn running_record(&self, handover: Option<Handover>, log: &TopicLog, ctx: &ShardContext<'_>) -> AttemptsRecord {
+        self.record(handover, MAX_RUNNING_RUNS, |attempt| attempt.returns.all > 0, log, ctx)
     }
 
     /// The attempts of whole entries are stored only with a handover, which then covers those that find no room.
@@ -193,12 +193,15 @@ impl Subscription {
         mut handover: Option<Handover>,
         max_runs: usize,
         is_wanted: fn(&Attempt) -> bool,
+        log: &TopicLog,
         ctx: &ShardContext<'_>,
     ) -> AttemptsRecord {
         let mut record = AttemptsRecord::default();
         let mut last_omitted = self.attempts.last();
         if ctx.env.compatibility.in_force().allows(Feature::StoredAttempts) {
-            (record.runs, last_omitted) = self.attempts.to_runs(max_runs, |one| handover.is_some() && is_wanted(one));
+            let is_wanted = |one: &Attempt| handover.is_some() && is_wanted(one);
+            (record.runs, last_omitted) =
+                self.attempts.to_runs(max_runs, is_wanted, |from| log.next_unacked(self.cursor, from));
         } else if handover.is_some() {
             record.failures = self.attempts.highest_failures(max_runs / RUNS_PER_COUNT);
         }

@@ -170,6 +170,7 @@ impl Process {
                 outbound: process.outbound.clone(),
                 limits: SharedLimits::default(),
                 tenant_limiters: Default::default(),
+                client_memory: tenant_budget::TenantBudget::new("--memory-limit", config.max_client_bytes),
                 shard: index,
                 placement: process.placement.clone(),
                 inactive_deletions: retired.clone(),
