@@ -24,16 +24,20 @@ const LOCK: u8 = 41;
 const UNLOCK: u8 = 42;
 /// A lock lasts for a minute, and a request may take some of that.
 const LOCKED_FOR: Duration = Duration::from_secs(30);
-/// Where a message has its offset, the time when it was stored, and the length of its body.
+/// Where a message has its two offsets, the time when it was stored, its number of retries, and the length of its body.
 const OFFSET_AT: usize = 20;
+const PHYSICAL_OFFSET_AT: usize = 28;
 const STORED_AT: usize = 56;
+const RECONSUME_TIMES_AT: usize = 72;
 const BODY_AT: usize = 84;
 
 #[derive(Debug)]
 pub(crate) struct Message {
     body: Bytes,
     pub(crate) offset: u64,
+    pub(crate) physical_offset: u64,
     pub(crate) stored_ms: u64,
+    pub(crate) reconsume_times: u32,
     pub(crate) properties: BTreeMap<String, String>,
 }
 
@@ -119,7 +123,9 @@ fn messages(mut bytes: Bytes) -> Vec<Message> {
         let properties = properties.split('\x02').filter_map(|pair| pair.split_once('\x01'));
         let properties = properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let (offset, stored_ms) = ((&head[OFFSET_AT..]).get_u64(), (&head[STORED_AT..]).get_u64());
-        messages.push(Message { body, offset, stored_ms, properties });
+        let physical_offset = (&head[PHYSICAL_OFFSET_AT..]).get_u64();
+        let reconsume_times = (&head[RECONSUME_TIMES_AT..]).get_u32();
+        messages.push(Message { body, offset, physical_offset, stored_ms, reconsume_times, properties });
     }
     messages
 }

@@ -170,20 +170,35 @@ fn delayed_messages_survive_a_crash_and_are_released_when_they_are_due() {
 }
 
 #[test]
-fn the_count_and_the_delay_of_a_retry_survive_a_crash() {
+fn the_count_and_the_delay_of_a_retry_survive_moves_restarts_and_crashes() {
     script(async || {
         let server = standalone("--rocketmq").await;
         let mut client = server.rocketmq().await;
-        client.send("T", "job", Value::Null).await;
-        let send_back =
-            |topic| json!({"group": "g", "offset": 0, "originTopic": topic, "delayLevel": 0, "maxReconsumeTimes": 1});
-        let failed_ms = unix_ms();
-        client.must(SEND_BACK, send_back("T"), b"").await;
-        server.crash().await;
-        let mut client = server.rocketmq().await;
-        assert!(client.receive("%RETRY%g", 0, 1).await[0].stored_ms >= failed_ms + 10_000);
-        client.must(SEND_BACK, send_back("%RETRY%g"), b"").await;
-        assert_eq!(client.bodies("%DLQ%g", 0, 1).await, ["job"]);
+        client.send("T", "job", NONE).await;
+        let send_back = |failed: &Message| json!({"group": "g", "offset": failed.physical_offset, "originTopic": "T", "delayLevel": 0, "maxReconsumeTimes": 3});
+        let mut failed = client.receive("T", 0, 1).await.remove(0);
+        for (retries, (event, delay_ms)) in (1..).zip([("move", 10_000), ("restart", 30_000), ("crash", 60_000)]) {
+            let due_ms = unix_ms() + delay_ms;
+            client.must(SEND_BACK, send_back(&failed), b"").await;
+            wait(5 * SECOND).await;
+            match event {
+                "move" => {
+                    server.put("namespaces/rocketmq/default/unload", ()).await;
+                    server.put("namespaces/pulsar/__rocketmq/unload", ()).await;
+                }
+                "restart" => {
+                    server.stop().await;
+                    server.start().await;
+                }
+                _ => server.crash().await,
+            }
+            client = server.rocketmq().await;
+            failed = client.receive("%RETRY%g", u64::from(retries) - 1, 1).await.remove(0);
+            assert_eq!((&*failed.text(), failed.reconsume_times), ("job", retries), "{event}");
+            assert!((due_ms..due_ms + 2000).contains(&failed.stored_ms), "{event}: {failed:?} was due at {due_ms}");
+        }
+        client.must(SEND_BACK, send_back(&failed), b"").await;
+        assert_eq!((client.bodies("%DLQ%g", 0, 1).await, client.end_of("%RETRY%g").await), (vec!["job".to_owned()], 3));
     });
 }
 
