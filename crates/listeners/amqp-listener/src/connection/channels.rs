@@ -13,6 +13,7 @@ use super::publishing::{Incoming, Prepared};
 use super::{Connection, MethodId, PUBLISH, Stop};
 use crate::codec::{Frame, short};
 use crate::confirms::Confirms;
+use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::inspection::ChannelView;
 use crate::retries::Cause;
@@ -65,6 +66,14 @@ pub(super) struct Commit {
 }
 
 impl Connection {
+    /// Looks up the queue or exchange that a channel names, with this client's permissions, and serves the client meanwhile.
+    pub(super) async fn ask_declarer<T>(&mut self, question: impl AsyncFnOnce(Declarer<'_>) -> T) -> T {
+        let vhost = self.vhost().clone();
+        let session = self.links.session().clone();
+        let holder = self.holder.clone();
+        self.while_serving(question(Declarer { vhost: &vhost, session: &session, holder: Some(&holder) })).await
+    }
+
     /// A channel stays in the map while one of its methods is handled and while it has consumers or publishes.
     pub(super) fn channel(&mut self, number: u16) -> &mut Channel {
         self.channels.get_mut(&number).expect("the channel is open")

@@ -20,7 +20,6 @@ use super::delivering::{Consumer, Role};
 use super::{Connection, Stop};
 use crate::codec::{as_integer, short};
 use crate::content::Content;
-use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::feed::Feed;
 use crate::listener::max_unpacked_bytes;
@@ -209,11 +208,7 @@ impl Connection {
     /// Returns a queue from which this client may consume.
     async fn readable_queue(&mut self, number: u16, name: &ShortString) -> Result<Arc<Queue>, Exception> {
         let name = queue_name(&self.channel(number).last_queue, name)?;
-        let vhost = self.vhost().clone();
-        let session = self.links.session().clone();
-        let holder = self.holder.clone();
-        let declarer = Declarer { vhost: &vhost, session: &session, holder: Some(&holder) };
-        self.while_serving(declarer.readable_queue(&name)).await
+        self.ask_declarer(async |declarer| declarer.readable_queue(&name).await).await
     }
 
     /// Sends the next message, and returns whether there is one. A permit cannot be taken back, so one is granted only

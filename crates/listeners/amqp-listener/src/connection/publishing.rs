@@ -23,7 +23,6 @@ use crate::codec::short;
 use crate::confirms::Confirm;
 use crate::content::{self, Content};
 use crate::dead_letters::{DeadLetter, Reason};
-use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::feed::MessageId;
 use crate::forwarding::{Copies, copies_of, size_of_message};
@@ -279,10 +278,7 @@ impl Connection {
     }
 
     async fn check_exchange(&mut self, exchange: &str) -> Result<(), Exception> {
-        let vhost = self.vhost().clone();
-        let session = self.links.session().clone();
-        let declarer = Declarer { vhost: &vhost, session: &session, holder: None };
-        let grant = self.while_serving(declarer.open_exchange(exchange)).await?;
+        let grant = self.ask_declarer(async |declarer| declarer.open_exchange(exchange).await).await?;
         if self.exchange_grants.len() >= MAX_OPEN {
             self.exchange_grants.clear();
         }
