@@ -8,7 +8,7 @@ import kafka as kafka_python
 import pulsar
 import pytest
 from certificates import Authority
-from confluent_kafka import KafkaException, TopicCollection, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclBindingFilter,
@@ -267,6 +267,29 @@ def test_configs_become_policies_and_read_back_as_written(kafka):
     assert server.call("DELETE", f"{path}/partitions")[0] == 204
     assert server.call("PUT", f"{path}/partitions", 1)[0] == 204
     assert configs(admin, "t")["cleanup.policy"] == "delete"
+
+
+def test_a_change_that_contradicts_itself_is_refused(kafka):
+    server = kafka()
+    server.create_topic("t")
+    admin, wire = server.admin(), Wire(server)
+
+    def alter(*values):
+        """Sets `retention.ms` with IncrementalAlterConfigs, because librdkafka would refuse these requests itself."""
+        changes = [string("retention.ms") + b"\0" + (string(value) if value else b"\xff\xff") for value in values]
+        resource = struct.pack(">ib", 1, 2) + string("t") + struct.pack(">i", len(values)) + b"".join(changes)
+        return struct.unpack_from(">8xh", wire.ask(44, 0, resource + b"\0"))[0]
+
+    assert [alter("1000"), alter("2000", "3000"), alter(None)] == [0, *[KafkaError.INVALID_REQUEST] * 2]
+    assert configs(admin, "t")["retention.ms"] == "1000"
+    assert result(admin.describe_configs([ConfigResource("broker", "0")]))["compression.type"].value == "producer"
+
+    def grow(count):
+        """Sends CreatePartitions with an assignment for one partition."""
+        topic = struct.pack(">i", 1) + string("t") + struct.pack(">4i", count, 1, 1, 0)
+        return struct.unpack_from(">11xh", wire.ask(37, 0, topic + struct.pack(">i?", 30_000, False)))[0]
+
+    assert [grow(20), grow(2)] == [KafkaError.INVALID_REPLICA_ASSIGNMENT, 0]
 
 
 def test_nobody_gets_in_without_credentials(guarded):

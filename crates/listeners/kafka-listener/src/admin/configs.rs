@@ -3,6 +3,7 @@
 pub(super) mod resources;
 pub(crate) mod views;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use authorization::{Access, Permission, PolicyName};
@@ -104,11 +105,16 @@ impl Changes {
         if self.replaces_all {
             configs.clear();
         }
+        let mut named = BTreeSet::new();
         for (operation, name, value) in &self.operations {
             let (definition, value) = (topic_config::definition(table, name)?, value.as_deref());
+            if !named.insert(definition.name) {
+                return Err(invalid_request(format!("the request names {name} more than once")));
+            }
             match (*operation, definition.kind) {
-                (SET, _) => topic_config::set(configs, table, name, value)?,
                 (DELETE, _) => drop(configs.remove(definition.name)),
+                _ if value.is_none() => return Err(invalid_request(format!("the value of {name} must not be null"))),
+                (SET, _) => topic_config::set(configs, table, name, value)?,
                 (APPEND | SUBTRACT, Kind::List(_)) => {
                     let (old, given) =
                         (configs.get(definition.name).map_or(definition.default, String::as_str), value.unwrap_or(""));
@@ -338,6 +344,7 @@ fn of_broker(cx: &Cx) -> Vec<Described> {
     let configs = [
         ("auto.create.topics.enable", Kind::Boolean, broker.allow_auto_topic_creation.to_string()),
         ("broker.id", int, id.to_string()),
+        ("compression.type", Kind::Text, "producer".to_owned()),
         ("default.replication.factor", int, replication_factor(cx, None).to_string()),
         ("delete.topic.enable", Kind::Boolean, "true".to_owned()),
         ("group.initial.rebalance.delay.ms", int, groups.initial_rebalance_delay.as_millis().to_string()),

@@ -181,6 +181,12 @@ async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> 
     if !topic.is_partitioned {
         return refuse(format!("{} is not a partitioned topic, so it cannot grow", topic.name));
     }
+    // An assignment has no effect. One of another length shows that the count is a mistake, which could not be undone.
+    if let Some(assigned) = wanted.assignments.as_ref().map(Vec::len).filter(|length| *length != (count - now) as usize)
+    {
+        let message = format!("the request adds {} partitions, and assigns {assigned}", count - now);
+        return Err(Refusal::new(Code::InvalidReplicaAssignment, message));
+    }
     check_partitions(cx, count)?;
     if validates_only {
         return Ok(());
