@@ -4,13 +4,16 @@ import itertools
 import types
 
 import pytest
-from hulse import free_port
+import releases
+from hulse import free_port, until
 from kafka_records_wire import Wire, batch
 from kafka_share_wire import ShareGroup, ShareSession
+from nodes import AFTER_A_FAULT, running_nodes
 from test_kafka_records import Clients
 
 pytestmark = pytest.mark.long
 
+UNSUPPORTED_VERSION = 35
 BUNDLE = "/admin/v2/namespaces/public/one/0x00000000_0xffffffff"
 
 
@@ -35,3 +38,40 @@ def test_the_coordinator_asks_the_owner_of_a_partition(start_cluster):
         assert (session.accept(first + 1, first + 3), group.offsets()) == (0, {0: (first + 2, 1)})
         session.wire.close()
         assert (group.delete_offsets(), group.offsets()) == (0, {})
+
+
+def test_an_owner_of_the_previous_release_delays_no_description_and_gets_no_reset(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        ports, topic = [free_port(), free_port()], "public/one/jobs"
+        settings = {"transactionCoordinatorEnabled": False, "offsetsTopicNumPartitions": 1}
+        old, new = (nodes.add(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}", **settings) for port in ports)
+        nodes.announce(AFTER_A_FAULT)
+        old.binary = releases.program()
+        old.start()
+        clients = Clients(new.start(), ports)
+        for namespace in "one", "__kafka":
+            clients.rest("PUT", f"/admin/v2/namespaces/public/{namespace}", {"bundles": {"numBundles": 1}})
+        clients.topic(name=topic)
+
+        def place(namespace, node):
+            path = f"/lookup/v2/topic/persistent/public/{namespace}/any"
+            unload = f"{BUNDLE.replace('/one/', f'/{namespace}/')}/unload"
+            destination = f"destinationBroker={node.host.address}:{node.web_port}"
+
+            def is_there():
+                if new.get(path)["brokerUrl"] == node.url:
+                    return True
+                for one in nodes.all:
+                    one.call("PUT", f"{unload}?{destination}")
+
+            until(is_there, 120, "the move")
+
+        place("__kafka", new)
+        place("one", new)
+        group = ShareGroup(types.SimpleNamespace(kafka_port=ports[1]), "workers", topic)
+        group.join()
+        group.leave()
+        assert new.call("PUT", "/admin/v2/persistent/public/one/jobs/subscription/workers")[0] == 204
+        assert group.offsets() == {0: (0, 0)}
+        place("one", old)
+        assert (group.offsets(), group.alter(0)) == ({}, [UNSUPPORTED_VERSION])

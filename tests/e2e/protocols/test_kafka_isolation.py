@@ -17,7 +17,7 @@ from test_authentication import token
 from test_kafka import describe, guarded, plain  # noqa: F401
 
 FIND_COORDINATOR, INIT_PRODUCER_ID, ADD_OFFSETS_TO_TXN, DESCRIBE_PRODUCERS = 10, 22, 25, 61
-SHARE_GROUP_HEARTBEAT, SHARE_FETCH = 76, 78
+SHARE_GROUP_HEARTBEAT, SHARE_GROUP_DESCRIBE, SHARE_FETCH = 76, 77, 78
 TOPICS = "/admin/v2/persistent/public/default"
 
 
@@ -124,6 +124,27 @@ def test_a_share_group_admits_only_roles_that_may_consume(guarded):  # noqa: F81
     assert Flexible(server, "worker").join_share_group("g", ["jobs"]) == 0
     assert Flexible(server, "stranger").join_share_group("g", []) == KafkaError.GROUP_AUTHORIZATION_FAILED
     assert Flexible(server, "worker").join_share_group("g", ["jobs"]) == 0
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_role_keeps_its_share_group_when_it_loses_the_grant_on_an_earlier_topic(guarded, restarts):  # noqa: F811
+    server = guarded()
+    for topic in "old", "new":
+        server.create_topic(topic, **plain("admin"))
+        assert server.call("POST", f"{TOPICS}/{topic}/permissions/worker", ["consume"])[0] == 204
+    with confluent_kafka.ShareConsumer(server.options(group_id="g", **plain("worker"))) as member:
+        member.subscribe(["old"])
+        until(lambda: list(member.poll(0.1)) or server.get(f"{TOPICS}/old/subscriptions"), what="the subscription")
+    assert server.call("DELETE", f"{TOPICS}/old/permissions/worker")[0] == 204
+    if restarts:
+        server.stop()
+        server.start()
+    worker, stranger = Flexible(server, "worker"), Flexible(server, "stranger")
+    assert worker.join_share_group("g", ["old"]) == KafkaError.TOPIC_AUTHORIZATION_FAILED
+    assert worker.join_share_group("g", ["new"]) == 0
+    assert stranger.join_share_group("g", []) == KafkaError.GROUP_AUTHORIZATION_FAILED
+    for wire, expected in (worker, 0), (stranger, KafkaError.TOPIC_AUTHORIZATION_FAILED):
+        assert wire.ask(SHARE_GROUP_DESCRIBE, 1, array([compact("g")]) + b"\0").take("5xh") == (expected,)
 
 
 def test_a_share_group_drops_no_message_of_the_pulsar_consumers_on_its_subscription(kafka):  # noqa: F811

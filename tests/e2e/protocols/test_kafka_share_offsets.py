@@ -18,6 +18,7 @@ from kafka_transactions_wire import TransactionalWire
 assert kafka  # A fixture.
 
 UNKNOWN_TOPIC, LOAD_IN_PROGRESS, NON_EMPTY_GROUP, GROUP_NOT_FOUND, UNKNOWN_TOPIC_ID = 3, 14, 68, 69, 100
+UNSUPPORTED_VERSION = 35
 LIST_CONFIG_RESOURCES, GROUP_RESOURCE = 74, 32
 SUBSCRIPTIONS = "/admin/v2/persistent/public/default/jobs-partition-0/subscriptions"
 
@@ -119,13 +120,16 @@ def test_a_group_starts_by_the_age_of_records(kafka):
     assert session.poll() == [(6, b"old", 1)]
 
 
-def test_a_start_by_duration_waits_for_the_cluster_version(kafka, tmp_path):
+def test_a_start_by_duration_and_a_reset_wait_for_the_cluster_version(kafka, tmp_path):
     with tarfile.open(E2E / "golden/cluster-version-1.tar.gz") as archive:
         archive.extractall(tmp_path / "kafka0")
     server = kafka()
     server.announce("is not finalized")
+    server.create_topic("jobs")
+    group = ShareGroup(server, "workers", "jobs")
     with pytest.raises(KafkaException, match="cluster version 0.8 is needed"):
-        ShareGroup(server, "workers", "jobs").configure({"share.auto.offset.reset": "by_duration:PT1H"})
+        group.configure({"share.auto.offset.reset": "by_duration:PT1H"})
+    assert (group.alter(0), server.get(SUBSCRIPTIONS)) == ([UNSUPPORTED_VERSION], [])
 
 
 def test_configs_apply_to_connected_members_and_a_failing_record_is_isolated(kafka):

@@ -70,7 +70,7 @@ features! {
         "A new PostgreSQL source publishes only the tables that it captures, and not all of the database.";
 
     KafkaShareGroupNodes: V0_8,
-        "Kafka's share groups store their topics, so that admin clients find them after a restart, and can start by_duration.";
+        "Kafka's share groups store their topics, so that admin clients find them after a restart. They can start by_duration, and be reset.";
     AmqpRefusedArguments: V0_8,
         "A new AMQP queue or policy with invalid delayed retries is refused, and so are very large arguments without an effect.";
     StoredAttempts: V0_8,

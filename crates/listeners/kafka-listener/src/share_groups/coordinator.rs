@@ -26,9 +26,12 @@ use crate::groups::{Tenure, authorized_operations, check_group_id};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
-/// The estimated memory of a group, and of each topic that it remembers.
+/// The estimated memory of a group, and of each topic or role that it remembers.
 const GROUP_BYTES: usize = 1024;
 const TOPIC_BYTES: usize = 256;
+
+/// The most roles that a group remembers.
+const MAX_ROLES: usize = 100;
 
 /// The groups that this broker coordinates, by metadata namespace and id.
 #[derive(Default)]
@@ -38,6 +41,8 @@ struct Group {
     membership: Membership,
     /// The topics that members have been assigned, now or earlier.
     topics: BTreeSet<TopicName>,
+    /// The roles of the members that have had a topic, now or earlier.
+    roles: BTreeSet<String>,
     tenure: Tenure,
     memory: Charge,
 }
@@ -79,8 +84,9 @@ impl Directory {
             return Err(Refusal::new(Code::CoordinatorNotAvailable, "the memory for share groups is used up"));
         }
         let membership = Membership::new(cx.shared.settings.share_groups.max_members);
-        let (topics, memory) = (BTreeSet::new(), account.empty_charge());
-        groups.entry(id.to_owned()).or_insert(Group { membership, topics, tenure, memory });
+        let memory = account.empty_charge();
+        let group = Group { membership, topics: BTreeSet::new(), roles: BTreeSet::new(), tenure, memory };
+        groups.entry(id.to_owned()).or_insert(group);
         Ok(())
     }
 
@@ -97,7 +103,7 @@ impl Directory {
 impl Group {
     fn charge(&mut self) {
         let members: usize = self.membership.members.values().map(|member| member.profile.bytes()).sum();
-        let bytes = GROUP_BYTES + members + TOPIC_BYTES * self.topics.len();
+        let bytes = GROUP_BYTES + members + TOPIC_BYTES * (self.topics.len() + self.roles.len());
         if bytes != self.memory.amount() {
             self.memory.force_resize(bytes);
         }
@@ -183,7 +189,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
     let (id, member, epoch) = (request.group_id.as_str(), request.member_id.as_str(), request.member_epoch);
     check_id("member", member)?;
     let tenure = coordinate(cx, id, Operation::Read).await?;
-    check_any_topic(cx, id).await?;
+    check_not_foreign(cx, id).await?;
     let response = ShareGroupHeartbeatResponse::default().with_assignment(None);
     if epoch == LEAVE_EPOCH {
         directory(cx).with(cx, id, |group| group.membership.leave(member)).ok_or(HeartbeatError::UnknownMember)??;
@@ -195,7 +201,9 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
         return Err(HeartbeatError::UnknownMember.into());
     }
     let known_bytes = known.as_ref().map_or(0, Profile::bytes);
-    let (profile, topics) = profile_of(cx, request, known.unwrap_or_default()).await?;
+    let profile = profile_of(cx, request, known.unwrap_or_default()).await?;
+    let topics = Vec::from_iter(profile.assignment.iter().map(|topic| topic.full_name.clone()));
+    let role = cx.client.caller.role().filter(|_| !topics.is_empty());
     let config = GroupConfig::read(cx, id).await?;
     let topic = |one: &AssignedTopic| {
         assigned::TopicPartitions::default().with_topic_id(one.id).with_partitions((0..one.partitions as i32).collect())
@@ -208,6 +216,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
     let beat = directory(cx).with(cx, id, |group| {
         let beat = group.membership.heartbeat(member, epoch, profile, session_time() + config.session_timeout)?;
         group.topics.extend(topics.into_iter().take(MAX_TOPICS.saturating_sub(group.topics.len())));
+        group.roles.extend(role.filter(|_| group.roles.len() < MAX_ROLES).map(str::to_owned));
         Ok::<_, HeartbeatError>(beat)
     });
     let beat = beat.ok_or_else(|| Refusal::new(Code::NotCoordinator, "the coordinator has changed"))??;
@@ -218,9 +227,14 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
         .with_assignment(beat.is_assignment_new.then_some(assignment)))
 }
 
-/// Succeeds if the group has no topics, or the client may consume one of them. A deleted topic has lost its grants, and
-/// does not count against the client.
-pub(super) async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
+/// Keeps a role out of the group of another team. It fails if the role may consume none of the group's topics, although
+/// this coordinator has seen the group use one, and has never had the role as a member.
+///
+/// So neither a stored topic nor a deleted one counts against a role, which may only have lost its grant there.
+pub(super) async fn check_not_foreign(cx: &Cx, id: &str) -> Result<(), Refusal> {
+    let is_former_member = |group: &Group| cx.client.caller.role().is_some_and(|role| group.roles.contains(role));
+    let used = directory(cx).with(cx, id, |group| (!is_former_member(group)).then(|| group.topics.clone()));
+    let Some(used) = used.flatten() else { return Ok(()) };
     if cx.admit(Operation::Read, Kind::Group, id).await? == Admission::Explicit {
         return Ok(());
     }
@@ -229,7 +243,7 @@ pub(super) async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
         if cx.may(CONSUME, Resource::Subscription(&topic, id)).await? {
             return Ok(());
         }
-        if verdict.is_ok() && cx.broker().topic_exists(&topic).await? {
+        if verdict.is_ok() && used.contains(&topic) && cx.broker().topic_exists(&topic).await? {
             let message = "the role may consume none of the group's topics; an admin can delete its offsets there";
             verdict = Err(Refusal::new(Code::GroupAuthorizationFailed, message));
         }
@@ -238,11 +252,7 @@ pub(super) async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
 }
 
 /// Applies what a heartbeat changes to a member's profile, and looks up its topics.
-async fn profile_of(
-    cx: &Cx,
-    request: &ShareGroupHeartbeatRequest,
-    known: Profile,
-) -> Result<(Profile, Vec<TopicName>), Refusal> {
+async fn profile_of(cx: &Cx, request: &ShareGroupHeartbeatRequest, known: Profile) -> Result<Profile, Refusal> {
     let invalid = |why: String| Err(Refusal::new(Code::InvalidRequest, why));
     let subscribed: BTreeSet<&str> = match &request.subscribed_topic_names {
         Some(names) if names.len() > MAX_TOPICS => {
@@ -254,28 +264,31 @@ async fn profile_of(
         }
         None => known.subscribed.iter().map(String::as_str).collect(),
     };
-    let (mut assignment, mut topics) = (Vec::new(), Vec::new());
+    let mut assignment = Vec::new();
     for name in &subscribed {
         match cx.topic(name).await {
             Ok(topic) => {
                 let subscription = Resource::Subscription(&topic.name, &request.group_id);
                 cx.authorize(CONSUME, subscription, Code::TopicAuthorizationFailed).await?;
-                assignment.push(AssignedTopic { name: (*name).to_owned(), id: topic.id, partitions: topic.partitions });
-                topics.push(topic.name.clone());
+                assignment.push(AssignedTopic {
+                    name: (*name).to_owned(),
+                    full_name: topic.name.clone(),
+                    id: topic.id,
+                    partitions: topic.partitions,
+                });
             }
             // The client learns of these from its requests for metadata.
             Err(Refusal { code: Code::UnknownTopicOrPartition | Code::InvalidTopicException, .. }) => {}
             Err(refusal) => return Err(refusal),
         }
     }
-    let profile = Profile {
+    Ok(Profile {
         client_id: cx.client_id.to_string(),
         client_host: format!("/{}", cx.client.address.ip()),
         subscribed: subscribed.into_iter().map(str::to_owned).collect(),
         rack: request.rack_id.as_ref().map(ToString::to_string).or(known.rack),
         assignment,
-    };
-    Ok((profile, topics))
+    })
 }
 
 impl From<HeartbeatError> for Refusal {
@@ -292,14 +305,14 @@ impl From<HeartbeatError> for Refusal {
     }
 }
 
-/// Returns whether the client may describe every topic of a group, and therefore the group.
-async fn may_describe(cx: &Cx, topics: &BTreeSet<TopicName>) -> Result<bool, Refusal> {
+/// Returns whether the client may see that a group exists: if it may describe one of its topics, or there are none.
+async fn may_see(cx: &Cx, topics: &BTreeSet<TopicName>) -> Result<bool, Refusal> {
     for topic in topics {
-        if !cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)? {
-            return Ok(false);
+        if cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)? {
+            return Ok(true);
         }
     }
-    Ok(true)
+    Ok(topics.is_empty())
 }
 
 pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> ShareGroupDescribeResponse {
@@ -321,15 +334,19 @@ pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> Shar
 
 async fn describe_group(cx: &Cx, id: &str) -> Result<described::DescribedGroup, Refusal> {
     coordinate(cx, id, Operation::Describe).await?;
-    let known = directory(cx).with(cx, id, |group| description(&group.membership));
-    // The topics are read second, so that they cover every member of the description.
-    if !may_describe(cx, &find(cx, id).await?.ok_or_else(not_found)?.topics).await? {
-        return Err(Refusal::new(
-            Code::TopicAuthorizationFailed,
-            "the group has topics that the role may not describe",
-        ));
+    let view = |membership: &Membership| {
+        let assigned = membership.members.values().flat_map(|member| &member.profile.assignment);
+        (description(membership), BTreeSet::from_iter(assigned.map(|topic| topic.full_name.clone())))
+    };
+    let known = directory(cx).with(cx, id, |group| view(&group.membership));
+    let (description, assigned) = known.unwrap_or_else(|| view(&Membership::new(0)));
+    let mut is_allowed = may_see(cx, &find(cx, id).await?.ok_or_else(not_found)?.topics).await?;
+    for topic in &assigned {
+        is_allowed = is_allowed && cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)?;
     }
-    Ok(known.unwrap_or_else(|| description(&Membership::new(0))))
+    let refusal =
+        || Refusal::new(Code::TopicAuthorizationFailed, "the group has topics that the role may not describe");
+    is_allowed.then_some(description).ok_or_else(refusal)
 }
 
 fn description(membership: &Membership) -> described::DescribedGroup {
@@ -378,7 +395,7 @@ pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     for id in ids {
         if let Some(FoundGroup { has_members, topics, .. }) = find(cx, &id).await?
             && cx.admission(Operation::Describe, Kind::Group, &id).await?.is_some()
-            && may_describe(cx, &topics).await?
+            && may_see(cx, &topics).await?
         {
             let state = state(has_members);
             listings.push(Listing { group: id, protocol_type: "share".to_owned(), state, kind: "share" });

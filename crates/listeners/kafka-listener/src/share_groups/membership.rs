@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use broker::api::TopicName;
 use uuid::Uuid;
 
 /// The epochs with which a member joins and leaves.
@@ -38,7 +39,9 @@ pub(super) struct Profile {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AssignedTopic {
+    /// The name under which the member has subscribed.
     pub(super) name: String,
+    pub(super) full_name: TopicName,
     pub(super) id: Uuid,
     pub(super) partitions: u32,
 }
@@ -125,7 +128,8 @@ mod tests {
     const MAX_MEMBERS: usize = 200;
 
     fn beat(group: &mut Membership, id: &str, epoch: i32, partitions: u32) -> Result<(i32, bool), HeartbeatError> {
-        let assignment = vec![AssignedTopic { name: "t".to_owned(), id: Uuid::nil(), partitions }];
+        let full_name = TopicName::parse("t").unwrap();
+        let assignment = vec![AssignedTopic { name: "t".to_owned(), full_name, id: Uuid::nil(), partitions }];
         let beat = group.heartbeat(id, epoch, Profile { assignment, ..Profile::default() }, Duration::from_secs(45))?;
         Ok((beat.epoch, beat.is_assignment_new))
     }

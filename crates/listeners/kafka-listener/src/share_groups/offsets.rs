@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use authorization::{Permission, TopicOperation};
-use broker::api::Resource;
+use broker::api::{Feature, Resource};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use kafka_protocol::messages::alter_share_group_offsets_request::AlterShareGroupOffsetsRequestTopic as AlteredTopic;
@@ -13,11 +13,13 @@ use kafka_protocol::messages::{
     DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, alter_share_group_offsets_response as altered,
     delete_share_group_offsets_response as deleted,
 };
+use kafka_protocol::protocol::StrBytes;
+use network::AuditedChange;
 use policies::acls::{Kind, Operation};
 use uuid::Uuid;
 
 use super::config::GroupConfig;
-use super::coordinator::{self, coordinate, retriable};
+use super::coordinator::{self, FoundGroup, coordinate, retriable};
 use super::start::{Place, Start};
 use super::{outcome, stored_topics, subscriptions, versions};
 use crate::context::CONSUME;
@@ -36,6 +38,9 @@ pub(super) struct TopicOffsets {
     /// `None` stands for a partition that the group has not read, or that does not exist.
     pub(super) partitions: Vec<(i32, Result<Option<Start>, Refusal>)>,
 }
+
+/// The outcome of a change: an error for the whole group, or else the first one for a topic or partition, if any.
+type Changed = Result<Option<Refusal>, Refusal>;
 
 pub(super) fn serve_describe(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
     let request = match versions::decode_describe(&call, body) {
@@ -90,7 +95,10 @@ async fn offsets_of(cx: &Cx, asked: &Asked) -> Result<Vec<TopicOffsets>, Refusal
             }
         };
         let partitions: Vec<_> = stream::iter(indexes).map(measure).buffered(CONCURRENT_PARTITIONS).collect().await;
-        check_lasting(partitions.iter().map(|(_, start)| start))?;
+        // An owner of release 0.7.0 never answers, so repeating the request would only hide the other partitions.
+        if cx.broker().cluster_version().allows(Feature::KafkaShareGroupNodes) {
+            check_lasting(partitions.iter().map(|(_, start)| start))?;
+        }
         topics.push(TopicOffsets { name, id: topic.map(|topic| topic.id).unwrap_or_default(), partitions });
     }
     Ok(topics)
@@ -121,30 +129,36 @@ pub(super) async fn alter(cx: Cx, mut request: AlterShareGroupOffsetsRequest) ->
     });
     let audit = cx.audit_group("AlterShareGroupOffsets", &request.group_id).with_change(crate::audit::list(given));
     let mut response = AlterShareGroupOffsetsResponse::default();
-    let mut first_refusal = Ok(());
-    let altering = async {
-        let group = request.group_id.as_str();
-        let tenure = coordinate(&cx, group, Operation::Read).await?;
-        coordinator::check_any_topic(&cx, group).await?;
-        // A group that this coordinator does not know yet may have members too.
-        coordinator::find(&cx, group).await?.unwrap_or_default().check_empty(&cx, group, &tenure).await?;
-        for wanted in &request.topics {
-            let (id, results) = alter_topic(&cx, group, &tenure, wanted).await?;
-            let mut topic = altered::AlterShareGroupOffsetsResponseTopic::default();
-            for (asked, result) in wanted.partitions.iter().zip(results) {
-                let mut partition = altered::AlterShareGroupOffsetsResponsePartition::default();
-                (partition.error_code, partition.error_message) = outcome(&result);
-                topic.partitions.push(partition.with_partition_index(asked.partition_index));
-                first_refusal = first_refusal.clone().and(result);
-            }
-            response.responses.push(topic.with_topic_name(wanted.topic_name.clone()).with_topic_id(id));
-        }
-        Ok(())
-    };
-    let result = altering.await.map_err(retriable);
-    (response.error_code, response.error_message) = outcome(&result);
-    let _ = audit.end(result.and(first_refusal));
+    let result = alter_topics(&cx, &request, &mut response.responses).await;
+    (response.error_code, response.error_message) = conclude(audit, result);
     response
+}
+
+async fn alter_topics(
+    cx: &Cx,
+    request: &AlterShareGroupOffsetsRequest,
+    answers: &mut Vec<altered::AlterShareGroupOffsetsResponseTopic>,
+) -> Changed {
+    let group = request.group_id.as_str();
+    let (tenure, found) = begin_change(cx, group, Operation::Read).await?;
+    // An owner of release 0.7.0 cannot move a start offset, so only some partitions would be reset.
+    let allowed = cx.broker().cluster_version().require(Feature::KafkaShareGroupNodes, "resetting a share group");
+    allowed.map_err(|error| Refusal::new(Code::UnsupportedVersion, error.to_string()))?;
+    // A group that this coordinator does not know yet may have members too.
+    found.unwrap_or_default().check_empty(cx, group, &tenure).await?;
+    let mut first_refusal = None;
+    for wanted in &request.topics {
+        let (id, results) = alter_topic(cx, group, &tenure, wanted).await?;
+        let mut topic = altered::AlterShareGroupOffsetsResponseTopic::default();
+        for (asked, result) in wanted.partitions.iter().zip(results) {
+            let mut partition = altered::AlterShareGroupOffsetsResponsePartition::default();
+            (partition.error_code, partition.error_message) = outcome(&result);
+            topic.partitions.push(partition.with_partition_index(asked.partition_index));
+            first_refusal = first_refusal.or(result.err());
+        }
+        answers.push(topic.with_topic_name(wanted.topic_name.clone()).with_topic_id(id));
+    }
+    Ok(first_refusal)
 }
 
 /// Returns the id of the topic, and the result for each partition.
@@ -183,38 +197,35 @@ pub(super) async fn delete(cx: Cx, mut request: DeleteShareGroupOffsetsRequest) 
     let given = request.topics.iter().map(|topic| format!("{:.256}", topic.topic_name.as_str()));
     let audit = cx.audit_group("DeleteShareGroupOffsets", &request.group_id).with_change(crate::audit::list(given));
     let mut response = DeleteShareGroupOffsetsResponse::default();
-    let mut first_refusal = Ok(());
-    let deleting = async {
-        let group = request.group_id.as_str();
-        let tenure = coordinate(&cx, group, Operation::Delete).await?;
-        coordinator::check_any_topic(&cx, group).await?;
-        let found = coordinator::find(&cx, group).await?.ok_or_else(coordinator::not_found)?;
-        found.check_empty(&cx, group, &tenure).await?;
-        for wanted in &request.topics {
-            let result = delete_topic(&cx, group, &tenure, &found, &wanted.topic_name).await;
-            check_lasting([&result])?;
-            let mut topic = deleted::DeleteShareGroupOffsetsResponseTopic::default();
-            (topic.error_code, topic.error_message) = outcome(&result);
-            topic.topic_id = result.as_ref().copied().unwrap_or_default();
-            response.responses.push(topic.with_topic_name(wanted.topic_name.clone()));
-            first_refusal = first_refusal.clone().and(result.map(drop));
-        }
-        Ok(())
-    };
-    let result = deleting.await.map_err(retriable);
-    (response.error_code, response.error_message) = outcome(&result);
-    let _ = audit.end(result.and(first_refusal));
+    let result = delete_topics(&cx, &request, &mut response.responses).await;
+    (response.error_code, response.error_message) = conclude(audit, result);
     response
 }
 
-/// Deletes the group's subscription on a topic, and returns the id of that.
-async fn delete_topic(
+async fn delete_topics(
     cx: &Cx,
-    group: &str,
-    tenure: &Tenure,
-    found: &coordinator::FoundGroup,
-    name: &str,
-) -> Result<Uuid, Refusal> {
+    request: &DeleteShareGroupOffsetsRequest,
+    answers: &mut Vec<deleted::DeleteShareGroupOffsetsResponseTopic>,
+) -> Changed {
+    let group = request.group_id.as_str();
+    let (tenure, found) = begin_change(cx, group, Operation::Delete).await?;
+    let found = found.ok_or_else(coordinator::not_found)?;
+    found.check_empty(cx, group, &tenure).await?;
+    let mut first_refusal = None;
+    for wanted in &request.topics {
+        let result = delete_topic(cx, group, &tenure, &found, &wanted.topic_name).await;
+        check_lasting([&result])?;
+        let mut topic = deleted::DeleteShareGroupOffsetsResponseTopic::default();
+        (topic.error_code, topic.error_message) = outcome(&result);
+        topic.topic_id = result.as_ref().copied().unwrap_or_default();
+        answers.push(topic.with_topic_name(wanted.topic_name.clone()));
+        first_refusal = first_refusal.or(result.err());
+    }
+    Ok(first_refusal)
+}
+
+/// Deletes the group's subscription on a topic, and returns the id of that.
+async fn delete_topic(cx: &Cx, group: &str, tenure: &Tenure, found: &FoundGroup, name: &str) -> Result<Uuid, Refusal> {
     let topic = cx.topic_for(name, CONSUME).await?;
     let permission = Permission::Topic(TopicOperation::Unsubscribe);
     cx.authorize(permission, Resource::Subscription(&topic.name, group), Code::TopicAuthorizationFailed).await?;
@@ -225,6 +236,21 @@ async fn delete_topic(
     stored_topics::remove(cx, group, &[topic.id].into()).await?;
     coordinator::change_topics(cx, group, tenure, |topics| _ = topics.remove(&topic.name))?;
     Ok(topic.id)
+}
+
+/// Checks that the client may change the offsets of a group, and looks that up.
+async fn begin_change(cx: &Cx, group: &str, operation: Operation) -> Result<(Tenure, Option<FoundGroup>), Refusal> {
+    let tenure = coordinate(cx, group, operation).await?;
+    coordinator::check_not_foreign(cx, group).await?;
+    Ok((tenure, coordinator::find(cx, group).await?))
+}
+
+/// Records a change in the audit trail, and returns the error code and the message for its group.
+fn conclude(audit: AuditedChange, changed: Changed) -> (i16, Option<StrBytes>) {
+    let changed = changed.map_err(retriable);
+    let answer = outcome(&changed);
+    let _ = audit.end(changed.and_then(|first_refusal| first_refusal.map_or(Ok(()), Err)));
+    answer
 }
 
 /// Fails with the first error that may pass. Admin clients repeat a request only after an error for the whole group.
