@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import until
 from kafka_records_wire import Wire, keyed
-from kafka_share_wire import ShareSession
+from kafka_share_wire import ShareGroup, ShareSession
 from kafka_support import SECONDS, kafka, produce, result  # noqa: F401
 from kafka_transactions_wire import TransactionalWire
 
@@ -116,6 +116,7 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
 def test_the_delivery_count_of_each_record_survives_moves_and_restarts(kafka):  # noqa: F811
     server, path = kafka(), "/admin/v2/persistent/public/default/jobs-partition-0"
     server.create_topic("jobs")
+    ShareGroup(server, "workers", "jobs").configure({"share.record.lock.duration.ms": 3_600_000})
     session = ShareSession(server, "workers", "jobs")
     until(lambda: session.fetch(1, []) and "workers" in server.get(f"{path}/subscriptions"), what="the subscription")
     Wire(server.kafka_port).produce("jobs", keyed((b"", b"a"), (b"", b"b"), (b"", b"c")))
@@ -130,6 +131,10 @@ def test_the_delivery_count_of_each_record_survives_moves_and_restarts(kafka):  
     session = ShareSession(server, "workers", "jobs")
     assert counts() == [(0, 2), (2, 1)]
     assert (session.release(0, 0), session.release(2, 2)) == (0, 0)
+    server.stop()
+    session = ShareSession(server.start(), "workers", "jobs")
+    assert counts() == [(0, 3), (2, 2)]
+    # Nor does one that a restart interrupts, and its lock ends at once.
     server.stop()
     session = ShareSession(server.start(), "workers", "jobs")
     assert counts() == [(0, 3), (2, 2)]

@@ -2,15 +2,17 @@
 
 Three members take records, and accept, reject, release or renew them. They lose their connections, and let locks
 expire and acknowledge late. An operator changes the delivery limit, resets the offsets and reads the lag. Both servers
-restart between the rounds, and at the end they are killed while records are locked.
+restart cleanly between the rounds, and at the end they are killed. Records are locked at both times.
 
 The two may divide failing records into different responses, so a member asks until it has as many as it wants.
 """
 
 import contextlib
 import dataclasses
+import os
 import pathlib
 import random
+import signal
 import tempfile
 import time
 from collections import Counter
@@ -244,9 +246,16 @@ class History:
             step()
 
     def after_restart(self) -> None:
+        """Neither server stores locks. So their records are available at once, and those deliveries do not count."""
+        self.both("the restart", lambda side: side.disconnect(*range(MEMBERS)))
+        interrupted, self.locked = self.locked, {}
+        self.available |= interrupted.keys()
         # This also waits for Kafka's coordinator, which lists no groups while it loads.
         self.compare_lag()
         self.both("listed after a restart", lambda side: side.group.is_listed())
+        self.take(0, 1000)
+        assert all(self.locked[offset][1] == count for offset, (_, count) in interrupted.items()), self.steps[-30:]
+        self.seen["locks at a restart"] += len(interrupted)
 
     def after_crash(self) -> None:
         """Hulse may forget recent failures in a crash, so only the records are compared, and not their counts."""
@@ -277,29 +286,31 @@ def main() -> None:
         nodes = [Node(int(address.split(":")[1])), Node(server.kafka_port)]
 
         @contextlib.contextmanager
-        def servers() -> Iterator[None]:
-            """Kafka stores a failure before it answers, so it need not stop cleanly."""
-            with running(folder / "kafka.log", *jvm, "kafka.Kafka", settings), server.running():
+        def servers() -> Iterator[int]:
+            """Yields the id of Kafka's process. At the end, that is killed and Hulse is stopped."""
+            with running(folder / "kafka.log", *jvm, "kafka.Kafka", settings) as kafka, server.running():
                 for_each(nodes, Node.connect)
-                yield
+                yield kafka
 
         now_ms, histories = int(time.time() * 1000), []
         for number in range(1, options.rounds + 1):
-            with servers():
+            with servers() as kafka:
                 if number == 1:
                     seeds = range(*map(int, options.seeds.split("..")))
                     histories = for_each(seeds, lambda seed: History([*nodes], seed, now_ms))
                 for_each(histories, History.begin if number == 1 else History.after_restart)
                 for_each(histories, lambda history: history.play(options.steps))
                 if number < options.rounds:
-                    for_each(histories, History.leave)
+                    os.kill(kafka, signal.SIGTERM)
+                    os.waitpid(kafka, 0)
                 else:
                     server.kill9()
             print(f"round {number}: {dict(sum((history.seen for history in histories), Counter()))}", flush=True)
         with servers():
             for_each(histories, History.after_crash)
         seen = sum((history.seen for history in histories), Counter[str]())
-        assert all(seen[kind] for kind in ("records at the limit", "expired locks", "resets")), f"too few: {seen}"
+        kinds = "records at the limit", "expired locks", "locks at a restart", "resets"
+        assert all(seen[kind] for kind in kinds), f"too few: {seen}"
         assert server.unannounced() == [], server.unannounced()[:5]
         print(f"after the crash: {dict(seen)}")
 
