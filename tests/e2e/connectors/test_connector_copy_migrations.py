@@ -491,6 +491,71 @@ def test_a_replacing_snapshot_gives_converted_columns_their_types(bench, db, dat
     assert copy.target.sql(f"SELECT 1 FROM hulse_copies WHERE {golden}")
 
 
+def types_of(db, table="t"):
+    columns = "SELECT attname::text, format_type(atttypid, NULL) FROM pg_attribute"
+    return db.sql(f"{columns} WHERE attrelid = '{table}'::regclass AND attnum > 0 ORDER BY attnum")
+
+
+@on(Postgres)
+def test_types_follow_also_if_no_row_is_rewritten(bench, db):
+    copy = Copy(bench)
+    changes = {
+        "zoned": ("timestamp", "timestamptz", "2020-01-02 03:04:05"),
+        "plain": ("timestamptz", "timestamp", "2020-01-02 03:04:05"),
+        "finer": ("timestamp(0)", "timestamp(6)", "2020-01-02 03:04:05"),
+        "address": ("cidr", "inet", "10.0.0.0/8"),
+        "document": ("xml", "text", "<a/>"),
+        "longer": ("varchar(9)", "text", "a"),
+    }
+    for name, (former, _, value) in changes.items():
+        copy.both(f"CREATE TABLE {name} (id int PRIMARY KEY, a {former})")
+        db.sql(f"INSERT INTO {name} VALUES (1, '{value}')")
+    copy.both("CREATE TABLE empty (id int PRIMARY KEY, a timestamp)")
+    changes["empty"] = changes["zoned"]
+    start(copy, changes, REPLACE)
+    copy.source.stop()
+    files = "SELECT relfilenode FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' ORDER BY 1"
+    before = db.sql(files)
+    db.sql(*(f"SET timezone = 'UTC'; ALTER TABLE {name} ALTER a TYPE {new}" for name, (_, new, _) in changes.items()))
+    assert db.sql(files) == before
+    db.sql("INSERT INTO finer VALUES (2, '2020-01-02 03:04:05.678')")
+    copy.start_source(REPLACE)
+    copy.wait(*changes)
+    # A copy removes the limit of a `varchar` when a value needs that.
+    followed = sorted(changes.keys() - {"longer"})
+    expected = [types_of(db, name) for name in followed]
+    copy.sink.until(lambda: [types_of(copy.target, name) for name in followed] == expected, "the types")
+    assert sorted(snapshots(copy)[len(changes) :]) == followed
+
+
+@on(Postgres)
+def test_a_type_follows_that_changes_before_the_source_has_seen_its_table(bench, db):
+    copy = Copy(bench)
+    copy.both("CREATE TABLE first (id int PRIMARY KEY)")
+    start(copy, ["first"], REPLACE)
+    copy.source.stop()
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, at timestamp)", "INSERT INTO t VALUES (1, '2020-01-02 03:04:05')")
+    db.sql("SET timezone = 'UTC'; ALTER TABLE t ALTER at TYPE timestamptz", "INSERT INTO t VALUES (2, now())")
+    copy.start_source(REPLACE)
+    copy.wait("t")
+    assert types_of(copy.target) == types_of(db)
+
+
+@on(Postgres)
+def test_without_auto_evolve_another_type_stops_the_copy(bench, db):
+    copy, migration = Copy(bench), "SET timezone = 'UTC'; ALTER TABLE t ALTER at TYPE timestamptz"
+    copy.both("CREATE TABLE t (id int PRIMARY KEY, at timestamp)")
+    db.sql("INSERT INTO t VALUES (1, '2020-01-02 03:04:05')")
+    start(copy, ["t"], REPLACE, autoEvolve=False)
+    copy.source.stop()
+    db.sql(migration)
+    copy.start_source(REPLACE)
+    copy.wait_for_error("the source's column `at` needs the type timestamptz")
+    copy.target.sql(migration)
+    db.sql("INSERT INTO t VALUES (2, '2020-01-02 03:04:05+02')")
+    copy.wait("t")
+
+
 @on(*ALL)
 def test_a_table_is_swapped_twice_for_one_with_other_types_and_another_key(bench, db):
     def swap(columns, rows):

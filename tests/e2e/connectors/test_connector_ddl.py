@@ -19,9 +19,9 @@ REPLACE = {"ddl.handling.mode": "replace", "skipped.operations": "none"}
 class Copy:
     """A sink creates the table `items` and copies `t` into it."""
 
-    def __init__(self, bench, configs=None):
+    def __init__(self, bench, configs=None, evolves=True):
         self.bench, self.db, self.configs, self.marks = bench, bench.target, configs or {}, 1000
-        self.sink = bench.sink({"autoCreate": True, "autoEvolve": True}, inputs=[f"db.{self.db.schema}.t"])
+        self.sink = bench.sink({"autoCreate": True, "autoEvolve": evolves}, inputs=[f"db.{self.db.schema}.t"])
         self.source = None
         self.restart({})
         self.wait()
@@ -130,6 +130,21 @@ def test_a_swapped_table_gives_the_copy_the_types_that_its_rows_need(bench, db):
         copy.restart(REPLACE, table, row, "DROP TABLE t", "ALTER TABLE u RENAME TO t")
         copy.wait("id, a, b, c")
     assert bench.dead_letters() == []
+
+
+@on(Postgres)
+@pytest.mark.parametrize("evolves", [True, False])
+def test_the_copy_of_a_table_follows_another_type_or_stops(bench, db, evolves):
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, a timestamp)", "INSERT INTO t VALUES (1, '2020-01-02 03:04:05')")
+    copy, migration = Copy(bench, evolves=evolves), "SET timezone = 'UTC'; ALTER TABLE {} ALTER a TYPE timestamptz"
+    db.sql(migration.format("t"), "INSERT INTO t VALUES (2, '2020-01-02 03:04:05+02')")
+    if not evolves:
+        copy.sink.until(lambda: "`a` needs the type timestamptz" in copy.sink.error(), "the reason")
+        db.sql(migration.format("items"))
+    # A time with a zone equals none without.
+    copy.wait()
+    copy.restart({})
+    assert copy.advice() == "snapshot" and bench.dead_letters() == []
 
 
 @on(Postgres)

@@ -342,15 +342,13 @@ impl Target {
 
     /// Makes sure that the table has all columns of a record. Returns `false` if there is no table to truncate.
     async fn prepare(&mut self, source: &Name, record: &Record, stamp: &Stamp) -> Result<bool, Error> {
+        let is_truncation = stamp.step == Step::Truncate;
         // A truncation in the binlog does not tell the types.
-        let has_types = stamp.step != Step::Truncate
-            || stamp.number.transaction == 0
-            || self.options.evolves && !record.lacks_types();
+        let has_types = !is_truncation || stamp.number.transaction == 0 || !record.lacks_types();
         let shape = Shape::of(record).filter(|_| has_types);
         let (types, partitions) = (shape.and(record.property(TYPES)).unwrap_or_default(), record.property(PARTITIONS));
         let known = self.tables.get(source).filter(|known| known.partitions.as_deref() == partitions);
-        let may_reshape = stamp.step == Step::Truncate && self.options.evolves;
-        if known.is_some_and(|known| known.types == types) && !may_reshape {
+        if known.is_some_and(|known| known.types == types) && !is_truncation {
             return Ok(true);
         }
         let options = self.options.clone();
@@ -362,7 +360,7 @@ impl Target {
             self.place(&partitioning, shape).await?;
         }
         if self.session.describe(&name).await?.is_none() {
-            let is_needed = stamp.step != Step::Truncate || stamp.number.transaction == 0 || options.creates;
+            let is_needed = !is_truncation || stamp.number.transaction == 0 || options.creates;
             let Some(shape) = shape.filter(|_| is_needed) else { return Ok(false) };
             // After a rejection the sink looks for a newer snapshot, which may not have the table.
             if !options.creates {
@@ -375,8 +373,8 @@ impl Target {
         let layout = match shape {
             Some(shape) => {
                 let layout = self.fitted(&name, shape, Some(source)).await?;
-                let choices = self.choices(&layout.table, shape, may_reshape).await?.filter(|_| may_reshape);
-                match choices {
+                let choices = self.choices(&layout.table, shape, is_truncation && options.evolves).await?;
+                match choices.filter(|_| is_truncation) {
                     Some(choices) if self.reshape(source, &layout.table, shape, &choices).await? => {
                         // The partitions of a table change together.
                         self.refresh_layouts(&layout.table.root).await?;

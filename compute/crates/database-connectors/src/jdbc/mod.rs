@@ -11,6 +11,7 @@ mod postgres;
 mod reshape;
 mod row;
 mod rows;
+mod source_types;
 mod url;
 
 use std::collections::HashMap;
@@ -30,6 +31,7 @@ use self::ddl::Shape;
 use self::dependants::Dependants;
 use self::row::{Action, Edit, Layout, Mapping, Row, Table};
 use self::rows::Rows;
+use self::source_types::SourceTypes;
 use self::url::JdbcUrl;
 use crate::endpoint;
 
@@ -67,7 +69,7 @@ const KEYS: &[Key] = &[
     Key::bool("autoCreate", "Whether a missing table is created from the types of a change event or a schema.")
         .alias("auto.create")
         .default("false"),
-    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it, and get other types at a truncation. A copy also follows other migrations.")
+    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it, and follow a source's other types. A copy also follows other migrations.")
         .alias("auto.evolve")
         .default("false"),
     Key::bool("roundValues", "Whether a number or time that its column cannot hold is rounded, and not a dead letter.")
@@ -156,6 +158,7 @@ struct JdbcSink {
     sources: HashMap<String, (String, String)>,
     /// The columns of change events that the table was last reported to lack.
     missing: Vec<String>,
+    source_types: SourceTypes,
     has_reported_skip: bool,
     /// Taken out during a write, so that a write that is dropped leaves no open transaction behind.
     open: Option<(Box<dyn Session>, Layout)>,
@@ -260,6 +263,7 @@ impl JdbcSink {
             max_delay: config.millis("timeoutMs"),
             sources: HashMap::new(),
             missing: Vec::new(),
+            source_types: SourceTypes::default(),
             has_reported_skip: false,
             open: None,
         }))
@@ -477,6 +481,7 @@ impl Sink for JdbcSink {
             None => self.open(wanted().find(|record| Shape::of(record).is_some() && !record.lacks_types())).await?,
         };
         self.check_sources(&layout.table, records)?;
+        self.source_types.follow(&self.options, session.as_mut(), &mut layout, records).await?;
         let result = self.write_batch(session.as_mut(), &mut layout, records).await;
         if let Some(last) = records.iter().rfind(|record| !self.options.mapping.skips(record)) {
             self.report_missing_columns(&layout.table, last);

@@ -1,5 +1,5 @@
-//! Finds where a table differs from the types and the key of its source, and makes the statement that changes that. It
-//! is run only before a truncation, after which the source publishes all rows. No I/O.
+//! Finds where a table differs from the types and the key of its source, and makes the statement that changes that.
+//! Only before a truncation, after which the source publishes all rows, may a table be emptied for it. No I/O.
 
 use connector::values::{self, Type};
 
@@ -37,6 +37,26 @@ pub(super) fn misfits<'a>(table: &'a Table, shape: Shape<'a>, mapping: &Mapping)
     let mut pairs = differences(table, shape, mapping);
     pairs.retain(|(column, existing)| !may_hold(&existing.kind, &column.of));
     pairs
+}
+
+/// Returns those [`differences`] that have arisen since the source had the columns `former`.
+pub(super) fn outdated<'a>(
+    table: &'a Table,
+    former: &[values::Column],
+    shape: Shape<'a>,
+    mapping: &Mapping,
+) -> Vec<Pair<'a>> {
+    let mut pairs = differences(table, shape, mapping);
+    pairs.retain(|(column, existing)| {
+        former.iter().any(|old| old.name == column.name && mapping.dialect.is_made_for((old, *existing)))
+    });
+    pairs
+}
+
+/// Says that a table has not followed its source.
+pub(super) fn describe(table: &Table, (column, existing): Pair<'_>, dialect: Dialect) -> String {
+    let (wanted, own) = (dialect.type_name(column), &existing.type_name);
+    format!("the source's column `{}` needs the type {wanted}, and {} has {own}", column.name, table.quoted)
 }
 
 /// Returns the columns of the table that take the source's key, unless they are its primary key or one is missing.

@@ -1,12 +1,15 @@
 //! Completes the description of a table with what only the catalogue knows: its key, and what its types are based on.
 
-use connector::Error;
 use connector::values::{Column, Type, Value};
+use connector::{Error, Output};
 
 use super::connection::Connection;
 use super::pgoutput::{Attribute, Field, Relation};
+use super::types::Declared;
 use super::{PostgresSource, types};
 use crate::change::Table;
+use crate::change::drift::{Cause, Drifts};
+use crate::change::settings::Settings;
 use crate::change::unlogged::{self, PARTITIONS, Partitioning};
 use crate::reader::Malformed;
 
@@ -97,6 +100,22 @@ impl Described {
         let (key, generated) = (key.iter().filter_map(position).collect(), relation.columns.len() - logged);
         let partitions = if settings.has_transactions { partitions(connection, relation.id).await? } else { None };
         Ok(Described { relation, table, key, is_deferrable, generated, partitions, enums, kinds })
+    }
+
+    /// Whether a published column has another type than in the `former` description of the same table.
+    pub(super) fn has_other_types(&self, former: &Described, settings: &Settings) -> bool {
+        let declared = |column: &Attribute| Declared(column.type_id, column.modifier);
+        let is_published = |column: &&Attribute| settings.publishes(&self.table.schema, &self.table.name, &column.name);
+        self.relation.columns.iter().filter(is_published).any(|new| {
+            former.relation.columns.iter().any(|old| old.name == new.name && declared(new).differs_from(declared(old)))
+        })
+    }
+
+    /// Records that the log lacks something that has happened to the table.
+    pub(super) async fn record_as_changed(&self, settings: &Settings, output: &Output) -> Result<(), Error> {
+        let own = (self.table.schema.clone(), self.table.name.clone());
+        let found = [(own.clone(), Cause::Changed(Some(self.relation.id)))];
+        Drifts::record(settings, output, &found, |name| (*name == own).then_some(!self.key.is_empty())).await
     }
 
     pub(super) fn values<'a>(

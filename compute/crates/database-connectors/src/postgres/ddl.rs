@@ -10,6 +10,7 @@ use super::PostgresSource;
 use super::connection::Connection;
 use super::labels::Hashes;
 use super::publication::Publication;
+use super::types::Declared;
 use crate::change::coverage::Coverage;
 use crate::change::drift::{Cause, Drifts, Name};
 use crate::change::settings::Snapshot;
@@ -49,6 +50,7 @@ const SHAPES: &str = "
         'columns', ARRAY(
             SELECT json_build_object(
                 'number', attnum, 'name', attname, 'version', a.xmin::text::int8, 'is_filled', atthasmissing,
+                'declared', ARRAY[a.atttypid::int8, a.atttypmod],
                 'is_generated', attgenerated <> '', 'labels', coalesce(labels, '{}'),
                 'contents', CASE WHEN is_nested THEN hashtext(concat(labels, label_versions, fields)) END,
                 'has_changeable_contents', is_nested AND (labels IS NOT NULL OR has_altered_field IS TRUE))
@@ -132,6 +134,9 @@ struct Column {
     name: String,
     /// The transaction that has last altered it.
     version: u32,
+    /// Some changes of its type rewrite no table, as from `timestamp` to `timestamptz` in UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    declared: Option<Declared>,
     /// It was added with a default, which the older rows have without storing it.
     is_filled: bool,
     #[serde(default, skip_serializing)]
@@ -176,19 +181,26 @@ impl PostgresSource {
         };
         let Some(rows) = rows else { return Ok(()) };
         let mut present = self.shapes(connection, publication, rows).await?;
-        let mut suspected = former.map(|former| compare(&former, &mut present)).unwrap_or_default();
+        let mut suspected = former.as_ref().map(|former| compare(former, &mut present)).unwrap_or_default();
         let labels = self.stored_labels(output)?;
         suspected.extend(renamed(&labels, &present));
         // Only a table that the source has added itself is known to be new, so that all its rows count as changes.
         if self.settings.snapshot == Snapshot::NoData && !publication.is_paired {
             suspected.retain(|(_, cause)| !matches!(cause, Cause::Joined(_)));
         }
+        // The copy of a database gets other types only with a snapshot, so it needs that of an empty table too.
+        let needs_types = |id: u32| {
+            let shapes = present.get(&id).zip(former.as_ref().and_then(|former| former.get(&id)));
+            self.settings.has_transactions && shapes.is_some_and(|(new, old)| new.has_other_types(old))
+        };
         let mut found = Vec::new();
         for (name, cause) in suspected {
             if !self.settings.captures(&name.0, &name.1) || covered.is_some_and(|old| !old.has(&name.0, &name.1)) {
                 continue;
             }
-            if let Cause::Changed(Some(id)) | Cause::Joined(id) = cause {
+            if let Cause::Changed(Some(id)) | Cause::Joined(id) = cause
+                && !needs_types(id)
+            {
                 let mut query = format!("SELECT pg_relation_size({id}::oid)");
                 if matches!(cause, Cause::Joined(_)) {
                     // After a vacuum, only the statistics tell that the log lacks rows which came and went.
@@ -260,6 +272,10 @@ impl Column {
         self.is_filled || self.has_changeable_contents
     }
 
+    fn has_other_type(&self, former: &Column) -> bool {
+        self.declared.zip(former.declared).is_some_and(|(new, old)| new.differs_from(old))
+    }
+
     /// Whether a change of its type gives the stored values another text.
     fn has_other_text(&self, former: &Column) -> bool {
         let hash_of = |id| self.labels.binary_search_by_key(id, |label| label.0).map(|index| self.labels[index].1);
@@ -288,6 +304,10 @@ impl Shape {
         self.former_names = names.filter(|name| self.columns.iter().all(|new| new.name != **name)).cloned().collect();
     }
 
+    fn has_other_types(&self, former: &Shape) -> bool {
+        self.columns.iter().any(|new| former.columns.iter().any(|old| old.name == new.name && new.has_other_type(old)))
+    }
+
     fn has_other_values(&self, former: &Shape) -> bool {
         if self.ancestors.as_ref().zip(former.ancestors.as_ref()).is_some_and(|(new, old)| new != old) {
             return true;
@@ -297,6 +317,7 @@ impl Shape {
             Some(old) => {
                 old.number != column.number
                     || is_rewritten && old.version != column.version
+                    || column.has_other_type(old)
                     || column.has_other_text(old)
             }
             None if self.had_unseen_column || former.former_names.contains(&column.name) => true,
@@ -411,6 +432,17 @@ mod tests {
         let golden: connector::Value = with(-3).parse().unwrap();
         assert_eq!(connector::json!(serde_json::from_value::<Shapes>(golden.clone()).unwrap()), golden);
         for (former, count) in [(with(-3), 0), (with(4), 1), (GOLDEN.into(), 0)] {
+            let mut present = serde_json::from_value(golden.clone()).unwrap();
+            assert_eq!(compare(&serde_json::from_str(&former).unwrap(), &mut present).len(), count, "{former}");
+        }
+    }
+
+    #[test]
+    fn another_type_changes_rows_even_if_the_table_is_not_rewritten() {
+        let with = |declared: &str| GOLDEN.replace("false}", &format!(r#"false,"declared":[{declared}]}}"#));
+        let golden: connector::Value = with("1184,-1").parse().unwrap();
+        assert_eq!(connector::json!(serde_json::from_value::<Shapes>(golden.clone()).unwrap()), golden);
+        for (former, count) in [(with("1184,-1"), 0), (with("1114,-1"), 1), (with("1184,3"), 1), (GOLDEN.into(), 0)] {
             let mut present = serde_json::from_value(golden.clone()).unwrap();
             assert_eq!(compare(&serde_json::from_str(&former).unwrap(), &mut present).len(), count, "{former}");
         }

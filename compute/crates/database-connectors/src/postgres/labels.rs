@@ -13,7 +13,6 @@ use connector::{Error, Output};
 use super::PostgresSource;
 use super::catalogue::Described;
 use super::connection::Connection;
-use crate::change::drift::{Cause, Drifts, Name};
 use crate::reader::Malformed;
 
 const OFFSET: &str = "labels";
@@ -57,10 +56,7 @@ impl Labels {
         }
         if !self.has_checked(table, row) {
             self.changed.insert(table.relation.id);
-            let name = (table.table.schema.clone(), table.table.name.clone());
-            let found = [(name, Cause::Changed(Some(table.relation.id)))];
-            let has_key = |name: &Name| (*name == found[0].0).then_some(!table.key.is_empty());
-            Drifts::record(&source.settings, output, &found, has_key).await?;
+            table.record_as_changed(&source.settings, output).await?;
         }
         Ok(())
     }

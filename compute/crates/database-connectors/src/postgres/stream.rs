@@ -209,6 +209,13 @@ impl Stream<'_> {
                 None
             }
         };
+        // The stored definitions miss a type that came and went between two looks, as in a table that is new.
+        if let (Some(new), Some(Some(old))) = (&described, self.tables.get(&id))
+            && source.settings.has_transactions
+            && new.has_other_types(old, &source.settings)
+        {
+            new.record_as_changed(&source.settings, self.output).await?;
+        }
         // The held change may be of the former definition.
         if matches!(self.tables.get(&id), Some(Some(_))) {
             self.release().await?;

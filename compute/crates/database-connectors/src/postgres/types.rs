@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use connector::values::{Type, Value, hex};
+use serde::{Deserialize, Serialize};
 
 use crate::reader::Malformed;
 
@@ -45,6 +46,17 @@ pub(crate) const NATIVE: &[&str] = &[
     "tstzmultirange",
     "datemultirange",
 ];
+
+/// The id and the modifier of a column's type.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Declared(pub u32, pub i32);
+
+impl Declared {
+    /// The limits of `varchar` and `numeric` do not count, because a copy widens those without a snapshot.
+    pub(super) fn differs_from(self, other: Declared) -> bool {
+        !matches!((self.0, other.0), (25 | 1043, 25 | 1043) | (1700, 1700)) && self != other
+    }
+}
 
 /// Returns `None` for a type that may be a domain or an array. Every other type is published as its text.
 pub(super) fn built_in(type_id: u32, modifier: i32) -> Option<Type> {

@@ -43,7 +43,8 @@ impl Target {
         Ok(choices)
     }
 
-    /// Removes the differences that are not among `choices`. Returns whether there were any.
+    /// Removes the differences that are not among `choices`. Returns whether there were any. Without `autoEvolve`, a
+    /// type that differs is an error.
     ///
     /// The rows are converted if they can be, so that readers see them until the snapshot is committed.
     pub(super) async fn reshape(
@@ -56,6 +57,11 @@ impl Target {
         let options = self.options.clone();
         let mut columns = reshape::differences(table, shape, &options.mapping);
         columns.retain(|pair| !choices.contains(&type_choice(*pair)));
+        if !options.evolves {
+            let Some(pair) = columns.first() else { return Ok(false) };
+            let difference = reshape::describe(table, *pair, options.mapping.dialect);
+            return Err(Error::Rejected(format!("{difference}, but autoEvolve is off")));
+        }
         let mut new_key = None;
         if reshape::other_key(table, shape).is_some_and(|key| !choices.contains(&key_choice(table, &key))) {
             let constraint = match options.mapping.dialect {
