@@ -108,6 +108,7 @@ impl HttpApi {
         let authenticator = services.authentication.map(|one| &one.authenticator);
         if let Some(authenticator) = authenticator {
             network::keep_password_uses(services.network, authenticator.clone());
+            network::follow_deleted_tenants(services.network, authenticator.clone());
         }
         let settings = Settings {
             authentication: self.authentication,

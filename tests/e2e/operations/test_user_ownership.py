@@ -1,24 +1,27 @@
-"""A user belongs to its tenant, and what it has ends with it. All tests share one reference deployment.
+"""A user belongs to its tenant, and what it has ends with it. Most tests share one reference deployment.
 
 Late steps of a deletion are in `scripted/late_steps.rs`.
 """
 
+import contextlib
 import json
 import time
 import urllib.parse
 
 import amqp_support as amqp
+import cluster
 import confluent_kafka
 import pytest
+from bookies import Bookie
 from conditions import curing
 from confluent_kafka.admin import AdminClient, ScramMechanism, UserScramCredentialDeletion
 from console_support import CHECKS, drive
 from functions_support import PYTHON, UP
-from hulse import until
+from hulse import BINARY, until
 from kafka_support import result
 from logins import Login
 from reference import ADMIN, OWNER, output, running_reference
-from test_authentication import token
+from test_authentication import CLASSES, SECRET, token
 from test_console import browse
 from test_users import USERS, acting, admits, basic, set_by_kafka
 
@@ -148,6 +151,56 @@ def test_the_next_user_of_a_name_has_nothing_of_the_old_one(reference, deleted):
     assert reserved == {"billing": ["other"], "own": [nobody]}
     creations = [line for line in red.audit("") if line["fields"]["path"].startswith(f"{USERS}/{name}?")]
     assert len(creations) == (2 if deleted == "user" else 1)
+
+
+def test_the_users_of_a_tenant_end_in_all_clusters_of_its_configuration_store(tmp_path):
+    key = tmp_path / "secret.key"
+    key.write_bytes(SECRET)
+    secured = {"authenticationEnabled": "true", "authenticationProviders": f"{CLASSES}Token"}
+    secured |= {"tokenSecretKey": f"file://{key}", "authorizationEnabled": "true", "superUserRoles": ADMIN}
+    with contextlib.ExitStack() as stack:
+        stores = {name: cluster.etcd(tmp_path / f"etcd-{name}") for name in "ab"}
+        for store in stores.values():
+            stack.callback(store.stop)
+        shared, brokers = stores["a"].store, []
+        for name, store in stores.items():
+            broker = cluster.Broker(tmp_path / name, store.store, configurationMetadataStoreUrl=shared, **secured)
+            broker.settings["clusterName"] = name
+            broker.headers = {"Authorization": f"Bearer {token(ADMIN)}"}
+            words = ["-c", name, "-md", store.store, "-cms", shared, "-uw", broker.web, "-ub", broker.url]
+            output([BINARY, "initialize-cluster-metadata", *words])
+            stack.callback(Bookie(tmp_path / f"bookie-{name}", f"metadata-store:{store.store}").start().stop)
+            brokers.append(broker.start())
+            stack.callback(broker.stop)
+        a, b = brokers
+
+        def ask(server, method, path, body=None):
+            status, text = server.call(method, f"/admin/v2/{path}", body)
+            assert status < 300, text
+            return text and json.loads(text)
+
+        def new_team(server):
+            ask(a, "PUT", "tenants/red", {"allowedClusters": ["a", "b"]})
+            return basic("red-app", ask(server, "PUT", "users/red-app?tenant=red"))
+
+        spared = basic("public-app", ask(b, "PUT", "users/public-app?tenant=public"))
+        for deleting, other in (a, b), (b, a):
+            login = new_team(other)
+            ask(other, "POST", "namespaces/public/default/permissions/red-app", ["consume"])
+            assert admits(other, login)
+            ask(deleting, "DELETE", "tenants/red")
+            until(lambda other=other: other.call("GET", f"{USERS}/red-app")[0] == 404)
+            assert not admits(other, login)
+            until(lambda: ask(a, "GET", "namespaces/public/default/permissions") == {})
+
+        # The name goes to a new team while the other cluster is down.
+        old = new_team(b)
+        b.kill9()
+        ask(a, "DELETE", "tenants/red")
+        ask(a, "PUT", "tenants/red", {"allowedClusters": ["a", "b"]})
+        b.start()
+        new = basic("red-app", ask(b, "PUT", "users/red-app?tenant=red"))
+        assert [admits(b, login) for login in (old, new, spared)] == [False, True, True]
 
 
 def test_what_runs_as_a_deleted_user_stops_for_good(reference, tmp_path):

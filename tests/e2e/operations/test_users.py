@@ -256,6 +256,7 @@ def test_a_tenants_administrator_gets_no_rights_through_a_user(tmp_path):
         for request in ("GET ", "GET ?tenant=bank", "DELETE /bank-joe", "POST /bank-joe/passwords", "GET /nobody"):
             method, path = request.split(" ")
             assert owner.call(method, USERS + path)[0] == 401, request
+        assert "--tenant" in owner.call("GET", USERS)[1]
         denied = "CLUSTER_AUTHORIZATION_FAILED"
         for name, code in (("bank-joe", "UNACCEPTABLE_CREDENTIAL"), (ADMIN, denied), ("ops", denied)):
             with pytest.raises(confluent_kafka.KafkaException, match=code):

@@ -220,6 +220,18 @@ def test_a_new_user_cannot_redirect_the_role_of_another_tenant(guarded):
     assert stored(server, "public/default/t") == 1
 
 
+def test_a_wildcard_stops_no_team_that_has_it_already(guarded):
+    server = with_teams(guarded(authorizationAllowWildcardsMatching="true", **PROVIDER))
+    must(server, "users create red-first --tenant red", "red-boss")
+    grant(server, "red-*", "*-auditor")
+    must(server, "users create red-second --tenant red", "red-boss")
+    assert "choose another name" in run(server, "users create red-auditor --tenant red", "red-boss")[2]
+    # The next team of that name has no user for which the grant was meant.
+    for line in "namespaces delete red/n", "tenants delete red", "tenants create red -r red-boss":
+        must(server, line)
+    assert "choose another name" in run(server, "users create red-first --tenant red", "red-boss")[2]
+
+
 def test_rights_outlive_their_topics_and_hold_in_every_protocol(guarded, closing):
     (mqtt_port, address), port = listener(), free_port()
     server = guarded(mqttListeners=address, rocketmqListeners=f"rocketmq://127.0.0.1:{port}", **amqp.listening())

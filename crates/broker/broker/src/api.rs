@@ -23,7 +23,8 @@ pub use crate::bookie_cluster::BookieCluster;
 pub use crate::closed_topics::ClosedTopics;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{
-    DeleteNodes, Deleted, DeletedUser, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep,
+    DELETED_TENANTS, DeleteNodes, Deleted, DeletedTenant, DeletedUser, DeletingNodes, Deletion, Deletions, DeletionsOf,
+    DisposableSweep,
 };
 pub use crate::fetching::{read_chunks, search_from};
 pub use crate::finding::{Finder, Found, FoundSubscription, Partitioned, Scalable, Tenant};

@@ -36,8 +36,8 @@ use crate::serving::Broker;
 
 pub use self::disposable::DisposableSweep;
 pub(crate) use self::ledgers::{delete_leftover_ledgers, finish_recorded_deletions};
-pub(crate) use self::notices::post_deleted_user;
-pub use self::notices::{DeletedUser, Deletion, Deletions, DeletionsOf};
+pub use self::notices::{DELETED_TENANTS, DeletedTenant, DeletedUser, Deletion, Deletions, DeletionsOf};
+pub(crate) use self::notices::{is_tenant_pending, post_deleted_tenant, post_deleted_user};
 
 /// The number of inactive topics that are deleted at once.
 const CONCURRENT_DELETIONS: usize = 256;

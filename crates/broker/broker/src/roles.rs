@@ -21,7 +21,7 @@ use pulsar_proto::NamespaceName;
 use runtime::{BackgroundJob, TaskKind};
 use tenancy::{HOMES, Home, HomeGiver, Tenancy, metadata_error};
 
-use crate::deletion::post_deleted_user;
+use crate::deletion::{DeletedTenant, Deletions, is_tenant_pending, post_deleted_tenant, post_deleted_user};
 use crate::dynamic_settings::Settings;
 use crate::finding::{Found, Tenant, confirm};
 use crate::parts::Resources;
@@ -41,6 +41,7 @@ pub struct Roles {
     settings: Arc<Settings>,
     ledgers: Arc<Ledgers>,
     homes: Mirror<Home>,
+    cluster: String,
 }
 
 /// What tenants have given a client. The roles of the servers' configuration have more.
@@ -59,6 +60,7 @@ impl Roles {
             settings: resources.settings.clone(),
             ledgers: resources.storage.ledgers.clone(),
             homes: Mirror::new(resources.storage.metadata.clone(), Arc::default()),
+            cluster: resources.config.cluster.clone(),
         });
         if resources.config.authorization.is_some() {
             let watch = roles.homes.watch();
@@ -155,8 +157,9 @@ impl Roles {
         self.is_reserved(role) || self.authorization().read_only.contains(role)
     }
 
-    /// Returns a tenant or a namespace outside this tenant in which a role has rights of its own, or its home.
-    pub async fn use_outside(&self, role: &str, tenant: &str) -> Result<Option<String>, BrokerError> {
+    /// Returns a tenant or a namespace outside this tenant in which a role has rights of its own, or its home. A wildcard
+    /// that matches one of the tenant's `users` is not the role's own.
+    pub async fn use_outside(&self, role: &str, tenant: &str, users: &[String]) -> Result<Option<String>, BrokerError> {
         if let Some(home) = self.home(role).await?.filter(|home| home.tenant() != tenant) {
             return Ok(Some(home.to_string()));
         }
@@ -170,7 +173,7 @@ impl Roles {
             }
             for (name, namespace) in self.tenancy.known_namespaces(&other).await? {
                 // Grants that cannot be read give nothing. A tenant can store such, and must not block the others with them.
-                if namespace.grants().is_some_and(|grants| authorization.has_grants(grants, role)) {
+                if namespace.grants().is_some_and(|grants| authorization.has_grants(grants, role, users)) {
                     return Ok(Some(name.to_string()));
                 }
             }
@@ -220,6 +223,22 @@ impl Roles {
             }
         }
         Ok(())
+    }
+
+    /// Has the other clusters of the configuration store delete their users of a tenant. Fails with `NotFound` if the
+    /// guard has ended.
+    pub async fn end_tenant_elsewhere(&self, tenant: &str, guard: &Guard) -> Result<(), BrokerError> {
+        post_deleted_tenant(guard, tenant, &self.cluster).await
+    }
+
+    /// Returns the tenants whose users this cluster has to delete.
+    pub async fn follow_deleted_tenants(&self) -> Result<Deletions<DeletedTenant>, BrokerError> {
+        Deletions::follow_tenants(self.homes.store().clone(), &self.cluster).await
+    }
+
+    /// Returns whether a tenant is among those.
+    pub async fn is_tenant_ending(&self, tenant: &str) -> Result<bool, BrokerError> {
+        is_tenant_pending(&**self.homes.store(), tenant, &self.cluster).await
     }
 
     /// Returns a guard without conditions.

@@ -166,8 +166,14 @@ struct SplitStore {
 }
 
 /// The root paths that belong in the configuration store, because several clusters may share them.
-const SHARED: [&str; 5] =
-    ["/admin/clusters", "/admin/policies", "/admin/partitioned-topics", "/admin/resourcegroups", broker::ACL_PAGES];
+const SHARED: [&str; 6] = [
+    "/admin/clusters",
+    "/admin/policies",
+    "/admin/partitioned-topics",
+    "/admin/resourcegroups",
+    broker::ACL_PAGES,
+    broker::api::DELETED_TENANTS,
+];
 
 impl SplitStore {
     fn store_for(&self, path: &str) -> &dyn MetadataStore {

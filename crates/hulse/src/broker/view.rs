@@ -33,6 +33,7 @@ pub(super) const WATCHED: WatchScope = WatchScope(&[
     "/bookies",
     "/hulse",
     broker::ACL_PAGES,
+    broker::api::DELETED_TENANTS,
     "/kafka",
     "/ledgers/available",
     "/ledgers/cookies",

@@ -7,7 +7,7 @@ use authorization::{Caller, Permission};
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{Found, HomeGiver, NamespaceName, Tenant};
+use broker::api::{BrokerErrorKind, Found, HomeGiver, NamespaceName, Tenant};
 use network::{UserAdmin, Users, is_named_after};
 use runtime::clock::unix_ms;
 use serde::Deserialize;
@@ -88,7 +88,13 @@ impl From<UserError> for Refusal {
 }
 
 async fn list(State(admin): State<Admin>, Extension(caller): Extension<Caller>, Query(owner): Query<Owner>) -> Answer {
-    UserAdmin::authorize(&admin.broker, &caller, owner.tenant.as_deref()).await?;
+    match UserAdmin::authorize(&admin.broker, &caller, owner.tenant.as_deref()).await {
+        Err(error) if error.kind == BrokerErrorKind::Unauthorized && owner.tenant.is_none() => {
+            let why = "only superusers may list all users: name a tenant that you administer, as with --tenant";
+            return Err(Refusal::new(StatusCode::UNAUTHORIZED, why));
+        }
+        right => _ = right?,
+    }
     let listed = store(&admin)?.list(owner.tenant.as_deref()).await?;
     let names = Vec::from_iter(listed.iter().map(|(name, _)| name.as_str()));
     let uses = users(&admin)?.uses(&names, owner.tenant.as_deref()).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use authorization::Permission;
 use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, NamespaceName, Resource, TopicName};
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use gateway::{Message, Property, now_ms};
 use mqtt_proto::topic;
 use network::{DeletedUsers, Inspector, Question, json_answer};
@@ -22,7 +22,7 @@ use crate::calls::{self, RetainedMessage};
 use crate::listener::Shared;
 use crate::mapping::expiry_of;
 use crate::names::Scope;
-use crate::partition::Address;
+use crate::partition::{Address, Slot, index_of};
 use crate::records::SessionKey;
 use crate::retained::message_of;
 use crate::rule_changes;
@@ -54,7 +54,7 @@ impl Inspector for Shared {
             match question.verb.as_str() {
                 "sessions" => json_answer(&with_backlogs(&self, list_sessions(&self, &question).await?)),
                 "disconnect" | "delete-session" => json_answer(&end_sessions(&self, &question).await?),
-                DeletedUsers::VERB => json_answer(&end_sessions_of_users(&self, &question).await.map(|()| true)?),
+                DeletedUsers::VERB => json_answer(&end_sessions_of_users(&self, &question).await?),
                 "retained" => json_answer(&list_retained(&self, &question).await?),
                 "retained-message" | "delete-retained" => json_answer(&one_retained(&self, &question).await?),
                 "rules" | "set-rule" | "remove-rule" => json_answer(&Box::pin(rules(&self, &question)).await?),
@@ -175,10 +175,21 @@ async fn end_session(session: &(SessionKey, Address), view: &View, keeps_session
 }
 
 /// Ends the sessions on this broker that would outlive the connections of users whose passwords have been revoked.
-async fn end_sessions_of_users(shared: &Shared, question: &Question) -> Result<(), BrokerError> {
+/// Returns the partitions that may still have some.
+async fn end_sessions_of_users(shared: &Shared, question: &Question) -> Result<BTreeSet<u32>, BrokerError> {
     let users = DeletedUsers::of(question)?;
-    let mut sessions = Reach::All.candidates(shared);
-    sessions.retain(|(key, _)| key.role.as_deref().is_some_and(|role| users.contains(role)));
+    let slots = shared.partitions.all();
+    let ended = try_join_all(Vec::from_iter(slots.iter().map(|slot| end_sessions_in(shared, slot, &users)))).await?;
+    Ok(slots.iter().zip(ended).filter(|(_, has_ended)| !has_ended).map(|(slot, _)| index_of(&slot.topic)).collect())
+}
+
+/// Returns whether this broker owns the partition, and that has none of the sessions left.
+async fn end_sessions_in(shared: &Shared, slot: &Slot, users: &DeletedUsers) -> Result<bool, BrokerError> {
+    let is_theirs = |key: &SessionKey| key.role.as_deref().is_some_and(|role| users.contains(role));
+    // A lent session may come back at any time, so those are looked at before the others are listed.
+    let complete = slot.here().filter(|partition| !partition.has_lent_persistent(is_theirs));
+    let mut sessions = slot.sessions();
+    sessions.retain(|(key, _)| is_theirs(key));
     let deadline = Instant::now() + REVOCATION_TIME;
     for some in sessions.chunks(CONCURRENT_SESSIONS) {
         let views = join_all(Vec::from_iter(some.iter().map(|session| once_disconnected(session, deadline)))).await;
@@ -188,7 +199,12 @@ async fn end_sessions_of_users(shared: &Shared, question: &Question) -> Result<(
             join_all(Vec::from_iter(found.iter().map(|(session, view)| end_session(session, view, false)))).await;
         }
     }
-    Ok(())
+    Ok(match complete {
+        None => false,
+        Some(partition) if sessions.is_empty() => !partition.is_closed(),
+        // A session also stops answering when its partition moves.
+        Some(partition) => partition.check_tenure(shared).await.is_ok(),
+    })
 }
 
 /// Describes a persistent session. The revocation should close its connection first, because that publishes no will.

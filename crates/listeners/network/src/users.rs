@@ -5,6 +5,7 @@
 //! been given anything elsewhere. What others grant the user later, they grant to that tenant's user, and it ends with it.
 
 mod deleting;
+mod other_clusters;
 mod uses;
 
 use authentication::{Authenticator, User, UserError, UserStore, check_user_name};
@@ -13,6 +14,7 @@ use broker::api::{AuthorizationError, BrokerError, Resource};
 use broker::{Broker, BrokerErrorKind};
 
 pub use self::deleting::DeletedUsers;
+pub use self::other_clusters::follow_deleted_tenants;
 pub use self::uses::keep_password_uses;
 use crate::Network;
 
@@ -74,6 +76,7 @@ impl Users<'_> {
         let in_force = broker.cluster_version();
         let Some(tenant) = &user.tenant else { return self.store.replace(name, in_force, None, Some(user)).await };
         let found = broker.find().tenant(tenant).await.map_err(|error| failed(error, "Tenant does not exist"))?;
+        self.await_earlier_tenant(tenant).await?;
         if self.store.user(name).await?.is_some_and(|present| present.tenant == user.tenant) {
             return Err(UserError::EXISTS);
         }
@@ -90,12 +93,15 @@ impl Users<'_> {
         Ok(())
     }
 
-    /// The administrators of a user's tenant can get its rights. Those that the name has now were meant for somebody else.
+    /// The administrators of a user's tenant can get its rights. Those that the name has now were meant for somebody else,
+    /// unless the administrators have them already, through a wildcard that matches another of their users.
     async fn check_unused(self, right: UserAdmin<'_>, name: &str, tenant: &str) -> Result<(), UserError> {
         let place = if self.is_configured(name) {
             Some("the servers' configuration".to_owned())
         } else {
-            self.network.broker().roles().use_outside(name, tenant).await.map_err(unavailable)?
+            let listed = self.store.list(Some(tenant)).await?.into_iter().map(|(other, _)| other);
+            let users = Vec::from_iter(listed.filter(|other| !self.is_configured(other)));
+            self.network.broker().roles().use_outside(name, tenant, &users).await.map_err(unavailable)?
         };
         let Some(place) = place else { return Ok(()) };
         Err(match right {

@@ -149,11 +149,13 @@ impl Authorization {
         caller.principals().try_for_each(|roles| self.decide_for_any(roles, permission, resource))
     }
 
-    /// Whether a grant or an ACL allows something to this role in particular. What all roles may do does not count.
+    /// Whether a grant or an ACL allows something to this role in particular. What all roles may do does not count, and
+    /// neither does a grant to a wildcard that also matches one of its `fellows`.
     #[must_use]
-    pub fn has_grants(&self, grants: &Grants, role: &str) -> bool {
+    pub fn has_grants(&self, grants: &Grants, role: &str, fellows: &[String]) -> bool {
+        let is_shared = |pattern: &str| pattern == WILDCARD || fellows.iter().any(|one| matches_wildcard(pattern, one));
         let mut granted = grants.destination_auth.values().chain([&grants.namespace_auth]).flat_map(ByRole::keys);
-        granted.any(|one| one == role || self.wildcards && one != WILDCARD && matches_wildcard(one, role))
+        granted.any(|one| one == role || self.wildcards && matches_wildcard(one, role) && !is_shared(one))
             || grants.subscription_auth_roles.values().flatten().any(|one| one == role)
             || grants.acls.as_slice().iter().any(|acl| acl.allows && acl.role == role)
     }

@@ -4,6 +4,8 @@
 //! deletion leaves a child there, which stays until the reader confirms it. Its name is the URL-encoded name of the topic
 //! or namespace, or `user-` and that of the user. Its value is the time in Unix milliseconds, in decimal. An empty child
 //! is no notice. This is a stored format.
+//!
+//! The readers of deleted tenants are clusters. Their nodes are below [`DELETED_TENANTS`], in the configuration store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use pulsar_proto::{NamespaceName, TopicName};
 
 use super::store_failed;
 use crate::registration::unix_ms;
+
+pub const DELETED_TENANTS: &str = "/hulse-deleted-tenants-1";
 
 const USERS: &str = "/hulse/deletions-1/users";
 
@@ -44,6 +48,13 @@ pub struct Deletion {
 /// The last deletion of a user of this name. It is stored before the name can be used again.
 #[derive(Clone, Debug)]
 pub struct DeletedUser {
+    pub name: String,
+    revision: Revision,
+}
+
+/// The last deletion of a tenant of this name by another cluster. It is stored before the name can be used again.
+#[derive(Clone, Debug)]
+pub struct DeletedTenant {
     pub name: String,
     revision: Revision,
 }
@@ -86,6 +97,18 @@ impl Deletions<DeletedUser> {
     /// Like [`Deletions::follow`], for the deletions of users.
     pub async fn follow_users(store: Arc<dyn MetadataStore>, reader: &str) -> Result<Self, BrokerError> {
         Self::register(store, USERS, reader).await
+    }
+}
+
+impl Deletions<DeletedTenant> {
+    pub(crate) async fn follow_tenants(store: Arc<dyn MetadataStore>, cluster: &str) -> Result<Self, BrokerError> {
+        Self::register(store, DELETED_TENANTS, cluster).await
+    }
+
+    /// Returns a guard that holds while this notice is pending.
+    pub fn guard_of(&self, tenant: &DeletedTenant) -> Guard {
+        let path = format!("{}/{}", self.path, encode_form(&tenant.name));
+        Guard::unconditional(self.store.clone()).while_unchanged(path, tenant.revision)
     }
 }
 
@@ -189,20 +212,46 @@ impl Notice for DeletedUser {
     }
 }
 
+impl Notice for DeletedTenant {
+    fn parse(name: &str, node: &Node) -> Option<DeletedTenant> {
+        (!node.value.is_empty()).then(|| DeletedTenant { name: name.to_owned(), revision: node.stat.revision() })
+    }
+
+    fn node(&self) -> (String, Revision) {
+        (self.name.clone(), self.revision)
+    }
+}
+
 /// Stores a notice for each reader of these kinds.
 pub(super) async fn post(guard: &Guard, name: &str, kinds: &[DeletionsOf]) -> Result<(), BrokerError> {
-    post_below(guard, name, &Vec::from_iter(kinds.iter().map(|kind| kind.root()))).await
+    post_below(guard, name, &Vec::from_iter(kinds.iter().map(|kind| kind.root())), None).await
 }
 
 /// Stores a notice for each reader of the deletions of users.
 pub(crate) async fn post_deleted_user(guard: &Guard, name: &str) -> Result<(), BrokerError> {
-    post_below(guard, &format!("{USER_PREFIX}{name}"), &[USERS]).await
+    post_below(guard, &format!("{USER_PREFIX}{name}"), &[USERS], None).await
 }
 
-async fn post_below(guard: &Guard, name: &str, roots: &[&str]) -> Result<(), BrokerError> {
+/// Stores a notice for each cluster but the one that deletes the tenant.
+pub(crate) async fn post_deleted_tenant(guard: &Guard, name: &str, own_cluster: &str) -> Result<(), BrokerError> {
+    post_below(guard, name, &[DELETED_TENANTS], Some(&encode_form(own_cluster))).await
+}
+
+/// Reads from the store whether a cluster has the notice of a tenant.
+pub(crate) async fn is_tenant_pending(
+    store: &dyn MetadataStore,
+    name: &str,
+    cluster: &str,
+) -> Result<bool, BrokerError> {
+    let node = store.get(&format!("{DELETED_TENANTS}/{}/{}", encode_form(cluster), encode_form(name))).await;
+    Ok(node.map_err(store_failed)?.is_some_and(|node| !node.value.is_empty()))
+}
+
+async fn post_below(guard: &Guard, name: &str, roots: &[&str], except: Option<&str>) -> Result<(), BrokerError> {
     let mut writes = Vec::new();
     for root in roots {
-        for reader in guard.children(root).await.map_err(store_failed)? {
+        let readers = guard.children(root).await.map_err(store_failed)?;
+        for reader in readers.into_iter().filter(|reader| except != Some(reader.as_str())) {
             let path = format!("{root}/{reader}/{}", encode_form(name));
             writes.push(write(guard, path));
         }
@@ -261,6 +310,23 @@ mod tests {
         assert_eq!(pending.iter().map(|one| one.topic.is_some()).collect::<Vec<_>>(), [false, true]);
         deletions.confirm(&pending[1]).await.unwrap();
         assert_eq!((deletions.pending().count(), store.exists(golden).await.unwrap()), (1, false));
+    }
+
+    #[tokio::test]
+    async fn a_deleted_tenant_has_its_golden_notice_in_the_other_clusters() {
+        let store = Arc::new(MemoryStore::new());
+        let mut own = Deletions::follow_tenants(store.clone(), "a").await.unwrap();
+        let mut other = Deletions::follow_tenants(store.clone(), "b").await.unwrap();
+        post_deleted_tenant(&Guard::unconditional(store.clone()), "x=y", "a").await.unwrap();
+        assert!(store.exists("/hulse-deleted-tenants-1/b/x%3Dy").await.unwrap());
+        assert!(is_tenant_pending(&*store, "x=y", "b").await.unwrap());
+        own.refresh().await.unwrap();
+        other.refresh().await.unwrap();
+        let tenant = other.pending().next().unwrap().clone();
+        let guard = other.guard_of(&tenant);
+        assert_eq!((own.pending().count(), tenant.name.as_str(), guard.has_ended().await), (0, "x=y", false));
+        other.confirm(&tenant).await.unwrap();
+        assert!(guard.has_ended().await && !is_tenant_pending(&*store, "x=y", "b").await.unwrap());
     }
 
     #[tokio::test]

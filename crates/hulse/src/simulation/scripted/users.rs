@@ -73,6 +73,34 @@ fn a_revocation_reaches_a_node_that_was_stopped_or_cut_off() {
 }
 
 #[test]
+fn the_sessions_of_a_user_end_with_it_wherever_they_are() {
+    let faults: [fn(&Server); 3] = [|_| {}, Server::kill, Server::freeze];
+    for fault in faults {
+        script(async move || {
+            let [first, second, absent] = cluster().await;
+            let lasting = |id: &String| Login::lasting(id).with_password(PASSWORD.to_owned());
+            // The first half stays connected, mostly to another node than the owner of its partition.
+            let ids = numbers(0..24);
+            let mut devices = Vec::new();
+            for (id, node) in ids.iter().zip([&first, &second, &absent].into_iter().cycle()) {
+                devices.push(node.mqtt(lasting(id)).await);
+            }
+            devices.truncate(12);
+            wait(SECOND).await;
+            announce_fault(warnings::ABSENT_NODE);
+            announce_fault(warnings::TAKEOVER);
+            fault(&absent);
+            until(async || [204, 404].contains(&first.call("DELETE", "users/joe", ()).await.0)).await;
+            create_user(&first).await;
+            for id in &ids {
+                assert!(!first.mqtt(lasting(id)).await.has_resumed, "{id}");
+            }
+            absent.kill();
+        });
+    }
+}
+
+#[test]
 fn a_node_whose_session_has_expired_reads_the_users_again() {
     script(async || {
         let [first, _, cut_off] = cluster().await;

@@ -220,6 +220,16 @@ impl Partition {
         }
     }
 
+    /// Returns whether another broker runs a persistent session whose key is `chosen`.
+    pub(crate) fn has_lent_persistent(&self, chosen: impl Fn(&SessionKey) -> bool) -> bool {
+        let all = self.remote.lock();
+        all.sessions.iter().filter(|(key, _)| chosen(key)).any(|(_, remote)| {
+            let mut contents = Contents::default();
+            remote.records.iter().any(|(key, value)| contents.add(key, value.clone()).is_err())
+                || contents.sessions.values().any(|stored| stored.header.is_persistent)
+        })
+    }
+
     /// Runs for as long as the partition can have a host.
     pub(super) async fn follow_hosts(self: &Arc<Self>, shared: &Arc<Shared>) {
         loop {

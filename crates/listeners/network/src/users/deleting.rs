@@ -3,7 +3,7 @@
 //! The passwords go first, and the user's own node last. So an interrupted deletion leaves a user without a password, and
 //! can be repeated. Each step is guarded by that node, so one that comes late spares the next user of the name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use authentication::{FoundUser, UserError};
@@ -12,16 +12,22 @@ use broker::Broker;
 use broker::api::{BrokerError, BrokerErrorKind, Feature, Guard, Incarnation};
 use futures_util::future::try_join_all;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use super::{Users, failed};
 use crate::Question;
 
 const USERS_AT_ONCE: usize = 64;
 
-/// How long a broker has to end the MQTT sessions.
+/// For how long the brokers are asked again to end the MQTT sessions, and the pause in between.
 const PATIENCE: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// How long a broker has for one answer. It may first wait five seconds for connections to close.
+const ANSWER_TIME: Duration = Duration::from_secs(8);
 
 const GONE: &str = "another request has deleted the user";
+const TENANT_GONE: &str = "another request has deleted or created the tenant";
 
 /// The users that a [`Question`] with the verb [`Self::VERB`] names, each with its incarnation.
 pub struct DeletedUsers(BTreeMap<String, u64>);
@@ -32,9 +38,19 @@ impl Users<'_> {
         self.delete_all(std::slice::from_ref(user)).await
     }
 
-    /// Deletes the users of a tenant, so that a later tenant of that name does not inherit them. `guard` must end before
-    /// a later tenant exists.
+    /// Deletes the users of a tenant, so that a later tenant of that name does not inherit them. The other clusters of the
+    /// configuration store follow. `guard` must end before a later tenant exists.
     pub async fn delete_of_tenant(self, tenant: &str, guard: &Guard) -> Result<(), UserError> {
+        self.delete_here(tenant, guard).await?;
+        let broker = self.network.broker();
+        if broker.cluster_version().allows(Feature::UserDeletion) {
+            broker.roles().end_tenant_elsewhere(tenant, guard).await.map_err(|error| failed(error, TENANT_GONE))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the users that a tenant has in this cluster, while `guard` holds.
+    pub(super) async fn delete_here(self, tenant: &str, guard: &Guard) -> Result<(), UserError> {
         loop {
             let mut has_found = false;
             for listed in self.store.list(Some(tenant)).await?.chunks(USERS_AT_ONCE) {
@@ -42,7 +58,7 @@ impl Users<'_> {
                 let own = found.into_iter().flatten().filter(|found| found.user.tenant.as_deref() == Some(tenant));
                 let own = Vec::from_iter(own);
                 guard.confirm().await.map_err(|error| match error.is_superseded() {
-                    true => UserError::NotFound("another request has deleted or created the tenant"),
+                    true => UserError::NotFound(TENANT_GONE),
                     false => error.into(),
                 })?;
                 has_found |= !own.is_empty();
@@ -80,24 +96,40 @@ impl Users<'_> {
             return Ok(());
         }
         // A session needs the rights of its role to remove its subscriptions, so it ends before them.
-        let named = BTreeMap::from_iter(users.iter().map(|user| (user.name.as_str(), user.incarnation.0)));
-        let question = Question::new("mqtt", DeletedUsers::VERB, &Caller::default()).with("users", json!(named));
-        let failures = self.network.inspect_all::<bool>(&question, PATIENCE).await.failed;
-        if let Some(error) = failures.into_values().next() {
-            return Err(match error.kind {
-                BrokerErrorKind::NotFound => error,
-                // The names and errors of the brokers are not for tenants.
-                _ => BrokerError::new(BrokerErrorKind::ServiceNotReady, "a broker has not ended the MQTT sessions"),
-            });
-        }
+        self.end_sessions(users).await?;
         let guards = BTreeMap::from_iter(users.iter().map(|user| (user.name.clone(), self.store.guard_of(user))));
         self.network.broker().roles().remove_users(&guards).await
+    }
+
+    /// Returns when each partition of MQTT's sessions has had an owner that found none of the users' left.
+    async fn end_sessions(self, users: &[&FoundUser]) -> Result<(), BrokerError> {
+        let named = BTreeMap::from_iter(users.iter().map(|user| (user.name.as_str(), user.incarnation.0)));
+        let question = Question::new("mqtt", DeletedUsers::VERB, &Caller::default()).with("users", json!(named));
+        let deadline = Instant::now() + PATIENCE;
+        // It stays `None` until a broker with an MQTT port answers.
+        let mut doubtful: Option<BTreeSet<u32>> = None;
+        loop {
+            let answers = self.network.inspect_all::<BTreeSet<u32>>(&question, ANSWER_TIME).await;
+            if let Some(error) = answers.failed.values().find(|error| error.kind == BrokerErrorKind::NotFound) {
+                return Err(error.clone());
+            }
+            doubtful = doubtful.into_iter().chain(answers.given).reduce(|one, other| &one & &other);
+            if doubtful.as_ref().map_or(answers.failed.is_empty(), BTreeSet::is_empty) {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                // The names and errors of the brokers are not for tenants.
+                let why = "a broker has not ended the MQTT sessions";
+                return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, why));
+            }
+            sleep(PAUSE).await;
+        }
     }
 }
 
 impl DeletedUsers {
     /// Orders a listener to end the sessions of the users. No route passes it on, and the broker that asks has checked the
-    /// permission.
+    /// permission. The answer is the set of the partitions that may still have some, such as those of other owners.
     pub const VERB: &str = "delete-users";
 
     pub fn of(question: &Question) -> Result<DeletedUsers, BrokerError> {
