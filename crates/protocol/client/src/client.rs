@@ -10,7 +10,7 @@ use pulsar_proto::{Domain, TopicName};
 use runtime::Backoff;
 use rustc_hash::FxHashMap;
 use tls::ClientTls;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::address::ServiceUrl;
 use crate::connection::{Connection, Target, Transport};
@@ -92,7 +92,14 @@ struct ConnectionPool {
 
 /// One pooled connection. The task that holds the lock connects, while the others wait and then share the connection.
 /// The lock guards nothing else.
-type ConnectionSlot = tokio::sync::Mutex<Option<Connection>>;
+type ConnectionSlot = tokio::sync::Mutex<Slot>;
+
+#[derive(Default)]
+struct Slot {
+    connection: Option<Connection>,
+    /// The last attempt that the broker did not answer, and when it ended. Those who waited for it share its error.
+    timeout: Option<(Instant, ConnectError)>,
+}
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -225,7 +232,7 @@ impl Client {
     pub async fn disconnect(&self) {
         let connections = std::mem::take(&mut self.inner.pool.lock().by_target);
         for slot in connections.into_values() {
-            if let Some(connection) = slot.lock().await.take() {
+            if let Some(connection) = slot.lock().await.connection.take() {
                 connection.close();
             }
         }
@@ -321,9 +328,13 @@ impl Client {
             }
             pool.by_target.entry((target.clone(), index)).or_default().clone()
         };
+        let asked_at = Instant::now();
         let mut slot = slot.lock().await;
-        if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_lost()) {
+        if let Some(connection) = slot.connection.as_ref().filter(|connection| !connection.is_lost()) {
             return Ok(connection.clone());
+        }
+        if let Some((_, error)) = slot.timeout.as_ref().filter(|(ended_at, _)| *ended_at > asked_at) {
+            return Err(error.clone());
         }
         let local = self.inner.embedding.as_ref().filter(|_| self.inner.local_hosts.contains(&target.physical));
         let failed = |source| ConnectError::Connect { address: target.physical.clone(), source: Arc::new(source) };
@@ -338,12 +349,16 @@ impl Client {
             (None, true, Some(tls)) => Transport::Tcp(Some(tls)),
             (None, true, None) => return Err(ConnectError::NoTls { address: target.physical.clone() }),
         };
-        let connection = Connection::open(target, transport, options, self.memory().cloned()).await?;
+        let opened = Connection::open(target, transport, options, self.memory().cloned()).await;
+        if let Err(error @ ConnectError::Timeout { .. }) = &opened {
+            slot.timeout = Some((Instant::now(), error.clone()));
+        }
+        let connection = opened?;
         if self.inner.pool.lock().closed {
             connection.close();
             return Err(ConnectError::Closed);
         }
-        *slot = Some(connection.clone());
+        slot.connection = Some(connection.clone());
         Ok(connection)
     }
 
@@ -363,13 +378,21 @@ impl Client {
         loop {
             match attempt().await {
                 Ok(done) => return Ok(done),
-                Err(error) if error.is_starting() && now().instant < deadline => {
+                Err(error) if (error.is_starting() || self.is_of_silent_owner(&error)) && now().instant < deadline => {
                     let wait = backoff.next_with_jitter(&mut random());
                     sleep(wait).await;
                 }
                 Err(source) => return Err(OpenError::Request { doing, topic: topic.to_owned(), source }),
             }
         }
+    }
+
+    /// Returns whether a broker has not answered although another has. So the service URL is right, and the topic of a
+    /// broker that hangs will get another owner.
+    fn is_of_silent_owner(&self, error: &RequestError) -> bool {
+        let is_open = |slot: &Arc<ConnectionSlot>| slot.try_lock().is_ok_and(|slot| slot.connection.is_some());
+        matches!(error, RequestError::Connect(ConnectError::Timeout { .. }))
+            && self.inner.pool.lock().by_target.values().any(is_open)
     }
 }
 

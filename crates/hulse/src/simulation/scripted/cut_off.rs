@@ -148,6 +148,19 @@ fn kafka_gets_no_offsets_from_a_former_owner() {
 }
 
 #[test]
+fn a_new_client_opens_its_producer_after_the_frozen_owner_is_replaced() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        all[0].put(&topic("t/partitions"), 12).await;
+        all[0].publish("t", ["old"]).await;
+        let (owner, other) = owner_and_other(&all, "public/default/t-partition-0").await;
+        owner.freeze();
+        other.publish("t", numbers(0..12)).await;
+        owner.resume();
+    });
+}
+
+#[test]
 fn kafka_gets_no_offsets_from_an_owner_that_has_just_been_thawed() {
     script_with_seeds(0..3, async || {
         let all: [Server; 3] = cluster().await;
