@@ -278,3 +278,9 @@ def test_each_message_keeps_the_version_of_its_schema_and_its_delay(server, user
     copy(user, "--raw")
     copy(user)
     assert [stored(line) for line in user.stored("copy")] == 2 * original
+    # Schemas that alternate keep their producers.
+    user.run("publish", "copy", given=2 * user.run("tail", "t", "-e"))
+    with contextlib.closing(ANONYMOUS.pulsar(server.url)) as client:
+        reader = client.create_reader("copy", pulsar.MessageId.earliest)
+        names = [reader.read_next(10_000).producer_name() for _ in range(16)][-4:]
+    assert names[:2] == names[2:] and names[0] != names[1]

@@ -298,6 +298,16 @@ def test_lines_that_end_in_a_carriage_return_are_refused(server, user):
     assert user.stored("t") == []
 
 
+def test_records_that_are_no_longer_one_in_each_line_are_refused(server, user):
+    user.run("admin", "topics", "create-subscription", "t", "-s", "s")
+    user.run("publish", "t", given="[1]\n")
+    (line,) = user.stored("t")
+    for text in json.dumps(line, indent=2), json.dumps([line], indent=2), json.dumps([line], separators=",:"):
+        assert "line 1: it begins indented JSON" in user.refused("publish", "t", given=text)
+    user.run("publish", "t", "--input", "text", given="{\n")
+    assert user.values("t") == [[1], "{"]
+
+
 def test_a_warning_says_when_nothing_keeps_the_messages(server, user):
     user.run("admin", "topics", "create-partitioned-topic", "parts", "-p", 2)
     for name in ("t", "parts"):

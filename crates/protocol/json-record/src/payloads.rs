@@ -92,18 +92,15 @@ impl Payloads {
         self.encode(&value.map_err(mismatch)?)
     }
 
-    /// Returns whether a record that has both `value` and the bytes of `payload` is published from the latter. They
-    /// are outdated if the value was edited, or the topic has another schema.
-    pub(crate) fn keeps(&self, value: &RawValue, payload: &[u8]) -> bool {
+    /// Returns whether a record that has both `value` and the bytes of `payload` is published from the latter. That
+    /// needs proof that they are the same, because the value may have been edited, or the topic may have another schema.
+    pub(crate) fn keeps(&self, value: &RawValue, key: Option<&[u8]>, payload: &[u8]) -> bool {
         let shown = match self {
-            Payloads::Encoded(codec) if matches!(codec.encode(&Value::Null), Err(SchemaError::Unsupported(_))) => {
-                return true;
-            }
-            Payloads::Encoded(_) | Payloads::Protobuf(_) => self.show(None, payload),
+            Payloads::Encoded(_) | Payloads::Protobuf(_) => self.show(key, payload),
             Payloads::Plain | Payloads::Text | Payloads::Json => Payloads::Json.show(None, payload),
         };
         let Ok(Some(shown)) = shown else { return false };
-        shown.get() == value.get() || parse(&shown).is_ok_and(|shown| Ok(shown) == parse(value))
+        shown.get() == value.get() || matches!((parse(&shown), parse(value)), (Ok(old), Ok(new)) if is_same(&old, &new))
     }
 
     /// Returns the payload for the field `value`.
@@ -137,7 +134,7 @@ impl Payloads {
 fn encode(codec: &Codec, value: &Value) -> Result<Bytes, String> {
     let payload = codec.encode(value).map_err(|error| match error {
         SchemaError::Unsupported(kind) => {
-            format!("cannot encode a value of the schema type {kind:?}: give its bytes as `valueBase64`")
+            format!("cannot encode a value of the schema type {kind:?}: give only its bytes, as `valueBase64`")
         }
         error => mismatch(error),
     })?;
@@ -145,6 +142,21 @@ fn encode(codec: &Codec, value: &Value) -> Result<Bytes, String> {
     match lost_member(value, &codec.decode(None, Some(&payload)).map_err(mismatch)?) {
         Some(name) => Err(format!("the topic's schema has no field `{name}`")),
         None => Ok(payload),
+    }
+}
+
+/// Programs that rewrite JSON, such as `jq`, sort members and print `1.0` as `1`. Neither is an edit.
+fn is_same(one: &Value, other: &Value) -> bool {
+    match (one, other) {
+        (Value::Number(one), Value::Number(other)) if one.is_f64() || other.is_f64() => one.as_f64() == other.as_f64(),
+        (Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| is_same(one, other))
+        }
+        (Value::Object(one), Value::Object(other)) => {
+            one.len() == other.len()
+                && one.iter().all(|(name, one)| other.get(name).is_some_and(|other| is_same(one, other)))
+        }
+        _ => one == other,
     }
 }
 

@@ -127,11 +127,7 @@ impl Record {
             self.value = Some(RawValue::NULL.to_owned());
             return Ok(());
         }
-        let key = message.key.as_ref().and_then(|key| match message.key_is_base64 {
-            true => BASE64_STANDARD.decode(key).ok(),
-            false => Some(key.as_bytes().to_vec()),
-        });
-        let outcome = payloads.show(key.as_deref(), &message.payload).map(|value| self.value = value);
+        let outcome = payloads.show(self.key_bytes().as_deref(), &message.payload).map(|value| self.value = value);
         if !self.value.as_deref().is_some_and(|value| payloads.restores(value, &message.payload)) {
             self.set_bytes(&message.payload);
         }
@@ -225,6 +221,13 @@ impl Record {
         Ok(Publication { message, schema, has_lost_amqp_types })
     }
 
+    fn key_bytes(&self) -> Option<Vec<u8>> {
+        match &self.key_base64 {
+            Some(text) => BASE64_STANDARD.decode(text).ok(),
+            None => self.key.as_ref().map(|key| key.0.as_bytes().to_vec()),
+        }
+    }
+
     /// Returns `None` for a tombstone.
     fn payload(&self, payloads: &Payloads) -> Result<Option<Bytes>, String> {
         let bytes = self.value_base64.as_deref().map(|text| from_base64("valueBase64", text)).transpose()?;
@@ -234,7 +237,9 @@ impl Record {
             (None, None) => Err("`value` is missing; write `\"value\":null` for a tombstone".to_owned()),
             (Some(value), _) if value.get() == "null" => Ok(None),
             (None, Some(bytes)) => stored(bytes).map(Some),
-            (Some(value), Some(bytes)) if payloads.keeps(value, &bytes) => stored(bytes).map(Some),
+            (Some(value), Some(bytes)) if payloads.keeps(value, self.key_bytes().as_deref(), &bytes) => {
+                stored(bytes).map(Some)
+            }
             (Some(value), _) => payloads.encode(value).map(Some),
         }
     }

@@ -267,6 +267,35 @@ fn the_stored_bytes_are_published_unless_the_value_has_changed() {
 }
 
 #[test]
+fn no_schema_publishes_the_old_bytes_for_an_edited_value() {
+    let schemas = every_kind_of_schema();
+    proptest!(|(payload in any_payload(), edit in r#"5|"five"|\{"a":5\}|\{"count":"5"\}|\{"key":"k","value":5\}"#)| {
+        let original = OutgoingMessage { key: Some("k".into()), ..Bytes::from(payload).into() };
+        let edit: serde_json::Value = edit.parse().unwrap();
+        for (schema, protobuf) in schemas.iter().flat_map(|one| [(one, ProtobufUse::Json), (one, ProtobufUse::Bytes)]) {
+            let mut fields: serde_json::Value = line(&original, schema.as_ref()).parse().unwrap();
+            prop_assume!(std::mem::replace(&mut fields["value"], edit.clone()) != edit);
+            let record = Record::parse(fields.to_string().as_bytes()).unwrap();
+            let copy = Schemas::new(None, protobuf).unwrap().publication(record);
+            prop_assert!(copy.is_err() || copy.unwrap().message.payload != original.payload, "{}", fields);
+        }
+    });
+}
+
+#[test]
+fn an_edited_pair_is_refused_and_a_reformatted_one_is_not() {
+    let layout = [("key.schema.type", "STRING"), ("kv.encoding.type", "SEPARATED"), ("value.schema.type", "DOUBLE")];
+    let properties = layout.map(|(key, value)| KeyValue { key: key.into(), value: value.into() }).into();
+    let pair = Schema { properties, ..of(SchemaType::KeyValue, "\0\0\0\0\0\0\0\0") };
+    let with =
+        |value: &str| message(&format!(r#"{{"key":"k","value":{value},"valueBase64":"P/AAAAAAAAA="}}"#), Some(&pair));
+    assert_eq!(with(r#"{"value":1,"key":"k"}"#).unwrap().payload, 1_f64.to_be_bytes()[..]);
+    for edited in [r#"{"key":"k","value":2}"#, r#"{"key":"other","value":1.0}"#] {
+        assert!(with(edited).unwrap_err().contains("only its bytes"), "{edited}");
+    }
+}
+
+#[test]
 fn only_the_output_of_tail_is_taken_for_it() {
     assert!(Record::is_from_tail(br#"{"topic":"persistent://a/b/c","id":"1:2","time":"x","value":null}"#));
     assert!(!Record::is_from_tail(br#"{"topic":"sports","id":"7","time":"noon","value":1}"#));

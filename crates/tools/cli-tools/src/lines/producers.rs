@@ -14,7 +14,7 @@ use crate::runtime::wall_clock_ms;
 /// This many messages without a key go to one partition, so that its batches fill.
 const MESSAGES_PER_TURN: u64 = 1000;
 
-/// Invariant: a partition has at most one producer, so its messages keep their order.
+/// Invariant: of the producers of a partition, at most one has pending messages, so those keep their order.
 pub(super) struct Producers {
     client: Client,
     topic: TopicName,
@@ -22,10 +22,11 @@ pub(super) struct Producers {
     /// It is 1 for a topic without partitions.
     partitions: u32,
     partitioner: Partitioner,
-    /// The schema of the open producers.
-    schema: Option<Arc<Schema>>,
-    /// The producers by their partition. That of the whole topic has none.
-    open: BTreeMap<Option<u32>, Producer>,
+    /// The schemas that producers have had, and the index of the last message's.
+    schemas: Vec<Option<Arc<Schema>>>,
+    schema: usize,
+    /// The producers by the index of their schema and their partition. That of the whole topic has no partition.
+    open: BTreeMap<(usize, Option<u32>), Producer>,
     /// Counts the messages without a key, from a number that differs between runs.
     keyless: u64,
 }
@@ -46,8 +47,9 @@ impl Producers {
             options,
             partitions: u32::try_from(producer.partitions()).unwrap_or(u32::MAX),
             partitioner: Partitioner::Pulsar,
-            schema,
-            open: BTreeMap::from([(None, producer)]),
+            schemas: vec![schema],
+            schema: 0,
+            open: BTreeMap::from([((0, None), producer)]),
             keyless: wall_clock_ms().wrapping_mul(MESSAGES_PER_TURN),
         })
     }
@@ -65,30 +67,50 @@ impl Producers {
 
     /// Queues a message, and waits while too many are pending.
     pub(super) async fn queue(&mut self, Publication { message, schema, .. }: Publication) -> Result<(), Failure> {
-        if schema.as_ref().map(Arc::as_ptr) != self.schema.as_ref().map(Arc::as_ptr) {
-            self.close().await;
-            self.schema = schema;
-        }
+        self.switch_to(schema).await;
         let partition = (self.partitioner != Partitioner::Pulsar).then(|| self.partition_for(&message));
-        if !self.open.contains_key(&partition) {
+        let key = (self.schema, partition);
+        if !self.open.contains_key(&key) {
             let mut options = self.options.clone();
-            options.schema = self.schema.as_deref().cloned();
+            options.schema = self.schemas[self.schema].as_deref().cloned();
             options.max_pending_bytes /= partition.map_or(1, |_| self.partitions as usize);
             let topic = partition.map_or_else(|| self.topic.clone(), |index| self.topic.partition(index));
-            self.open.insert(partition, self.client.producer(topic.as_str(), options).await?);
+            self.open.insert(key, self.client.producer(topic.as_str(), options).await?);
         }
-        self.open[&partition].queue(message).await?;
+        self.open[&key].queue(message).await?;
         Ok(())
     }
 
     /// Waits for the outcomes of all queued messages, and closes the producers. Dropping the future abandons no message.
     pub(super) async fn close(&mut self) {
+        self.flush().await;
+        while let Some((_, producer)) = self.open.pop_first() {
+            producer.close().await;
+        }
+    }
+
+    /// A topic may limit its producers, so those of other schemas stay open only when the schemas alternate.
+    async fn switch_to(&mut self, schema: Option<Arc<Schema>>) {
+        let known =
+            self.schemas.iter().position(|one| one.as_ref().map(Arc::as_ptr) == schema.as_ref().map(Arc::as_ptr));
+        match known {
+            Some(index) if index == self.schema => {}
+            Some(index) => {
+                self.flush().await;
+                self.schema = index;
+            }
+            None => {
+                self.close().await;
+                self.schema = self.schemas.len();
+                self.schemas.push(schema);
+            }
+        }
+    }
+
+    async fn flush(&self) {
         self.open.values().for_each(Producer::end_batches);
         for producer in self.open.values() {
             producer.flush().await;
-        }
-        while let Some((_, producer)) = self.open.pop_first() {
-            producer.close().await;
         }
     }
 

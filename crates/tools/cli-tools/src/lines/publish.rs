@@ -77,6 +77,9 @@ const WITHOUT_REST: &str = "a short name is shown in public/default even if you 
 const AMQP_WARNING: &str = "warning: the key, the headers or the event time of an AMQP message were changed. So its headers \
                             become strings, and it lacks the exchange and properties such as `type` and `app_id`.";
 
+const JSON_DOCUMENT: &str = "it begins indented JSON or an array of records, but each line is one message: convert it with \
+                             `jq -c .` or `jq -c '.[]'`, or give `--input text`";
+
 /// What the server has answered so far.
 #[derive(Default)]
 struct Receipts {
@@ -197,6 +200,9 @@ async fn queue_lines(
     let is_guessed = input.is_none();
     while let Some(group) = groups.recv().await {
         for InputLine { number, text } in group.map_err(unreadable)? {
+            if input.is_none() && begins_json_document(&text) {
+                return Err(at_line(number, JSON_DOCUMENT));
+            }
             let input =
                 *input.get_or_insert_with(|| if Record::is_from_tail(&text) { Input::Json } else { Input::Text });
             if input == Input::Json && text.trim_ascii().is_empty() {
@@ -263,6 +269,11 @@ impl Receipts {
             }
         }
     }
+}
+
+/// Recognises what `jq` makes of the lines of `hulse tail` without `-c`, or with `-s`.
+fn begins_json_document(text: &[u8]) -> bool {
+    matches!(text.trim_ascii(), b"{" | b"[") || text.strip_prefix(b"[").is_some_and(Record::begins_like_tail)
 }
 
 fn at_line(number: u64, reason: &str) -> Failure {
