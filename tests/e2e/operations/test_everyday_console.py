@@ -1,12 +1,15 @@
 """The console reads and produces the records of `hulse tail`, and counts Kafka's lag. The browser's steps are in
 tests/console/records.js."""
 
+import base64
 import contextlib
 import json
 
 import pytest
 from confluent_kafka import TopicPartition
 from console_support import CHECKS, TOPICS, drive
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.wrappers_pb2 import StringValue
 from hulse import until
 from kafka_support import kafka, produce
 from sql_support import record, upload
@@ -56,6 +59,28 @@ def test_records_are_those_of_tail_and_tombstones_reach_their_keys(server, user,
     for wrong, reason in [({"value": {"m": 1}}, "does not match"), ({"key": "k"}, "`value` is missing")]:
         status, answer = server.call("POST", f"{PUBLISH}/typed/record", wrong)
         assert status == 400 and reason in answer
+    assert server.call("POST", f"{PUBLISH}/missing/record", {"value": 1})[0] == 404
+    status, answer = server.call("POST", f"{PUBLISH}/t/record", {"key": "", "value": "v"})
+    assert status == 200 and "t-partition-" in json.loads(answer)["topic"], answer
+
+
+def test_an_edited_protobuf_value_is_not_stored_as_its_old_bytes(server, user):
+    user.run("admin", "topics", "create-subscription", "t", "-s", "s")
+    files = FileDescriptorSet()
+    StringValue.DESCRIPTOR.file.CopyToProto(files.file.add())
+    definition = {"fileDescriptorSet": base64.b64encode(files.SerializeToString()).decode()}
+    definition |= {"rootMessageTypeName": "google.protobuf.StringValue"}
+    definition |= {"rootFileDescriptorName": files.file[0].name}
+    schema = {"type": "PROTOBUF_NATIVE", "schema": json.dumps(definition), "properties": {}}
+    assert server.call("POST", "/admin/v2/schemas/public/default/t/schema", schema)[0] == 200
+    user.run("publish", "t", given='"old"')
+    (line,) = user.stored("t")
+    status, answer = server.call("POST", f"{PUBLISH}/t/record", line | {"value": "new"})
+    assert status == 400 and "only its bytes" in answer
+    user.run("publish", "t", given=json.dumps(line | {"value": "new"}))
+    del line["value"]
+    assert server.call("POST", f"{PUBLISH}/t/record", line)[0] == 200
+    assert user.values("t") == ["old", "new", "old"]
 
 
 def test_the_list_of_topics_has_kafkas_lag_on_request(server, user):

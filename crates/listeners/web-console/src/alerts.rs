@@ -144,7 +144,8 @@ impl Report {
     /// Adds what all brokers know, and returns the names of the servers that have answered.
     async fn ask_brokers(&mut self, console: &Console, caller: &Caller, tenant: Option<&str>) -> BTreeSet<String> {
         let for_findings = Question::new(INSPECTOR, VERB, caller).with("tenant", tenant.unwrap_or_default());
-        let for_groups = Question::new("kafka", "groups", caller).with("limit", Question::MAX_LIMIT);
+        let for_groups =
+            Question::new("kafka", "groups", caller).with("limit", Question::MAX_LIMIT).with("recent", true);
         let (Answers { given, failed }, groups, waits) = tokio::join!(
             console.network.inspect_all::<(String, Findings)>(&for_findings, PATIENCE),
             console.network.inspect_all::<Vec<Value>>(&for_groups, PATIENCE),

@@ -2,7 +2,8 @@
 //!
 //! Every partition of a group's topics counts. Where it has committed nothing, all stored records do.
 //!
-//! For metrics it is measured in the background, and only while somebody asks for them. So the first scrape has no lag.
+//! For metrics and the console's lists it is measured in the background, and only while somebody asks for them. So the
+//! first scrape has no lag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -18,13 +19,14 @@ use policies::acls::{Kind, Operation};
 use runtime::BackgroundJob;
 use runtime::clock::unix_ms;
 use serde::Serialize;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 
 use super::machine::{self, Tenure};
 use super::progress::{self, Progress};
 use super::{mismatch, to_group};
 use crate::names::{Namespaces, to_pulsar};
-use crate::{Cx, Refusal, Sample, Shared, Topic};
+use crate::{Code, Cx, Refusal, Sample, Shared, Topic};
 
 /// The state of a group without members.
 pub(super) const EMPTY: &str = "Empty";
@@ -66,7 +68,7 @@ pub(super) struct Selection {
 
 /// The lag of a group on a topic. A figure that is not known for all partitions is `None`, because a value that is too
 /// low would hide a problem. The serialized names are a public interface.
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct TopicLag {
     tenant: String,
@@ -87,7 +89,7 @@ pub(super) struct TopicLag {
     partitions: Vec<PartitionLag>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PartitionLag {
     partition: i32,
@@ -106,7 +108,8 @@ struct PartitionLag {
 #[derive(Default)]
 pub(super) struct Lag {
     scraped: Notify,
-    samples: Mutex<Vec<Sample>>,
+    /// The last measurement of all groups, unless nobody asks for it or it has failed.
+    measured: watch::Sender<Option<Arc<[TopicLag]>>>,
     /// The groups of [`replayed_topics`], each with the namespace of its members once one has sent a heartbeat.
     namespaces: Mutex<BTreeMap<String, Option<NamespaceName>>>,
 }
@@ -119,8 +122,34 @@ impl Lag {
     }
 
     pub(super) fn samples(&self, out: &mut Vec<Sample>) {
-        out.extend_from_slice(&self.samples.lock());
+        let measured = self.measured.borrow().clone();
+        out.extend(samples(measured.as_deref().unwrap_or_default()));
+        self.request();
+    }
+
+    /// Starts the measurements in the background, or keeps them going.
+    pub(super) fn request(&self) {
         self.scraped.notify_one();
+    }
+
+    /// Returns what is selected and visible of the last measurement in the background. It waits for the first one after
+    /// a [request](Self::request).
+    pub(super) async fn recent(&self, selection: &Selection, viewer: &Cx) -> Result<Vec<TopicLag>, Refusal> {
+        let mut measured = self.measured.subscribe();
+        let first = timeout(REFRESH_INTERVAL, measured.wait_for(Option::is_some));
+        let measured = first.await.ok().and_then(|all| all.ok()?.clone());
+        let measured =
+            measured.ok_or_else(|| Refusal::new(Code::CoordinatorLoadInProgress, "the lag is not measured yet"))?;
+        let mut rows = Vec::new();
+        for row in &*measured {
+            if selection.has(&row.group, &row.topic)
+                && viewer.admission(Operation::Describe, Kind::Group, &row.group).await?.is_some()
+                && viewer.may_see_clients(&row.topic).await?
+            {
+                rows.push(row.clone());
+            }
+        }
+        Ok(rows)
     }
 }
 
@@ -133,18 +162,18 @@ pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible 
         let mut left = REFRESHES;
         while left > 0 {
             let rows = measure(shared, tenure, Selection::default(), None).await.map_err(|refusal| refusal.message);
-            *lag.samples.lock() = samples(job.record(rows).unwrap_or_default());
+            lag.measured.send_replace(job.record(rows).map(Arc::from));
             tokio::time::sleep(REFRESH_INTERVAL).await;
             left = if lag.scraped.notified().now_or_never().is_some() { REFRESHES } else { left - 1 };
         }
-        *lag.samples.lock() = Vec::new();
+        lag.measured.send_replace(None);
     }
 }
 
-fn samples(rows: Vec<TopicLag>) -> Vec<Sample> {
+fn samples(rows: &[TopicLag]) -> Vec<Sample> {
     let mut samples = Vec::new();
     for row in rows {
-        let labels = vec![("tenant", row.tenant), ("group", row.group), ("topic", row.topic)];
+        let labels = vec![("tenant", row.tenant.clone()), ("group", row.group.clone()), ("topic", row.topic.clone())];
         let gauge =
             |name, labels, value: Option<u64>| Some(Sample { name, kind: "gauge", labels, value: value? as f64 });
         samples.extend(gauge("kop_server_GROUP_LAG", labels.clone(), row.lag));

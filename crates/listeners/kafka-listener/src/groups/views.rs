@@ -40,7 +40,8 @@ pub(crate) fn resume_for_metrics(shared: &Arc<Shared>) {
     }
 }
 
-/// Returns a row for each group and topic, with the largest lag first.
+/// Returns a row for each group and topic, with the largest lag first. With `recent`, the rows of whole topics come from
+/// the measurement in the background, which all callers share.
 pub(crate) async fn list(shared: &Arc<Shared>, question: &Question) -> Result<Value, Refusal> {
     let topic = question.optional_topic("topic")?;
     let selection = Selection {
@@ -50,9 +51,17 @@ pub(crate) async fn list(shared: &Arc<Shared>, question: &Question) -> Result<Va
         text: question.text("filter").unwrap_or_default().to_lowercase(),
     };
     let (limit, mut rows) = (question.limit()?, Vec::new());
-    for tenure in own_coordinators(shared).await? {
+    let may_be_recent = question.text("recent") == Some("true") && selection.partition.is_none();
+    let tenures = own_coordinators(shared).await?;
+    // They measure at the same time.
+    tenures.iter().filter(|_| may_be_recent).for_each(|tenure| tenure.view().lag.request());
+    for tenure in tenures {
         let viewer = Cx::of_operator(shared, question, &tenure.log().namespace());
-        match measure(shared, &tenure, selection.clone(), Some(&viewer)).await {
+        let measured = match may_be_recent {
+            true => tenure.view().lag.recent(&selection, &viewer).await,
+            false => measure(shared, &tenure, selection.clone(), Some(&viewer)).await,
+        };
+        match measured {
             // It has moved, or has gone with its tenant.
             Err(refusal) if refusal.code == Code::NotCoordinator => {}
             measured => rows.extend(measured?),

@@ -20,7 +20,7 @@ export async function groups(view) {
     ? empty("No group matches", `No name of a group or of its topics contains "${filter}".`)
     : empty("No group has members or offsets", "Kafka clients connect to the port that --kafka or kafkaListeners opens. Share groups are subscriptions of their topics."));
   const list = await view.live(async () => card("Largest lag first", [
-    listTable([groupColumn, text("Topic", (one) => topicLink(one.topic)), ...lagColumns], await kafkaList("groups", { filter }), nothing()),
+    listTable([groupColumn, text("Topic", (one) => topicLink(one.topic)), ...lagColumns], await kafkaList("groups", { filter, recent: "true" }), nothing()),
     muted("The lag counts the records after the group's commits, and all records of a partition without a commit. The lag in time is the age of the oldest. A group does not keep records: the topic's retention does."),
   ]));
   return [heading("Kafka groups"), linkForm(view, "Show", {}, input("Group or topic contains", "filter", { type: "search", value: filter })), list];

@@ -64,7 +64,7 @@ export async function overview(view) {
     ];
   }, isOwn ? undefined : 2000);
   const lags = lateRegion(view, async () => {
-    const behind = (await kafkaList("groups", { limit: "10" })).items.filter(({ lag }) => lag > 0);
+    const behind = (await kafkaList("groups", { limit: "10", recent: "true" })).items.filter(({ lag }) => lag > 0);
     return behind.length > 0 && card("Largest Kafka lags", table([groupColumn, text("Topic", ({ topic }) => topicLink(topic)), ...lagColumns], behind));
   }, 10_000);
   return [heading("Overview", [], muted(isOwn ? "Topics of your namespaces" : `Topics of all brokers, latencies of ${server.broker}`)), alerts, figures, lags];

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{SingleMessage, SinglePublisher, TopicInPath, Viewed};
-use authorization::Caller;
+use admin::{Admin, SingleMessage, SinglePublisher, TopicInPath, Viewed};
+use axum::extract::State;
 use axum::http::StatusCode;
-use broker::api::{self, Broker, BrokerError, BrokerErrorKind, FetchedEntry, Position, TopicName, search_from};
+use broker::api::{self, Broker, BrokerError, BrokerErrorKind, FetchedEntry, TopicName, search_from};
 use bytes::Bytes;
 use client::schema::Schema;
 use client::{Native, OutgoingMessage};
-use gateway::{Gateway, MessageCopy, Unpacked, unpack};
+use gateway::{MessageCopy, Unpacked, unpack};
 use json_record::{
     Key, KeySample, Origin, Partitioner, Payloads, ProtobufUse, Publication, Record, SchemaName, Schemas,
 };
@@ -20,18 +20,22 @@ use pulsar_proto::proto::{KeyValue, MessageMetadata};
 use pulsar_proto::{MessageId, PayloadBlock};
 use serde_json::json;
 use serde_json::value::RawValue;
+use tokio::time::timeout;
 
 use super::browsing::ask;
 use super::search::Turns;
 use super::{MAX_EXPANSION, read_error, schema_version};
-use crate::INSPECTOR;
 use crate::protocols::Asked;
+use crate::{Console, INSPECTOR};
 
 /// The questions to the owner of a partition, which checks the caller's permission.
 pub(crate) const READ: &str = "record";
 pub(crate) const KEYS: &str = "oldest-keys";
 
 const SAMPLE_TIME: Duration = Duration::from_secs(10);
+
+/// How long a publish waits for its owner and its receipt. Client libraries use the same timeout.
+const RECEIPT_TIME: Duration = Duration::from_secs(30);
 
 /// The most entries of one partition that are decompressed for their keys.
 const SAMPLE_ENTRIES: usize = 32;
@@ -47,8 +51,17 @@ pub(super) async fn get(TopicInPath(topic): TopicInPath, asked: Asked) -> Answer
 }
 
 /// Publishes the record in the body. One with a key goes to the partition of that key.
-pub(super) async fn publish(mut publisher: SinglePublisher, asked: Asked, body: Bytes) -> Answer {
-    let mut versions = asked.network.broker().topic_schemas().schemas(&publisher.topic).await?;
+///
+/// A browser cannot follow a redirect to the owner, so the message takes the gateway.
+pub(super) async fn publish(
+    State(admin): State<Admin>,
+    publisher: SinglePublisher,
+    asked: Asked,
+    body: Bytes,
+) -> Answer {
+    let gateway = &Console::of(&admin).gateway;
+    let broker = gateway.broker();
+    let mut versions = broker.topic_schemas().schemas(&publisher.topic).await?;
     let encoding = runtime::blocking("encoding of a record", move || {
         let mut schemas = Schemas::new(versions.pop().map(|latest| latest.schema.into()), ProtobufUse::Bytes)?;
         schemas.extend(versions.into_iter().map(|one| one.schema.into()));
@@ -56,39 +69,19 @@ pub(super) async fn publish(mut publisher: SinglePublisher, asked: Asked, body: 
     });
     let publication = encoding.await.map_err(|_| BrokerError::stopping())?;
     let publication = publication.map_err(|reason| Refusal::new(StatusCode::BAD_REQUEST, reason))?;
-    let mut warning = None;
-    if let Some(key) = Key::of_outgoing(&publication.message) {
-        (publisher.topic, warning) = partition_of(&asked, &publisher.topic, &key).await?;
-    }
+    let (topic, warning) = partition_of(&asked, &publisher.topic, Key::of_outgoing(&publication.message)).await?;
     let message = single_message(publication)?;
-    let broker = asked.network.broker();
-    let is_one_log = broker.partitions(&publisher.topic, false).await.is_ok_and(|partitions| partitions == 0);
-    let (topic, position) = if is_one_log && !broker.lookup(&publisher.topic).await?.local {
-        (
-            publisher.topic.clone(),
-            publish_at_owner(broker, publisher.caller.clone(), publisher.topic.clone(), message).await?,
-        )
-    } else {
-        publisher.publish(message).await?
-    };
-    let id = format!("{position}:{}", topic.partition_index().map_or(-1, i64::from));
-    reply::json(json!({ "topic": topic.as_str(), "id": id, "warning": warning }))
-}
-
-/// A browser cannot follow a redirect to the owner.
-async fn publish_at_owner(
-    broker: &Broker,
-    caller: Caller,
-    topic: TopicName,
-    message: SingleMessage,
-) -> Result<Position, BrokerError> {
-    let session = broker.session(caller);
     let schema = message.schema.clone().filter(|schema| schema.kind != api::SchemaType::None);
     let build = |version| {
         let entry = message.into_entry(version, broker.config().max_message_bytes);
         entry.map_err(|reason| BrokerError::new(BrokerErrorKind::InvalidArgument, reason))
     };
-    Gateway::new(broker.clone()).publish_one(session, topic, schema, build).await
+    let publishing = gateway.publish_one(broker.session(publisher.caller.clone()), topic.clone(), schema, build);
+    let unknown = "no receipt arrived: the message may or may not have been stored";
+    let outcome = timeout(RECEIPT_TIME, Box::pin(publishing)).await;
+    let position = outcome.map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, unknown))??;
+    let id = format!("{position}:{}", topic.partition_index().map_or(-1, i64::from));
+    reply::json(json!({ "topic": topic.as_str(), "id": id, "warning": warning }))
 }
 
 /// Returns the id of the message at `offset`, and its record.
@@ -215,24 +208,31 @@ fn metadata_of(entry: &Bytes) -> Option<(MessageMetadata, Option<Native>)> {
     Some((metadata, native))
 }
 
-/// Returns the partition of a key, or the topic if it has none, and a warning if the hash is in doubt.
-async fn partition_of(asked: &Asked, topic: &TopicName, key: &Key) -> Result<(TopicName, Option<String>), BrokerError> {
+/// Returns the partition for a message, or the topic if it has none, and a warning if the hash of its key is in doubt.
+async fn partition_of(
+    asked: &Asked,
+    topic: &TopicName,
+    key: Option<Key>,
+) -> Result<(TopicName, Option<String>), BrokerError> {
     let broker = asked.network.broker();
     let partitions = match broker.partitioned_metadata(topic).await?.map(|metadata| metadata.partitions) {
-        None | Some(0 | 1) => return Ok((topic.clone(), None)),
+        None | Some(0) => return Ok((topic.clone(), None)),
         Some(partitions) => partitions,
+    };
+    let Some(key) = key.filter(|_| partitions > 1) else {
+        return Ok((topic.partition(runtime::random::value::<u32>() % partitions), None));
     };
     let is_kafka = broker.effective_policies(topic).await?.log.is_some();
     let usual = if is_kafka { Partitioner::Murmur2 } else { Partitioner::Pulsar };
     // Without topic-level policies no topic has Kafka's rules, whoever uses it.
     let sample = if is_kafka || !broker.config().topic_policies {
-        let reading = tokio::time::timeout(SAMPLE_TIME, sample(asked, topic, partitions));
+        let reading = timeout(SAMPLE_TIME, sample(asked, topic, partitions));
         reading.await.unwrap_or_else(|_| Err("it takes too long".to_owned()))
     } else {
         Ok(KeySample::default())
     };
     let (partitioner, warning) = usual.unless_topic_has_another(topic, partitions, sample);
-    Ok((topic.partition(partitioner.partition(key, partitions)), warning))
+    Ok((topic.partition(partitioner.partition(&key, partitions)), warning))
 }
 
 async fn sample(asked: &Asked, topic: &TopicName, partitions: u32) -> Result<KeySample, String> {

@@ -36,7 +36,8 @@ impl KafkaLags {
             return None;
         }
         let collect = async {
-            let question = Question::new("kafka", "groups", caller).with("limit", Question::MAX_LIMIT);
+            let question =
+                Question::new("kafka", "groups", caller).with("limit", Question::MAX_LIMIT).with("recent", true);
             let answers = console.network.inspect_all::<Vec<GroupLag>>(&question, PATIENCE).await;
             let mut by_topic = BTreeMap::new();
             for (topic, lag) in answers.given.into_iter().flatten().filter_map(|row| Some((row.topic, row.lag?))) {
@@ -60,7 +61,7 @@ impl Snapshot for KafkaLags {
         self.unix_ms
     }
 
-    /// Measuring a lag asks the owners of its partitions.
+    /// Each row takes two checks of the caller's permissions.
     fn is_worth_keeping(&self) -> bool {
         !self.by_topic.is_empty()
     }
