@@ -95,7 +95,9 @@ fn the_sessions_of_a_user_end_with_it_wherever_they_are() {
             for id in &ids {
                 assert!(!first.mqtt(lasting(id)).await.has_resumed, "{id}");
             }
-            absent.kill();
+            if absent.node().process().is_alive() {
+                absent.kill();
+            }
         });
     }
 }
