@@ -77,7 +77,8 @@ export async function learnWhoAmI() {
   const own = superuser ? [] : tenants;
   const listed = own.length > 0 && !home ? (await getIfAvailable(`namespaces/${segment(own[0])}`)) ?? [] : Object.keys(rights);
   const usual = `${own[0] ?? "public"}/default`;
-  const first = (monitor && own.length === 0) || listed.includes(usual) ? usual : (listed[0] ?? usual);
+  // The brokers keep namespaces such as `__kafka` for themselves.
+  const first = (monitor && own.length === 0) || listed.includes(usual) ? usual : (listed.find((/** @type {string} */ name) => !name.includes("/__")) ?? usual);
   Object.assign(me, { tenants: own, monitor, home: home ?? "public/default", namespace: home ?? first });
 }
 
