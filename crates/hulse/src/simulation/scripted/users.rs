@@ -50,7 +50,8 @@ fn a_revocation_reaches_a_node_that_was_stopped_or_cut_off() {
             open.push([first.mqtt(login(secret)).await, cut_off.mqtt(login(secret)).await]);
         }
         cut_off.cut_from_store();
-        first.delete("users/joe").await;
+        // A deletion would wait for the MQTT sessions that the second node has inherited and cannot open.
+        first.delete("users/joe/passwords/1").await;
         first.post("revocations", json!({"token": secrets[1]})).await;
         first.post("revocations/b", ()).await;
         let revoked = Instant::now();
