@@ -1,7 +1,7 @@
 # The metadata stores from which compose.yaml takes one. Each is a single server, like the machine that it runs on.
 services:
   etcd:
-    image: registry.k8s.io/etcd:3.5.21-0
+    image: gcr.io/etcd-development/etcd:v3.5.36
     restart: unless-stopped
     command:
       - etcd

@@ -27,8 +27,8 @@ top:
   separateHosts:
   zones: { enabled, label }
   dnsCacheSeconds:
-  metadata: { store, url, movedFrom, configPath, replicas, rejoin, restoring, images: { etcd, zookeeper }, storage: *storage,
-    memory, cpu, resources: *resources, nodeSelector, tolerations, affinity, podTemplate }
+  metadata: { store, url, movedFrom, configPath, replicas, rejoin, restoring, authentication: { enabled, secret },
+    images: { etcd, zookeeper, shell }, storage: *storage, memory, cpu, resources: *resources, nodeSelector, tolerations, affinity, podTemplate }
 
 # Each of node, bookie, autorecovery, broker and proxy.
 component: { replicas, config, secrets, env, storage: *storage,

@@ -1,5 +1,5 @@
 # The recommended start for production: three nodes, which keep three copies of each message.
-# Create the two Secrets first; values.yaml describes them.
+# Create the three Secrets first; values.yaml describes them.
 mode: nodes
 # This needs three hosts. If they are in different zones, also set zones.enabled.
 separateHosts: true
@@ -9,6 +9,7 @@ tls: { enabled: true, secret: hulse-tls }
 serviceAccount: { create: true }
 
 metadata:
+  authentication: { enabled: true, secret: hulse-etcd }
   resources: { limits: { memory: 1Gi } }
 node:
   resources: { limits: { memory: 3Gi } }

@@ -1,6 +1,6 @@
 # Production values for separate brokers and bookies, which keep two copies of each message.
 # For a new cluster, start from values-production-nodes.yaml.
-# Create the two Secrets first; values.yaml describes them.
+# Create the three Secrets first; values.yaml describes them.
 mode: cluster
 # This needs three hosts.
 separateHosts: true
@@ -10,6 +10,7 @@ tls: { enabled: true, secret: hulse-tls }
 serviceAccount: { create: true }
 
 metadata:
+  authentication: { enabled: true, secret: hulse-etcd }
   resources: { limits: { memory: 1Gi } }
 bookie:
   resources: { limits: { memory: 1Gi } }

@@ -131,7 +131,7 @@ resources: {}
 clusterName: ""
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
-# Admit only the pods of this release to the bookies and the metadata store, which do not authenticate their clients.
+# Admit only the pods of this release to the bookies and the metadata store, which have ports without authentication.
 networkPolicy: true
 # Never put two nodes, two bookies or two members of the metadata store on one host. Otherwise that is only preferred.
 separateHosts: false
@@ -154,14 +154,21 @@ metadata:
   configPath: ""
   # 1, 3 or 5. It cannot be changed after the installation.
   replicas: 3
-  # Whether a member of etcd that has lost its volume joins again. That needs `sh` and `etcdctl` in the image, so `auto`
-  # means: only with the following image or a copy of it. The images that etcd itself builds, such as 3.6.5-0, have no shell.
-  rejoin: auto
+  # Whether a member of etcd that has lost its volume joins again. That needs `etcdctl` in the image.
+  rejoin: true
+  # A password for the chart's etcd. docs/start/kubernetes.md has the steps for a release that is installed.
+  authentication:
+    # etcd rejects clients without the password.
+    enabled: false
+    # An existing Secret with the file etcd.yaml, which has the lines `user: root` and `password: PASSWORD`.
+    secret: ""
   # Serve no clients and leave the store alone, for `hulse metadata restore`. docs/start/kubernetes.md has the steps.
   restoring: false
   images:
-    etcd: registry.k8s.io/etcd:3.5.21-0
+    etcd: gcr.io/etcd-development/etcd:v3.5.36
     zookeeper: zookeeper:3.9
+    # For `rejoin` and `authentication`: an image with `cp` and a statically linked /bin/sh, which etcd's pods copy.
+    shell: busybox:1.37.0-musl
   storage:
     size: 8Gi
     className: ""

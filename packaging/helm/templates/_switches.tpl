@@ -72,6 +72,7 @@ minNumRacksPerWriteQuorum: 3
 {{- if and ($values.authentication).enabled (has .component (list "standalone" "node" "broker")) -}}
 {{- $secrets = append $secrets $values.authentication.secret -}}
 {{- end -}}
+{{- with include "hulse.etcdSecret" .root }}{{ $secrets = append $secrets . }}{{ end -}}
 {{ uniq $secrets | toJson }}
 {{- end -}}
 

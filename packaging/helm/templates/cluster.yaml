@@ -30,7 +30,7 @@
   (list $autorecovery .Values.autorecovery.config)
 }}
 {{- $config := first . }}
-{{- with $.Values.metadata.configPath }}{{ $_ := set $config "metadataStoreConfigPath" . }}{{ end }}
+{{- with include "hulse.metadataConfigPath" $ }}{{ $_ := set $config "metadataStoreConfigPath" . }}{{ end }}
 {{- range $key, $value := last . }}{{ $_ := set $config $key $value }}{{ end }}
 {{- end }}
 

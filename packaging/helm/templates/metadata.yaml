@@ -44,6 +44,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  {{- if ($values.authentication).enabled }}
+  annotations:
+    hulse/required-secret: {{ quote $values.authentication.secret }}
+  {{- end }}
 spec:
   replicas: {{ int $values.replicas }}
   serviceName: {{ $name }}
@@ -56,8 +60,13 @@ spec:
       {{- include "hulse.selector" $self | nindent 6 }}
   template:
     {{- $pod := include "hulse.metadataPod" (dict "root" . "ports" $ports) }}
-    {{- include "hulse.podTemplate" (dict "root" . "component" "metadata" "text" $pod) | nindent 4 }}
+    {{- $pod = include "hulse.podTemplate" (dict "root" . "component" "metadata" "text" $pod) }}
+    {{- $pod | nindent 4 }}
   {{- include "hulse.claim" $values.storage | nindent 2 }}
+{{- if include "hulse.etcdSecret" . }}
+---
+{{ include "hulse.etcdAuthenticationJob" (dict "root" . "pod" (fromYaml $pod)) }}
+{{- end }}
 {{- end }}
 
 {{- define "hulse.metadataPod" -}}
@@ -65,15 +74,33 @@ spec:
 {{- $isEtcd := eq $values.store "etcd" -}}
 {{- $name := printf "%s-metadata" .root.Release.Name -}}
 {{- $self := dict "root" .root "component" "metadata" -}}
-{{- /* Most other images of etcd have no shell. */ -}}
-{{- $rejoins := kindIs "bool" $values.rejoin | ternary $values.rejoin (contains "etcd:3.5.21-0" $values.images.etcd) -}}
+{{- $rejoins := and $isEtcd (gt (int $values.replicas) 1) (ne (toString $values.rejoin) "false") -}}
+{{- $secret := include "hulse.etcdSecret" .root -}}
+{{- $hasShell := or $rejoins $secret -}}
 metadata:
   labels:
     {{- include "hulse.selector" $self | nindent 4 }}
     app.kubernetes.io/name: {{ $values.store }}
+  {{- if $hasShell }}
+  annotations:
+    kubectl.kubernetes.io/default-container: etcd
+  {{- end }}
 spec:
   {{- include "hulse.pod" (dict "root" .root "user" 1000) | nindent 2 }}
   {{- include "hulse.scheduling" $self | trim | nindent 2 }}
+  {{- if $hasShell }}
+  initContainers:
+    # etcd's image has no shell.
+    - name: shell
+      image: {{ $values.images.shell | default "busybox:1.37.0-musl" | quote }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: { drop: [ALL] }
+      command: [cp, -f, /bin/sh, /shell/sh]
+      resources: {{ include "hulse.resources" $values }}
+      volumeMounts:
+        - { name: shell, mountPath: /shell }
+  {{- end }}
   containers:
     - name: {{ $values.store }}
       image: {{ get $values.images $values.store | quote }}
@@ -85,12 +112,12 @@ spec:
       {{- if $isEtcd }}
         - { name: PEER_URL, value: "http://$(POD_NAME).{{ include "hulse.domain" $self }}:2380" }
         - { name: MEMBER_URLS, value: {{ include "hulse.metadataUrl" .root | trimPrefix "etcd:" | quote }} }
+        {{- if $secret }}
+        - { name: CREDENTIALS, value: {{ include "hulse.metadataConfigPath" .root | quote }} }
+        {{- end }}
       command:
-        {{- if and $rejoins (gt (int $values.replicas) 1) }}
-        - sh
-        - -ec
-        - {{ .root.Files.Get "etcd.sh" | toJson }}
-        - etcd.sh
+        {{- if $rejoins }}
+        {{- include "hulse.etcdScript" (dict "root" .root "file" "etcd-member.sh") | nindent 8 }}
         {{- end }}
         - etcd
         - --name=$(POD_NAME)
@@ -104,6 +131,10 @@ spec:
         # By default etcd keeps every old value, until its quota is reached and it refuses all writes.
         - --auto-compaction-retention=15m
         - --quota-backend-bytes=4294967296
+        {{- if $secret }}
+        # Each watch logs in. A slow hash would add nothing to a random password.
+        - --bcrypt-cost=4
+        {{- end }}
       {{- /* /health needs a quorum, and restarting a member does not bring one back. */}}
       {{- include "hulse.probes" (dict "ready" "httpGet: { path: /health, port: metrics }" "alive" "tcpSocket: { port: peer }") | nindent 6 }}
       {{- else }}
@@ -124,7 +155,18 @@ spec:
       resources: {{ include "hulse.resources" $values }}
       volumeMounts:
         - { name: data, mountPath: /data }
-  {{- if not $isEtcd }}
+  {{- if $hasShell }}
+        - { name: shell, mountPath: /shell, readOnly: true }
+        {{- with $secret }}
+        - { name: credentials, mountPath: /secrets/{{ . }}, readOnly: true }
+        {{- end }}
+  volumes:
+    - { name: shell, emptyDir: {} }
+    {{- with $secret }}
+    - name: credentials
+      secret: { secretName: {{ quote . }}, defaultMode: 288 } # 0440
+    {{- end }}
+  {{- else if not $isEtcd }}
         {{- include "hulse.mounts" list | nindent 8 }}
   volumes:
     {{- include "hulse.volumes" (dict "name" $name) | nindent 4 }}

@@ -1,4 +1,4 @@
-{{- /* Refuses an upgrade that would lose data, or that Kubernetes cannot apply. It renders nothing, and `lookup` finds nothing in `helm template`. */}}
+{{- /* Refuses an upgrade that would lose data or access to it, or that Kubernetes cannot apply. It renders nothing, and `lookup` finds nothing in `helm template`. */}}
 {{- if .Release.IsUpgrade }}
 {{- $name := .Release.Name }}
 {{- $installed := dict
@@ -32,6 +32,7 @@
 {{- if not (or $isSame (eq $old (.Values.metadata.movedFrom | default ""))) }}
 {{- fail (printf "this upgrade would lose the metadata, and with it all messages: it replaces or removes the store %s. Keep metadata.store, metadata.replicas, metadata.url and clusterDomain as they are. If you have copied the metadata to the new store, set metadata.movedFrom to that URL" $old) }}
 {{- end }}
+{{- include "hulse.checkEtcdCredentials" . }}
 {{- end }}
 
 {{- $namespace := .Release.Namespace }}

@@ -2,6 +2,7 @@
 
 import pathlib
 import re
+import shutil
 import ssl
 import subprocess
 
@@ -9,7 +10,7 @@ import pulsar
 import pytest
 import rocketmq_support
 from certificates import Authority
-from containers import PACKAGING, Deployment, compose_services, pods, render_chart
+from containers import PACKAGING, Deployment, compose_services, hook, pods, render_chart, tool
 from every_protocol import publish_amqp, publish_kafka, publish_mqtt
 from hulse import BINARY
 
@@ -99,6 +100,50 @@ def test_the_chart_runs_a_cluster(tmp_path, store, members):
         assert running.complaints_about_keys() == []
 
 
+@pytest.mark.long
+def test_the_charts_etcd_requires_its_password_also_from_a_member_that_has_lost_its_volume(tmp_path):
+    def render(is_enabled):
+        values = {"mode": "nodes", "node": {"replicas": 1}, "proxy": {"replicas": 0}}
+        values["metadata"] = {"authentication": {"enabled": is_enabled, "secret": "etcd"}}
+        return render_chart(tmp_path, values)
+
+    def secrets(password):
+        return {"etcd": {"etcd.yaml": f"user: root\npassword: {password}"}}
+
+    def run_hook(resources, password):
+        running.run_once(hook(resources, secrets(password), "demo-authentication"))
+
+    def etcdctl(*words):
+        return tool("etcdctl", "--endpoints", running.address("demo-metadata-0.demo-metadata.apps.svc", 2379), *words)
+
+    enabled, disabled = render(True), render(False)
+    read = ["get", "--keys-only", "/admin/clusters/demo"]
+    with Deployment(tmp_path, pods(enabled, secrets("first"))) as running:
+        running.start()
+        for _ in range(2):
+            run_hook(enabled, "first")
+        members = set(etcdctl("--user=root:first", "member", "list").splitlines())
+        running.kill("demo-metadata-0")
+        running.processes["demo-metadata-0"].wait()
+        shutil.rmtree(tmp_path / "demo-metadata-0/data")
+        running.start_until_it_runs("demo-metadata-0")
+        (new,) = set(etcdctl("--user=root:first", "member", "list").splitlines()) - members
+        assert ", started, demo-metadata-0," in new
+        assert etcdctl("--user=root:first", *read).split() == ["/admin/clusters/demo"]
+        with pytest.raises(ValueError, match="user name is empty"):
+            etcdctl(*read)
+        exchange(f"pulsar://{running.address('demo.apps.svc', 6650)}")
+
+        for password, reason in [("second", "authentication failed"), ("'quoted'", "only letters, digits")]:
+            with pytest.raises(AssertionError, match=reason):
+                run_hook(enabled, password)
+        for _ in range(2):
+            run_hook(disabled, "first")
+        assert etcdctl(*read).split() == ["/admin/clusters/demo"]
+        run_hook(enabled, "second")
+        assert etcdctl("--user=root:second", *read).split() == ["/admin/clusters/demo"]
+
+
 def test_the_chart_uses_an_existing_metadata_store(tmp_path):
     metadata = {"url": "etcd:https://etcd:2379", "configPath": "/secrets/etcd/client.yaml"}
     values = {"mode": "cluster", "metadata": metadata, "secrets": ["etcd"], "proxy": {"replicas": 0}}
@@ -122,6 +167,8 @@ def test_the_chart_refuses_values_that_cannot_work(tmp_path):
         ({"mode": "cluster", "bookie": {"replicas": 1}}, "a ledger needs 2 bookies"),
         ({"mode": "cluster", "metadata": {"replicas": 2}}, "expected 1, 3 or 5"),
         ({"mode": "cluster", "metadata": {"store": "oxia"}}, "expected etcd or zookeeper"),
+        ({"mode": "nodes", "metadata": {"authentication": {"enabled": True}}}, "needs metadata.authentication.secret"),
+        ({"mode": "nodes", "metadata": {"authentication": {"secret": "s"}, "store": "zookeeper"}}, "chart's own etcd"),
         ({"tls": {"enabled": True}}, "needs tls.secret"),
         ({"tls": {"enabled": "false"}}, "boolean"),
         ({"authentication": {"enabled": True}}, "needs authentication.secret"),
@@ -204,6 +251,7 @@ def test_the_switches_secure_every_protocol(tmp_path, mode, role):
     secrets = {
         "hulse-tls": {name: pathlib.Path(path).read_text() for name, path in files.items()},
         "hulse-jwt": {"secret.key": key.read_text(), "broker.token": token + "\n"},
+        "hulse-etcd": {"etcd.yaml": "user: root\npassword: secret\n"},
     }
     protocols = dict.fromkeys(["kafka", "mqtt", "amqp", "rocketmq"], True) | {"externalDomain": "test" * is_cluster}
     values = {"mode": mode, "protocols": protocols, "metadata": {"replicas": 1}}
@@ -217,6 +265,8 @@ def test_the_switches_secure_every_protocol(tmp_path, mode, role):
     )
     with Deployment(tmp_path, containers) as running:
         running.start()
+        if is_cluster:
+            running.run_once(hook(resources, secrets, "demo-authentication"))
         url = f"pulsar+ssl://{running.address('demo.apps.svc', 6651)}"
         exchange(url, tls_trust_certs_file_path=trusted, authentication=pulsar.AuthenticationToken(token))
         admin = ["--admin-url", f"https://{running.address('demo.apps.svc', 8443)}", "--tls-trust-cert-path", trusted]
@@ -328,8 +378,8 @@ def test_a_certificate_an_ingress_node_ports_and_zones(tmp_path):
 
 
 def test_other_images_get_no_commands_that_they_may_lack(tmp_path):
-    values = {"mode": "nodes", "image": {"tag": "0.6.0"}, "metadata": {"images": {"etcd": "etcd:v3.6.4"}}}
+    values = {"mode": "nodes", "image": {"tag": "0.6.0"}, "metadata": {"rejoin": False}}
     resources = render_chart(tmp_path, values)
     node, etcd = (resources["StatefulSet", name]["spec"]["template"]["spec"] for name in ("demo-node", "demo-metadata"))
     assert [each["name"] for each in node["initContainers"]] == ["initialize"]
-    assert etcd["containers"][0]["command"][0] == "etcd"
+    assert etcd["containers"][0]["command"][0] == "etcd" and "initContainers" not in etcd

@@ -107,7 +107,9 @@ class Namespace:
         return self.kubectl("get", "quota", "memory", r"--output=jsonpath={.status.used.limits\.memory}")
 
     def apply(self, values: str, *options: str, chart: pathlib.Path = CHART) -> str:
-        return tool("helm", *self.options, "upgrade", "--install", "demo", chart, f"--set={values}", *options)
+        # Helm would wait for the pod of a hook.
+        words = ["upgrade", "--install", "--no-hooks", "demo", chart, f"--set={values}", *options]
+        return tool("helm", *self.options, *words)
 
     def expect_pods(self, count: int, account: str) -> None:
         query = ["get", "pods", "--output=jsonpath={.items[*].spec.serviceAccountName}"]
@@ -130,7 +132,8 @@ class Namespace:
 def check_installations(kubeconfig: str) -> None:
     for store, other in [("etcd", "zookeeper"), ("zookeeper", "etcd")]:
         cluster = Namespace(kubeconfig, store, quota="16Gi")
-        notes = cluster.apply(f"metadata.store={store},{PROTOCOLS},protocols.externalDomain=test", PRODUCTION)
+        values = f"metadata.store={store},{PROTOCOLS},protocols.externalDomain=test"
+        notes = cluster.apply(values + ",metadata.authentication=null" * (store == "zookeeper"), PRODUCTION)
         assert "WARNING" not in notes, notes
         cluster.expect_pods(12, "demo")
         until(lambda cluster=cluster: cluster.used_quota() == "13Gi", 120, "the quota to count all pods")

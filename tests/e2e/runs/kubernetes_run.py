@@ -38,6 +38,7 @@ STEPS = {
     # The previous chart does not wait for DNS caches, so the manual advises against this.
     "roll_back_chart": False,
     "reconfigure": True,
+    "require_password": True,
     "renew_certificate": True,
     "delete_pod": True,
     "scale": True,
@@ -58,6 +59,7 @@ class Release(engines.Namespace):
         self.hosts = [each for host in self.get("nodes")["items"] for each in host["status"]["addresses"]]
         self.hosts = [each["address"] for each in self.hosts if each["type"] == "InternalIP"]
         self.load: Any = None
+        self.password = secrets.token_hex(24)
         self.values: dict[str, Any] = engines.image_values(self.image) | {"separateHosts": False}
         self.values["protocols"] = dict.fromkeys(["kafka", "mqtt", "amqp", "rocketmq"], True)
         for component in ("metadata", "proxy", "autorecovery", self.server, self.store):
@@ -67,7 +69,7 @@ class Release(engines.Namespace):
 
     def deploy(self, chart: pathlib.Path = CHART, **replaced: Any) -> None:
         self.keep_addresses_of_proxies()
-        self.apply_chart(chart, self.values | replaced, f"--values={CHART / PRODUCTION[self.mode]}")
+        self.apply_chart(chart, self.values | replaced, f"--values={chart / PRODUCTION[self.mode]}")
 
     def keep_addresses_of_proxies(self) -> None:
         """Takes the manual's step for proxies without `preStop`, whose addresses would vanish while still in use."""
@@ -83,6 +85,7 @@ class Release(engines.Namespace):
         key = secrets.token_hex(32)
         token = output(BINARY, "tokens", "create", "--secret-key", f"data:,{key}", "--subject", "admin")
         self.apply("Secret", "hulse-jwt", stringData={"secret.key": key, "broker.token": token})
+        self.apply("Secret", "hulse-etcd", stringData={"etcd.yaml": f"user: root\npassword: {self.password}\n"})
         self.issue_certificate(86_400)
         if not is_previous:
             return self.deploy()
@@ -130,6 +133,9 @@ class Release(engines.Namespace):
     def node(self, *words: str) -> str:
         return self.inside("demo-node-0", "hulse", "node", *words, "--conf=/etc/hulse/node.conf")
 
+    def etcdctl(self, *words: str) -> str:
+        return self.inside("demo-metadata-1", "etcdctl", *words)
+
     def expect_stores(self, count: int) -> None:
         assert self.admin("bookies", "list-bookies").count('"bookieId"') == count
         if self.mode == "nodes":
@@ -159,6 +165,8 @@ class Release(engines.Namespace):
             self.kubectl("delete", f"pod/{pod}")
 
     def upgrade(self) -> None:
+        assert "out of etcd, because it lacks the Secret hulse-etcd" in refusal(self.deploy)
+        self.values["metadata"]["authentication"] = {"enabled": False}
         self.deploy()
 
     def roll_back(self) -> None:
@@ -185,6 +193,20 @@ class Release(engines.Namespace):
             assert f"{self.bookie_id(number)}={{rack=/{host['metadata']['labels'][ZONE_LABEL]}}}" in racks, racks
             advertised.append(f"{self.get('pod', f'demo-{self.server}-{number}')['status']['hostIP']}:{port + number}")
         assert self.load("brokers", advertised[0]) == sorted(advertised)
+
+    def require_password(self) -> None:
+        """Switches etcd's authentication on, off and on again."""
+        read = ["get", "--keys-only", "/admin/clusters/demo"]
+        for is_enabled in (True, False, True):
+            self.values["metadata"]["authentication"] = {"enabled": is_enabled}
+            self.deploy()
+            if is_enabled:
+                assert "user name is empty" in refusal(lambda: self.etcdctl(*read))
+            else:
+                assert self.etcdctl(*read) == "/admin/clusters/demo"
+        without = self.values["metadata"] | {"authentication": {"enabled": False, "secret": ""}}
+        assert "would lock the servers out of etcd" in refusal(lambda: self.deploy(metadata=without))
+        self.admin("namespaces", "unload", "public/default")
 
     def renew_certificate(self) -> None:
         """All servers load a certificate that soon expires, and then its successor. New connections follow."""
@@ -241,7 +263,7 @@ class Release(engines.Namespace):
 
     def lose_etcd_volume(self) -> None:
         def members() -> set[str]:
-            return set(self.inside("demo-metadata-1", "etcdctl", "member", "list").splitlines())
+            return set(self.etcdctl(f"--user=root:{self.password}", "member", "list").splitlines())
 
         before = members()
         self.lose_volume("demo-metadata-0")

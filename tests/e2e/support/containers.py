@@ -14,6 +14,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import time
 import urllib.request
 from collections import defaultdict
 
@@ -35,6 +36,7 @@ DEFAULT_PORTS = {
     "bookie": BOOKIE_PORTS,
     "autorecovery": BOOKIE_PORTS,
 }
+PROBES = ("startupProbe", "readinessProbe", "livenessProbe")
 PORT = r"\b(?:1883|2181|2379|238[01]|2888|3181|3888|567[12]|665[01]|8000|8080|8443|8883|909[234]|987[678])\b"
 
 # These keep the servers off the other interfaces of this machine.
@@ -95,11 +97,16 @@ def pods(resources, secrets):
     return found
 
 
+def hook(resources, secrets, name):
+    """Returns the container of a Job."""
+    return pod(resources, secrets, name, resources["Job", name]["spec"])
+
+
 def pod(resources, secrets, name, workload):
     spec, labels = workload["template"]["spec"], workload["template"]["metadata"]["labels"]
     labels = labels | {"statefulset.kubernetes.io/pod-name": name}
     (container,) = spec["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    ports = {port["name"]: port["containerPort"] for port in container.get("ports", [])}
     other_protocols = {key: port for key, port in ports.items() if not key.startswith(("pulsar", "http"))}
     hosts = []
     for (kind, service_name), service in resources.items():
@@ -138,13 +145,15 @@ def pod(resources, secrets, name, workload):
             assert workload["volumeClaimTemplates"][0]["metadata"]["name"] == "data"
             continue
         volume = volumes[mount["name"]]
-        if "secret" in volume:
+        if "emptyDir" in volume:
+            contents = {".empty": ""}
+        elif "secret" in volume:
             contents = secrets[volume["secret"]["secretName"]]
         else:
             contents = resources["ConfigMap", volume["configMap"]["name"]]["data"]
         files |= {f"{mount['mountPath']}/{file}": content for file, content in contents.items()}
     variables = {variable["name"]: value(variable) for variable in container["env"]}
-    probes = [probe(container[kind]) for kind in ("startupProbe", "readinessProbe", "livenessProbe")]
+    probes = [probe(container[kind]) for kind in PROBES if kind in container]
     initialize = next(map(command, spec.get("initContainers", [])), None)
     return Container(name, hosts, command(container), variables, files, probes, initialize)
 
@@ -206,7 +215,7 @@ class Deployment:
                 return ":".join(["127.0.0.1", *map(str, ports)])
             return str(self.ports[name, int(found[0])]) if found[0].isdigit() else f"{self.folder / name}{found[0]}"
 
-        paths = r"(?<![\w.])/(?:data|etc/hulse|secrets|run/secrets)/"
+        paths = r"(?<![\w.])/(?:data|etc/hulse|secrets|run/secrets|shell)/"
         text = text.replace("${POD_NAME}", self.containers[name].variables.get("POD_NAME", "${POD_NAME}"))
         text = re.sub(rf"(?P<host>{hosts})(?P<ports>(?::\d+)+)|{PORT}|{paths}", rewrite, text)
         return text.replace("0.0.0.0", "127.0.0.1")
@@ -250,13 +259,36 @@ class Deployment:
             for name in container.after:
                 self.wait(name)
             self.processes[container.name] = self.run(container, container.initialize or container.command)
-        for container in containers:
-            if container.initialize:
-                assert self.processes[container.name].wait(timeout=120) == 0, self.log(container.name)
-                self.processes[container.name] = self.run(container, container.command)
+        initializing = {container.name: container for container in containers if container.initialize}
+        while initializing:
+            ended = until(lambda: [name for name in initializing if self.processes[name].poll() is not None], 120)
+            for name in ended:
+                assert self.processes[name].returncode == 0, self.log(name)
+                container = initializing.pop(name)
+                self.processes[name] = self.run(container, container.command)
         for container in containers:
             self.wait(container.name)
         return self
+
+    def run_once(self, container):
+        """Adds a container without probes, and waits until it has succeeded."""
+        self.containers[container.name] = container
+        (self.folder / f"{container.name}.log").write_text("")
+        self.start(container.name)
+
+    def start_until_it_runs(self, name):
+        """Starts a container again after each failure, as Kubernetes does."""
+
+        def runs():
+            try:
+                return self.start(name)
+            except AssertionError:
+                if self.processes[name].poll() is None:
+                    raise
+                time.sleep(1)
+                return False
+
+        until(runs, seconds=120, what=f"the start of {name}")
 
     def wait(self, name):
         container, process = self.containers[name], self.processes[name]

@@ -1,8 +1,7 @@
 # Runs its arguments, which start etcd. A member whose volume is empty first replaces its former self in the cluster,
-# because it has forgotten its votes. After a failure, Kubernetes runs this again. etcd's image has no further tools.
+# because it has forgotten its votes. After a failure, Kubernetes runs this again.
 [ ! -d /data/etcd/member/wal ] || exec "$@"
 
-ask() { etcdctl --endpoints="$MEMBER_URLS" --dial-timeout=3s --command-timeout=5s "$@"; }
 # Nobody answers in a new cluster. In any other, etcd refuses to form it a second time.
 members=$(ask member list) || exec "$@"
 
