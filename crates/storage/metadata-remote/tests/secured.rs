@@ -81,6 +81,12 @@ impl Files {
     }
 }
 
+fn etcdctl(server: &Server, order: &str) {
+    let endpoint = format!("--endpoints=127.0.0.1:{}", server.port());
+    let done = Command::new("etcdctl").arg(endpoint).args(order.split(' ')).output().unwrap();
+    assert!(done.status.success(), "{order}: {done:?}");
+}
+
 async fn works(store: &dyn MetadataStore) {
     let (mut watch, large) = (store.watch("/a/b"), value(&"x".repeat(200_000)));
     store.put("/a/b", large.clone(), Expected::Any).await.unwrap();
@@ -145,11 +151,8 @@ fn over_tls_an_etcd_member_without_a_leader_is_left() {
 fn etcd_client_authenticates_whenever_required() {
     let files = Files::new();
     let mut server = files.server(Kind::Etcd, "--bcrypt-cost 4");
-    let (address, endpoint) = (server.address(), format!("--endpoints=127.0.0.1:{}", server.port()));
-    let order = |order: &str| {
-        let done = Command::new("etcdctl").arg(&endpoint).args(order.split(' ')).output().unwrap();
-        assert!(done.status.success(), "{order}: {done:?}");
-    };
+    let address = server.address();
+    let order = |order: &str| etcdctl(&server, order);
     let login = "user: hulse\npassword: secret";
     run(async {
         let early = files.assert_connects(&address, login).await;
@@ -169,6 +172,25 @@ fn etcd_client_authenticates_whenever_required() {
         server.start_again().await;
         within(until(async || store.exists("/a").await.is_ok())).await;
         within(works(&*store)).await;
+    });
+}
+
+/// Only etcd 3.5.28 and later check the token of a renewal.
+#[test]
+#[ignore = "needs etcd and ZooKeeper; `cargo xtask test` runs it"]
+fn an_idle_etcd_client_renews_its_lease_at_once_when_its_token_is_refused() {
+    let files = Files::new();
+    let server = files.server(Kind::Etcd, "--bcrypt-cost 4");
+    files.write("config", "user: root\npassword: root");
+    run(async {
+        let options = ConnectOptions { config_path: Some(files.0.path().join("config")), ..options() };
+        let store = within(connect(&server.address(), &options)).await.unwrap();
+        let mut session = store.session();
+        for order in ["user add root:root", "auth enable"] {
+            etcdctl(&server, order);
+        }
+        let changed = tokio::time::timeout(options.session_timeout, session.changed()).await;
+        assert!(changed.is_err(), "{:?}", session.current());
     });
 }
 

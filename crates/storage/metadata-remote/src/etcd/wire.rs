@@ -91,12 +91,11 @@ impl Etcd {
 
     /// Renews the lease and returns its time to live in seconds, or 0 if it has expired.
     pub(super) async fn keep_alive(&self, lease: i64) -> Result<i64, Status> {
-        let renew = async {
+        let renew = |token| async move {
             // The stream has one request, and stays open until the response. etcd's gRPC proxy would not answer after its end.
             let (open, closed) = oneshot::channel::<()>();
             let requests =
                 stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(stream::pending()).take_until(closed);
-            let token = self.user.as_ref().and_then(|user| user.token.try_lock().ok()?.clone());
             let path = PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
             let mut grpc = ready(self.members.current()).await?;
             let mut answers =
@@ -107,7 +106,8 @@ impl Etcd {
             let _ = answers.message().await;
             answer.ok_or_else(|| Status::unavailable("etcd has not answered the renewal of a lease"))
         };
-        Ok(self.members.until_left(renew).await?.ttl.max(0))
+        // Since 3.5.28, a renewal needs a valid token. It may be the only call of an idle client.
+        Ok(self.authenticated(|token| self.members.until_left(renew(token))).await?.ttl.max(0))
     }
 
     pub(super) async fn status(&self) -> Result<StatusResponse, Status> {
@@ -133,19 +133,27 @@ impl Etcd {
         Ok(grpc.streaming(request, path, ProstCodec::default()).await?.into_inner())
     }
 
-    /// Makes a unary call. A call that is rejected because of its token had no effect, and is retried once with a new
-    /// token.
     pub(super) async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let Some(user) = &self.user else { return self.call(path, request, None).await };
+        if self.user.is_none() {
+            return self.call(path, request, None).await;
+        }
+        self.authenticated(|token| self.call(path, request.clone(), token)).await
+    }
+
+    /// Makes a call with the current token. A call that is rejected because of its token had no effect, and is retried
+    /// once with a new token.
+    async fn authenticated<A, F>(&self, call: impl Fn(Option<Token>) -> F) -> Result<A, Status>
+    where
+        F: Future<Output = Result<A, Status>>,
+    {
+        let Some(user) = &self.user else { return call(None).await };
         let tried = user.token.lock().await.clone();
-        match self.call(path, request.clone(), tried.clone()).await {
-            Err(status) if wants_token(&status) => {
-                self.call(path, request, self.refresh_token(user, tried).await?).await
-            }
+        match call(tried.clone()).await {
+            Err(status) if wants_token(&status) => call(self.refresh_token(user, tried).await?).await,
             answer => answer,
         }
     }
