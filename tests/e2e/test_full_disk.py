@@ -232,6 +232,23 @@ def test_writes_resume_when_a_large_topic_is_deleted_beside_a_small_one(server):
         assert read_everything(client, "small") in (kept, [*kept, len(kept)])
 
 
+def test_an_operator_empties_a_disk_on_which_another_program_has_taken_the_space_for_compaction(server, small_disk):
+    path = "/admin/v2/" + TOPIC.replace("://", "/")
+    with connected(server) as client:
+        client.subscribe(TOPIC, "hold").close()
+        producer = client.create_producer(TOPIC, batching_enabled=False, send_timeout_millis=4000)
+        fill(producer, [])
+    space = os.statvfs(small_disk)
+    with open(small_disk / "ballast", "wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, space.f_bavail * space.f_frsize - 25 * MB)
+    code, body = server.call("POST", "/admin/v2/schemas/public/default/other/schema", {"type": "STRING", "schema": ""})
+    assert code >= 500 and "disk is full" in body, (code, body)
+    assert server.call("POST", f"{path}/messageTTL?messageTTL=1") == (204, "")
+    assert server.get(f"{path}/messageTTL") == 1
+    assert server.call("DELETE", f"{path}?force=true") == (204, "")
+    until(server_is_healthy(server), 30, "writing to resume")
+
+
 def test_a_disk_that_others_fill_to_the_last_byte(server, small_disk):
     for expected in (
         "cannot write the cursor's metadata node",

@@ -285,7 +285,8 @@ impl SchemaStorage {
     /// Creates a ledger that holds only this entry. It is durable and closed on return.
     fn write<'a>(&'a self, id: &'a str, payload: Bytes) -> BoxFuture<'a, Result<LedgerId, BrokerError>> {
         Box::pin(async move {
-            let failed = |error: &dyn std::fmt::Display| {
+            let failed = |error: &dyn std::error::Error| {
+                let error = runtime::ErrorChain(error);
                 BrokerError::new(BrokerErrorKind::Persistence, format!("cannot write schema `{id}`: {error}"))
             };
             let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());

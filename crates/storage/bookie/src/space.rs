@@ -9,6 +9,9 @@
 //! | a sixteenth of the reserve, and the largest merge | also a merge of one segment, if no other merge fits |
 //! | up to [`Shared::kept_bytes`], at least three sixteenths of the reserve | also entries of [`Priority::Reserve`](crate::Priority) |
 //! | the rest, [`Shared::spare_bytes`] | entries, and merges for half of it |
+//!
+//! Other programs keep to none of this. Whatever they take above the first row, entries of
+//! [`Priority::Reserve`](crate::Priority) get a sixteenth of the reserve each time the disk fills, and after each start.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +31,8 @@ pub(crate) struct Headroom {
     threshold_bytes: AtomicU64,
     /// What is left of the last [`Shared::measure_reserve_room`]. Only the log thread changes it.
     reserve_room: AtomicU64,
+    /// The bytes that have been added to the reserve since other entries last had room. Only the log thread changes it.
+    reserve_taken: AtomicU64,
     /// The result of the last [`Shared::measure_spare_bytes`], for threads that must not wait for the disk.
     pub(crate) measured_spare_bytes: Mutex<Option<u64>>,
 }
@@ -40,6 +45,7 @@ impl Headroom {
 
     pub(crate) fn take_reserve_room(&self, bytes: u64) {
         self.reserve_room.store(self.reserve_room.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
+        self.reserve_taken.fetch_add(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn set_threshold_bytes(&self, bytes: u64) {
@@ -76,22 +82,26 @@ impl Shared {
     pub(crate) fn measure_entry_room(&self) -> Option<u64> {
         let room = self.disk.available_bytes().unwrap_or(u64::MAX).checked_sub(self.kept_bytes(Tier::Log))?;
         self.headroom.reserve_room.store(self.least_reserve_room(), Ordering::Relaxed);
+        self.headroom.reserve_taken.store(0, Ordering::Relaxed);
         Some(room)
     }
 
     /// Returns the bytes that a full log can take as entries of [`Priority::Reserve`](crate::Priority).
     pub(crate) fn measure_reserve_room(&self) -> u64 {
-        let Headroom { merge_bytes, reserve_room, .. } = &self.headroom;
+        let Headroom { merge_bytes, reserve_room, reserve_taken, .. } = &self.headroom;
+        let available = self.disk.available_bytes().unwrap_or(0);
         let merge_bytes = if self.has_separate_tiers() { 0 } else { merge_bytes.load(Ordering::Relaxed) };
         let untouched = self.config.reserve_bytes / 2 - self.least_reserve_room() + merge_bytes;
-        let mut room = self.disk.available_bytes().unwrap_or(0).saturating_sub(untouched);
+        let mut room = available.saturating_sub(untouched);
         let left = reserve_room.load(Ordering::Relaxed).min(self.least_reserve_room());
         // A merge in progress fills the space that was kept for it, which must not count a second time.
         if room < left && self.is_merging() {
             room = left;
         }
         reserve_room.store(room, Ordering::Relaxed);
-        room
+        // Space for a merge is of no use while nobody can write the policy or the offset that makes entries dead.
+        let assured = (self.config.reserve_bytes / 16).saturating_sub(reserve_taken.load(Ordering::Relaxed));
+        room.max(assured.min(available.saturating_sub(self.config.reserve_bytes / 4)))
     }
 
     /// The room that entries of [`Priority::Reserve`](crate::Priority) have when other entries have filled the disk.

@@ -398,6 +398,25 @@ fn the_reserve_takes_flagged_entries_and_keeps_the_space_for_merges() {
 }
 
 #[test]
+fn a_part_of_the_reserve_stays_open_when_another_program_takes_the_space_for_merges() {
+    const ENTRIES: u64 = 16 * RESERVE / 32 / (16 << 10);
+    // The free space is in sixteenths of the reserve. Four of them are for the metadata store.
+    for (free, expected) in [(4, 0), (6, ENTRIES), (12, ENTRIES), (19, ENTRIES), (20, ENTRIES)] {
+        for restarts in [false, true] {
+            let mut log = sixteenth();
+            log.fill(16);
+            if restarts {
+                log = log.after_crash(0);
+            }
+            log.disk.set_capacity_bytes(Some(log.disk.used_bytes() + free * RESERVE));
+            assert!(!log.add_mixed(16));
+            let taken = (0..3 * ENTRIES).filter(|_| add_to_reserve(&mut log, 3, 15_000)).count();
+            assert_eq!(taken as u64, expected, "{free} sixteenths, restart: {restarts}");
+        }
+    }
+}
+
+#[test]
 fn a_restart_does_not_open_the_reserve_to_other_entries() {
     let mut log = sixteenth();
     log.fill(16);

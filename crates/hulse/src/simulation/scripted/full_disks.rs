@@ -217,6 +217,25 @@ fn the_first_topic_policy_of_a_namespace_can_be_set() {
 }
 
 #[test]
+fn policies_and_offsets_are_written_when_another_program_has_taken_the_space_for_compaction() {
+    on_both_sites(async |site, restart| {
+        let mut client = site.kafka_topic("", ["a".to_owned()]).await;
+        site.fill("ballast", Restart::None).await;
+        for disk in site.servers.iter().map(Server::disk) {
+            disk.set_capacity_bytes(Some(disk.used_bytes() + site.kept_bytes / 2));
+        }
+        site.restart(restart).await;
+
+        let (path, owner) = (topic("ballast/messageTTL"), site.owner_of("ballast").await);
+        owner.post(&format!("{path}?messageTTL=3600"), ()).await;
+        assert_eq!(owner.get(&path).await, 3600);
+        client.commit(1).await;
+        assert_eq!(client.committed().await, Some(1));
+        assert!(!site.is_writable().await);
+    });
+}
+
+#[test]
 fn a_change_of_configs_that_takes_effect_succeeds_although_its_copy_cannot_be_written() {
     script(async || {
         announce("cannot copy the changed configs of a topic to its policies");
