@@ -18,14 +18,15 @@ from typing import Any
 
 import cluster
 import pulsar
-from alerting import Prometheus, watching
+from alerting import Prometheus, running, watching
+from containers import render_chart
 from disks import own_disk
 from functions_support import PYTHON, Functions
 from harness import ROOT
-from hulse import BINARY, free_port, until
+from hulse import BINARY, Server, free_port, until
 from long_runs import Options, report, run_cases
 from nodes import AFTER_A_FAULT
-from reference import Reference, SecuredEtcd, deployment, running_reference
+from reference import Reference, SecuredEtcd, deployment, running_reference, secured_standalone
 
 TOPICS = "/admin/v2/persistent/public/default"
 QUOTA = 8 << 20
@@ -212,7 +213,49 @@ def backlogs(folder: pathlib.Path) -> None:
             functions.run("start", "--name", "up")
 
 
-CASES = {case.__name__: case for case in (etcd, compaction, certificate, disks, kill, backlogs)}
+def pending_pod(folder: pathlib.Path) -> None:
+    """A standalone server ends, and service discovery drops it. Only one of two jobs has the chart's list of servers."""
+    resources = render_chart(folder, {"monitoring": {"podMonitor": True, "alerts": True}})
+    (folder / "servers.yaml").write_text(json.dumps(resources["PrometheusRule", "demo-servers"]["spec"]))
+    jobs = ["apps/demo", "unlisted"]
+    scrape = {"metrics_path": "/metrics/", "scheme": "https", "file_sd_configs": [{"files": ["targets.json"]}]}
+
+    def discover(*servers: Server) -> None:
+        addresses = [server.web.removeprefix("https://") for server in servers]
+        (folder / "next.json").write_text(json.dumps([{"targets": addresses, "labels": {"instance": "demo-0"}}]))
+        (folder / "next.json").rename(folder / "targets.json")
+
+    with secured_standalone(folder) as reference:
+        (server,) = reference.all
+        discover(server)
+        scrape["tls_config"] = {"ca_file": reference.keys.trusted}
+        config = {
+            "global": {"scrape_interval": "15s", "evaluation_interval": "15s"},
+            "rule_files": ["alerts.yaml", "servers.yaml"],
+            "scrape_configs": [scrape | {"job_name": job} for job in jobs],
+        }
+        with running(folder, json.dumps(config)) as prometheus:
+            operator = OnCall(reference, prometheus)
+
+            def firing() -> list[str]:
+                alerts = operator.alerts("ServerDown")
+                return sorted(alert["labels"]["job"] for alert in alerts if alert["state"] == "firing")
+
+            until(lambda: len(prometheus.series("hulse:server_up")) == len(jobs), 120, "the first evaluation")
+            discover()
+            reference.stop(server)
+            began = time.monotonic()
+            until(lambda: firing() == jobs, 600, "the alerts")
+            report(f"  ServerDown is firing for both jobs after {time.monotonic() - began:.0f} s")
+            report("  the series `up` has ended", not prometheus.series("up"))
+            reference.restart(server)
+            discover(server)
+            cured = time.monotonic()
+            until(lambda: not operator.alerts("ServerDown"), 120, "the end of the alerts")
+            report(f"  over {time.monotonic() - cured:.0f} s after the cure")
+
+
+CASES = {case.__name__: case for case in (etcd, compaction, certificate, disks, kill, backlogs, pending_pod)}
 
 if __name__ == "__main__":
     parser = Options("soak incidents", __doc__)

@@ -31,6 +31,10 @@ class Prometheus:
         alerting = [rule for rule in rules if rule["type"] == "alerting"]
         return [alert | {"duration": rule["duration"]} for rule in alerting for alert in rule["alerts"]]
 
+    def series(self, name: str) -> list[dict[str, Any]]:
+        time.sleep(1)
+        return self.get(f"query?query={name}")["result"]
+
     def scrapes_all(self) -> bool:
         time.sleep(1)
         with contextlib.suppress(OSError):
@@ -47,11 +51,20 @@ def watching(folder: pathlib.Path, reference: Reference) -> Iterator[Prometheus]
         config = config.replace(f"node{number}:8443", node.web.removeprefix("https://"))
     assert ":8443" not in config, config
     folder.mkdir()
+    shutil.copy(reference.keys.trusted, folder / "ca.pem")
+    with running(folder, config) as prometheus:
+        yield prometheus
+
+
+@contextlib.contextmanager
+def running(folder: pathlib.Path, config: str) -> Iterator[Prometheus]:
+    """The configuration finds the shipped rules in `alerts.yaml`."""
     (folder / "prometheus.yml").write_text(config)
     shutil.copy(ROOT / "packaging/helm/monitoring/alerts.yaml", folder)
-    shutil.copy(reference.keys.trusted, folder / "ca.pem")
     prometheus = Prometheus()
     command = ["prometheus", f"--web.listen-address={prometheus.address}", "--log.level=error"]
+    # Debian's build has other defaults.
+    command += ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
     with subprocess.Popen(command, cwd=folder) as process:
         try:
             until(prometheus.scrapes_all, 120, "the first scrapes")
