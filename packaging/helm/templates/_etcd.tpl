@@ -17,6 +17,11 @@
 {{- end -}}
 {{- end -}}
 
+{{/* The name of the Secret whose password the installed etcd requires, or nothing. Takes the root. */}}
+{{- define "hulse.requiredEtcdSecret" -}}
+{{ lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-metadata") | dig "metadata" "annotations" "hulse/required-secret" "" }}
+{{- end -}}
+
 {{/* The value of metadataStoreConfigPath, or nothing. Takes the root. */}}
 {{- define "hulse.metadataConfigPath" -}}
 {{ with include "hulse.etcdSecret" . }}/secrets/{{ . }}/etcd.yaml{{ else }}{{ .Values.metadata.configPath | default "" }}{{ end }}
@@ -27,6 +32,7 @@ The hook that makes etcd require the credentials, or stop doing so. etcd keeps t
 option for it. Takes `root` and `pod`, the template of a member.
 */}}
 {{- define "hulse.etcdAuthenticationJob" -}}
+{{- $isOff := empty .root.Values.metadata.authentication.enabled -}}
 {{- /* It needs the image, files and variables of a member, but not its volume, its place or its sidecars. */ -}}
 {{- $pod := omit .pod.spec "affinity" "topologySpreadConstraints" -}}
 {{- $container := pick (first $pod.containers) "name" "image" "imagePullPolicy" "env" "securityContext" "resources" -}}
@@ -34,7 +40,7 @@ option for it. Takes `root` and `pod`, the template of a member.
 {{- range (first $pod.containers).volumeMounts }}{{ if ne .name "data" }}{{ $mounts = append $mounts . }}{{ end }}{{ end -}}
 {{- $_ := set $container "volumeMounts" $mounts -}}
 {{- $_ := set $container "command" (include "hulse.etcdScript" (dict "root" .root "file" "etcd-authentication.sh") | fromYamlArray) -}}
-{{- $_ := set $container "args" (list (empty .root.Values.metadata.authentication.enabled | ternary "disable" "enable")) -}}
+{{- $_ := set $container "args" (list ($isOff | ternary "disable" "enable")) -}}
 {{- $_ := set $pod "containers" (list $container) -}}
 {{- $_ := set $pod "initContainers" (list (first $pod.initContainers)) -}}
 {{- $_ := set $pod "restartPolicy" "Never" -}}
@@ -43,7 +49,8 @@ kind: Job
 metadata:
   name: {{ .root.Release.Name }}-authentication
   annotations:
-    helm.sh/hook: post-install,post-upgrade,post-rollback
+    {{- /* The upgrade removes the annotation that protects the Secret, so etcd must have stopped requiring it before. */}}
+    helm.sh/hook: {{ if and $isOff (include "hulse.requiredEtcdSecret" .root) }}pre-upgrade,{{ end }}post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 4
@@ -58,7 +65,7 @@ spec:
 {{- $secret := include "hulse.etcdSecret" . -}}
 {{- $namespace := .Release.Namespace -}}
 {{- $installed := lookup "apps/v1" "StatefulSet" $namespace (print .Release.Name "-metadata") -}}
-{{- $required := dig "metadata" "annotations" "hulse/required-secret" "" $installed -}}
+{{- $required := include "hulse.requiredEtcdSecret" . -}}
 {{- if and $required (ne $required $secret) (not .Values.metadata.url) (eq .Values.metadata.store "etcd") -}}
   {{- fail (printf "this upgrade would lock the servers out of etcd, which requires the password in the Secret %s. First upgrade with that Secret and metadata.authentication.enabled=false" $required) -}}
 {{- end -}}

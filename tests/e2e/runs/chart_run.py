@@ -119,11 +119,11 @@ class Namespace:
             sys.exit(self.kubectl("get", "pods,events"))
         print(f"{self.name}: {count} pods are admitted", flush=True)
 
-    def expect_refusal(self, values: str) -> None:
+    def expect_refusal(self, values: str, reason: str = "this upgrade would lose") -> None:
         try:
             self.apply(values, "--reuse-values")
         except ValueError as error:
-            assert "this upgrade would lose" in str(error), error
+            assert reason in str(error), error
             print(f"{self.name}: the upgrade to {values[:60]} is refused", flush=True)
         else:
             sys.exit(f"{self.name}: the upgrade to {values} was accepted")
@@ -157,6 +157,24 @@ def check_installations(kubeconfig: str) -> None:
     standalone.expect_refusal("mode=cluster")
 
 
+def check_password_of_etcd(kubeconfig: str) -> None:
+    release = Namespace(kubeconfig, "password")
+    release.apply("mode=nodes")
+    release.expect_pods(8, "default")
+    release.expect_refusal("metadata.authentication.secret=first", "needs the Secret first")
+    release.kubectl("create", "secret", "generic", "first", "--from-literal=etcd.yaml=user: root")
+    enabled = "metadata.authentication.secret=first,metadata.authentication.enabled=true"
+    release.expect_refusal(enabled, "because it lacks the Secret first")
+
+    release = Namespace(kubeconfig, "required")
+    release.apply(f"mode=nodes,{enabled}")
+    assert "pre-upgrade" not in tool("helm", *release.options, "get", "hooks", "demo")
+    release.expect_refusal("metadata.authentication.secret=second", "would lock the servers out")
+    release.apply("metadata.authentication.enabled=false", "--reuse-values")
+    assert "pre-upgrade,post-install" in tool("helm", *release.options, "get", "hooks", "demo")
+    release.apply("metadata.authentication.secret=", "--reuse-values")
+
+
 def check_upgrades(kubeconfig: str, folder: pathlib.Path) -> None:
     tool("git", "archive", f"--output={folder}/released.tar", RELEASED_COMMIT, CHART)
     tool("tar", "-xf", folder / "released.tar", "-C", folder)
@@ -184,6 +202,7 @@ def main() -> None:
         sys.exit(f"not on the PATH: {', '.join(missing)}; install conda-forge's {packages}")
     with tempfile.TemporaryDirectory() as folder, control_plane(pathlib.Path(folder)) as kubeconfig:
         check_installations(kubeconfig)
+        check_password_of_etcd(kubeconfig)
         check_upgrades(kubeconfig, pathlib.Path(folder))
     print("all checks passed")
 
