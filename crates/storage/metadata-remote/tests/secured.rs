@@ -81,8 +81,8 @@ impl Files {
     }
 }
 
-fn etcdctl(server: &Server, order: &str) {
-    let endpoint = format!("--endpoints=127.0.0.1:{}", server.port());
+fn etcdctl(port: u16, order: &str) {
+    let endpoint = format!("--endpoints=127.0.0.1:{port}");
     let done = Command::new("etcdctl").arg(endpoint).args(order.split(' ')).output().unwrap();
     assert!(done.status.success(), "{order}: {done:?}");
 }
@@ -152,7 +152,8 @@ fn etcd_client_authenticates_whenever_required() {
     let files = Files::new();
     let mut server = files.server(Kind::Etcd, "--bcrypt-cost 4");
     let address = server.address();
-    let order = |order: &str| etcdctl(&server, order);
+    let port = server.port();
+    let order = |order: &str| etcdctl(port, order);
     let login = "user: hulse\npassword: secret";
     run(async {
         let early = files.assert_connects(&address, login).await;
@@ -187,7 +188,7 @@ fn an_idle_etcd_client_renews_its_lease_at_once_when_its_token_is_refused() {
         let store = within(connect(&server.address(), &options)).await.unwrap();
         let mut session = store.session();
         for order in ["user add root:root", "auth enable"] {
-            etcdctl(&server, order);
+            etcdctl(server.port(), order);
         }
         let changed = tokio::time::timeout(options.session_timeout, session.changed()).await;
         assert!(changed.is_err(), "{:?}", session.current());
