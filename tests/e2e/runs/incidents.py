@@ -1,8 +1,8 @@
 """Causes incidents on the reference deployment, and checks what `hulse health` and a real Prometheus say of them.
 
 Prometheus has the manual's scrape configuration and the shipped rules, unchanged. Each incident must raise its alerts
-and no other critical one, and they must end after the cure. It needs `prometheus` on the PATH. The case `disks` needs
-root, and `compaction` an etcd that lets only root compact, such as 3.6.18.
+and no other critical one, and they must end after the cure. It needs `prometheus` on the PATH. The cases `disks` and
+`hung_volume` need root, and `compaction` an etcd that lets only root compact, such as 3.6.18.
 """
 
 import contextlib
@@ -11,19 +11,21 @@ import datetime
 import json
 import pathlib
 import re
+import resource
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import cluster
+import confluent_kafka
 import pulsar
 from alerting import Prometheus, running, watching
 from containers import render_chart
 from disks import own_disk
 from functions_support import PYTHON, Functions
 from harness import ROOT
-from hulse import BINARY, Server, free_port, until
+from hulse import ANSWER_SECONDS, BINARY, Server, free_port, until
 from long_runs import Options, report, run_cases
 from nodes import AFTER_A_FAULT
 from reference import Reference, SecuredEtcd, deployment, running_reference, secured_standalone
@@ -88,6 +90,11 @@ class OnCall:
                 else:
                     producer.send(bytes(size), **options)
             producer.flush()
+
+    @contextlib.contextmanager
+    def consuming(self, topic: str) -> Iterator[pulsar.Consumer]:
+        with contextlib.closing(self.reference.login().pulsar(self.reference.url)) as client:
+            yield client.subscribe(topic, "s", pulsar.ConsumerType.Shared)
 
 
 @contextlib.contextmanager
@@ -255,7 +262,86 @@ def pending_pod(folder: pathlib.Path) -> None:
             report(f"  over {time.monotonic() - cured:.0f} s after the cure")
 
 
-CASES = {case.__name__: case for case in (etcd, compaction, certificate, disks, kill, backlogs, pending_pod)}
+def missing_ledger(folder: pathlib.Path) -> None:
+    """The metadata of a ledger is deleted, and a subscription stops at it."""
+    with running_reference(folder) as reference, on_call(reference) as operator:
+        for _ in range(2):
+            operator.publish("t", 5)
+            first = reference.request("GET", f"{TOPICS}/t/internalStats")["ledgers"][0]["ledgerId"]
+            reference.request("PUT", f"{TOPICS}/t/unload")
+        assert reference.server.etcdctl("del", f"/ledgers/00/0000/L{first:04}").strip() == "1"
+        # No broker may remember the ledger.
+        for node in reference.all:
+            reference.stop(node)
+        reference.open()
+        with operator.consuming("t"), operator.incident("DeliveryStalled") as found:
+            cause = found["DeliveryStalled"]["cause"]
+            report(f"  {cause}", "public/default/t" in cause and f"ledger {first}" in cause)
+            reference.request("POST", f"{TOPICS}/t/subscription/s/skip_all")
+
+
+def dead_transaction(folder: pathlib.Path) -> None:
+    """A Kafka producer never ends its transaction, and a Pulsar consumer waits behind it."""
+    with secured_standalone(folder) as reference, on_call(reference) as operator:
+        reference.request("PUT", f"{TOPICS}/t/partitions", 1)
+        reference.request("PUT", f"{TOPICS}/t/subscription/s")
+        options = reference.login().kafka_options(
+            reference.addresses, transactional_id="dead", transaction_timeout_ms=900_000
+        )
+        dead = confluent_kafka.Producer(options)
+        dead.init_transactions(60)
+        dead.begin_transaction()
+        dead.produce("t", b"never committed")
+        assert dead.flush(60) == 0
+        del dead
+        operator.publish("t", 1)
+        with operator.consuming("t") as consumer, operator.incident("DeliveryStalled") as found:
+            cause = found["DeliveryStalled"]["cause"]
+            report(f"  {cause}", "public/default/t" in cause and "transaction" in cause)
+            confluent_kafka.Producer(options).init_transactions(60)
+            assert consumer.receive(60_000).data() == bytes(1)
+
+
+def descriptors(folder: pathlib.Path) -> None:
+    """A node runs out of file descriptors."""
+    with running_reference(folder) as reference, on_call(reference) as operator:
+        victim = reference.all[2]
+        limits = resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        with operator.incident("ServerStalled") as found:
+            cause = found["ServerStalled"]["cause"]
+            report(f"  {cause}", victim.host.address in cause and "file descriptors" in cause)
+            resource.prlimit(victim.process.pid, resource.RLIMIT_NOFILE, limits)
+
+
+def hung_volume(folder: pathlib.Path) -> None:
+    """The file system of a node is frozen, so the node exits. Prometheus sees only that, and the others know why."""
+    with own_disk(folder, 1000) as disk:
+        assert disk, "this case needs the right to mount a file system"
+        folders = [folder / "first", folder / "second", disk / "data"]
+        with running_reference(folder, data_dirs=folders) as reference, on_call(reference) as operator:
+            victim = reference.all[2]
+            subprocess.run(["fsfreeze", "--freeze", disk], check=True)
+            try:
+                operator.publish("t", 10)
+                alert = until(lambda: operator.raised("ServerDown"), OPTIONS.patience + 300, "the alert ServerDown")
+                advice = alert["annotations"]["description"]
+                report(f"  ServerDown is {alert['state']}: {advice}", "hulse health" in advice)
+                found = operator.health()
+                report(f"  `hulse health` shows {', '.join(found)}", "ServerDown" not in found)
+                cause = found["ServerStalled"]["cause"]
+                report(f"  {cause}", victim.host.address in cause and "write to its disk" in cause)
+            finally:
+                subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)
+            victim.process.wait(ANSWER_SECONDS)
+            reference.restart(victim)
+            until(lambda: not operator.alerts("ServerDown"), 120, "the end of the alert")
+            until(lambda: "ServerStalled" not in operator.health(), 120, "ServerStalled to close")
+
+
+CAUSES = (etcd, compaction, certificate, disks, kill, backlogs, pending_pod)
+SYMPTOMS = (missing_ledger, dead_transaction, descriptors, hung_volume)
+CASES = {case.__name__: case for case in CAUSES + SYMPTOMS}
 
 if __name__ == "__main__":
     parser = Options("soak incidents", __doc__)

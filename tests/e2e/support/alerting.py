@@ -44,11 +44,11 @@ class Prometheus:
 
 @contextlib.contextmanager
 def watching(folder: pathlib.Path, reference: Reference) -> Iterator[Prometheus]:
-    """Only the addresses of the nodes are changed in the manual's configuration."""
+    """Only the addresses of the servers are changed in the manual's configuration."""
     manual = (ROOT / "docs/operating/operations.md").read_text()
     (config,) = (block for block in re.findall(r"```yaml\n(.*?)```", manual, re.S) if "scrape_configs" in block)
-    for number, node in enumerate(reference.all, 1):
-        config = config.replace(f"node{number}:8443", node.web.removeprefix("https://"))
+    targets = json.dumps([server.web.removeprefix("https://") for server in reference.all])
+    config = config.replace('["node1:8443", "node2:8443", "node3:8443"]', targets)
     assert ":8443" not in config, config
     folder.mkdir()
     shutil.copy(reference.keys.trusted, folder / "ca.pem")
