@@ -221,7 +221,7 @@ def backlogs(folder: pathlib.Path) -> None:
 
 
 def pending_pod(folder: pathlib.Path) -> None:
-    """A standalone server ends, and service discovery drops it. Only one of two jobs has the chart's list of servers."""
+    """A standalone server ends, and service discovery drops it. One of two jobs has the chart's list of servers."""
     resources = render_chart(folder, {"monitoring": {"podMonitor": True, "alerts": True}})
     (folder / "servers.yaml").write_text(json.dumps(resources["PrometheusRule", "demo-servers"]["spec"]))
     jobs = ["apps/demo", "unlisted"]
