@@ -239,10 +239,10 @@ fn policies_and_offsets_are_written_when_another_program_has_taken_the_space_for
 fn a_change_of_configs_that_takes_effect_succeeds_although_its_copy_cannot_be_written() {
     script(async || {
         announce("cannot copy the changed configs of a topic to its policies");
-        let site = Site::start(Kind::Standalone, "").await;
+        let site = Site::start_with_reserve(Kind::Standalone, "", 40 * MB).await;
         let mut client = site.kafka_topic("retention.ms=-1", backlog()).await;
         site.fill("ballast", Restart::None).await;
-        // Only the metadata store can still write.
+        // Below a quarter of the reserve, only the metadata store can still write.
         let disk = site.first().disk();
         disk.set_capacity_bytes(Some(disk.used_bytes() + 9 * MB));
 
@@ -391,20 +391,21 @@ fn on_both_sites(steps: impl AsyncFn(&Site, Restart) + Copy + Send + 'static) {
 
 impl Site {
     async fn start(kind: Kind, settings: &str) -> Site {
+        // The embedded metadata store needs 8 MB for itself.
+        let reserve_bytes = if kind == Kind::Standalone { 20 * MB } else { 4 * MB };
+        Site::start_with_reserve(kind, settings, reserve_bytes).await
+    }
+
+    async fn start_with_reserve(kind: Kind, settings: &str, reserve_bytes: u64) -> Site {
         announce_fault(warnings::FULL_DISKS);
         announce_fault(warnings::ABSENT_NODE);
         runtime::simulation::speed_up_network();
         let settings = format!("{SETTINGS} {settings}");
+        shrink_logs(4 * MB, reserve_bytes);
+        let kept_bytes = reserve_bytes.max(reserve_bytes / 2 + 4 * MB);
         match kind {
-            Kind::Standalone => {
-                // The embedded metadata store needs 8 MB for itself.
-                shrink_logs(4 * MB, 20 * MB);
-                Site { servers: vec![standalone(&settings).await], kept_bytes: 20 * MB }
-            }
-            Kind::Nodes => {
-                shrink_logs(4 * MB, 4 * MB);
-                Site { servers: nodes::<3>(&settings).await.into(), kept_bytes: 6 * MB }
-            }
+            Kind::Standalone => Site { servers: vec![standalone(&settings).await], kept_bytes },
+            Kind::Nodes => Site { servers: nodes::<3>(&settings).await.into(), kept_bytes },
         }
     }
 
