@@ -78,7 +78,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("transactions", &["pulsar-proto"]),
     ("replication", &["checksum", "pulsar-proto", "managed-ledger"]),
     ("broker-types", &["pulsar-proto", "policies", "authorization", "rate-limit"]),
-    ("load-balancer", &["cluster-features", "broker-types"]),
+    ("load-balancer", &["broker-types"]),
     ("scalable", &["pulsar-proto", "broker-types"]),
     (
         "tenancy",

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broker_types::{Listener, LoadBalancing, ResourceWeights};
-use cluster_features::ClusterVersion;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
@@ -173,8 +172,7 @@ impl LoadReport {
     /// Returns whether the broker closes no topic when it splits a bundle, which holds from Hulse 0.8.0 on.
     pub(crate) fn splits_in_place(&self) -> bool {
         let version = self.broker_version_string.as_deref().and_then(|version| version.strip_prefix("hulse "));
-        let release = version.and_then(|version| Some(&version[..version.match_indices('.').nth(1)?.0]));
-        release.and_then(ClusterVersion::supported_by) >= Some(ClusterVersion::V0_8)
+        version.is_some_and(|version| version.split('.').map_while(|part| part.parse::<u32>().ok()).ge([0, 8]))
     }
 
     /// Returns the weighted usage of the most used resource, as a fraction.
