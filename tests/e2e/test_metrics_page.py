@@ -35,6 +35,7 @@ histogram_quantile(0.99, sum by (namespace, le) (rate(hulse_write_latency_second
 ```
 
 Each open [condition](../operating/operations.md#conditions) adds a series `hulse_condition`, with the labels `condition` and those of its subject, and with its figure as the value.
+A [symptom](operations.md#symptoms) also has the label `origin`. While its cause is open, it has its series, but `hulse_open_conditions` does not count it.
 A time that is left is negative. Each loaded file of certificates adds `hulse_certificate_expiry_timestamp_seconds`, with the label `file`.
 Each [background job](../operating/operations.md#background-jobs) that has succeeded adds `hulse_job_last_success_timestamp_seconds`, with the label `task`.
 A node also serves these metrics of its bookie on the broker's port: `auditor_…`, `replication_worker_…`, `hulse_garbage_…`, `bookie_SERVER_STATUS`, and the latencies of adds and reads.
