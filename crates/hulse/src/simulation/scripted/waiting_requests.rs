@@ -1,5 +1,6 @@
 //! A request that waits does not stop the rest of its connection.
 
+use super::mqtt_fleets::{ROUTER, backlogs, change_rule};
 use crate::simulation::protocols::amqp::{DURABLE, EXCLUSIVE, Multiplexed, PASSIVE};
 use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::script::*;
@@ -112,19 +113,21 @@ fn heartbeats_go_on_while_a_dead_letter_waits_for_current_bindings() {
 #[test]
 fn an_mqtt_client_gets_its_pings_answered_while_its_session_moves_to_the_router() {
     script(async || {
-        let [node] = nodes(PROTOCOLS).await;
-        let mut publisher = node.mqtt(Login::clean("publisher")).await;
-        let mut device = node.mqtt(Login::clean("device")).await;
+        let server = standalone("--mqtt").await;
+        change_rule(&server, "fleet/#", "fleet").await;
+        let mut publisher = server.mqtt(Login::clean("publisher")).await;
+        let mut device = server.mqtt(Login::lasting("device")).await;
         device.subscribe("busy").await;
-        node.slow_down_store(SLOW);
-        // A clean session with a filter that has a wildcard is served by the router.
+        // Only the router serves a mapped filter, and the move takes several commits.
+        server.set_disk_speed(Speed { operations_per_second: 1, ..Speed::CLOUD_VOLUME });
         device.begin_subscribing("fleet/#").await;
-        for _ in 0..4 {
+        for _ in 0..6 {
             wait(SECOND / 2).await;
-            device.expect_nothing().await;
+            assert!(tokio::time::timeout(SECOND / 10, device.expect_nothing()).await.is_ok(), "no answer to a ping");
         }
-        node.slow_down_store(Duration::ZERO);
+        server.set_disk_speed(Speed::CLOUD_VOLUME);
         device.expect(0x90).await;
+        assert!(backlogs(&server, "busy").await.get(ROUTER).is_some());
         publisher.publish("busy", "after").await;
         assert_eq!(device.receive().await, "after");
     });
