@@ -270,6 +270,7 @@ def missing_ledger(folder: pathlib.Path) -> None:
             first = reference.request("GET", f"{TOPICS}/t/internalStats")["ledgers"][0]["ledgerId"]
             reference.request("PUT", f"{TOPICS}/t/unload")
         assert reference.server.etcdctl("del", f"/ledgers/00/0000/L{first:04}").strip() == "1"
+        reference.announce("an entry cannot be read, and the subscription stops before it")
         # No broker may remember the ledger.
         for node in reference.all:
             reference.stop(node)
@@ -321,6 +322,7 @@ def hung_volume(folder: pathlib.Path) -> None:
         folders = [folder / "first", folder / "second", disk / "data"]
         with running_reference(folder, data_dirs=folders) as reference, on_call(reference) as operator:
             victim = reference.all[2]
+            reference.announce("a write to this node's disk hangs")
             subprocess.run(["fsfreeze", "--freeze", disk], check=True)
             try:
                 operator.publish("t", 10)
