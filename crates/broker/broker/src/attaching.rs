@@ -1,7 +1,7 @@
 //! Attaches producers and consumers to topics, for sessions and for the broker itself.
 //!
-//! An opening ends with [`Endpoint::answered`](topics::Endpoint::answered). Nothing waits between that and its caller, so
-//! a task that polls the opening gets the answer before it finds the close in its outbox.
+//! An opening ends with [`Endpoint::take_answer`]. Nothing waits between that and its caller, so a task that polls the
+//! opening gets the answer before it finds the close in its outbox.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use managed_ledger::Position;
 use pulsar_proto::{PayloadBlock, TopicName};
 use topics::symptoms::{Operation, Symptoms};
 use topics::{
-    AccessMode, ConsumerHandle, InitialPosition, NewConsumer, NewProducer, Outbox, Peer, ProducerCreated,
+    AccessMode, ConsumerHandle, Endpoint, InitialPosition, NewConsumer, NewProducer, Outbox, Peer, ProducerCreated,
     ProducerHandle, ProducerOutcome, Publish, SubscriptionType, TopicRequest,
 };
 
@@ -70,7 +70,7 @@ impl TopicClients {
             let ask = |reply| TopicRequest::CreateProducer { request, reply };
             match self.router.ask_topic(&topic, Creation::ForProducer, ask).await? {
                 ProducerOutcome::Created(handle, created) => {
-                    handle.endpoint.answered();
+                    take_answer(&handle.endpoint, &topic)?;
                     return Ok((handle, ProducerCreated { schema_version, ..created }));
                 }
                 // The liveness check closes a dead connection, and its producers with it.
@@ -192,7 +192,7 @@ pub(crate) async fn attach_writer(
     let ask = |reply| TopicRequest::CreateProducer { request: Box::new(request), reply };
     match router.ask_topic(&topic, creation, ask).await? {
         ProducerOutcome::Created(handle, created) => {
-            handle.endpoint.answered();
+            take_answer(&handle.endpoint, &topic)?;
             Ok((handle, created))
         }
         ProducerOutcome::NameTaken { error, .. } => Err(error),
@@ -208,8 +208,16 @@ pub(crate) async fn attach_consumer(
     let topic = request.topic.clone();
     let ask = |reply| TopicRequest::Subscribe { request: Box::new(request), reply };
     let handle = router.ask_topic(&topic, creation, ask).await?;
-    handle.endpoint.answered();
+    take_answer(&handle.endpoint, &topic)?;
     Ok(handle)
+}
+
+/// Refuses what the topic has closed already, as it refuses an opening while it is being unloaded.
+fn take_answer(endpoint: &Endpoint, topic: &TopicName) -> Result<(), BrokerError> {
+    if endpoint.take_answer() {
+        return Ok(());
+    }
+    Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("Topic {topic} is temporarily unavailable")))
 }
 
 fn check_not_coordinator_log(topic: &TopicName) -> Result<(), BrokerError> {

@@ -219,14 +219,14 @@ impl Session {
         created: &ProducerCreated,
     ) -> (Producer, Closer) {
         let (handle, closer) = ProducerHandle::new(request, mailbox);
-        handle.endpoint.answered();
+        assert!(handle.endpoint.take_answer(), "the closer has not been used");
         (Producer::new(handle, Grant::default(), created, self.broker().config().max_message_bytes), closer)
     }
 
     /// Like [`Self::relayed_producer`], for a consumer.
     pub fn relayed_consumer(&self, request: &NewConsumer, mailbox: Arc<Mailbox>) -> (Consumer, Closer) {
         let (handle, closer) = ConsumerHandle::new(request, mailbox);
-        handle.endpoint.answered();
+        assert!(handle.endpoint.take_answer(), "the closer has not been used");
         (Consumer { grant: Grant::default(), handle, local_topic: None }, closer)
     }
 

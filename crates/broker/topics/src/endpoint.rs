@@ -3,8 +3,9 @@
 //! The answer to an opening is the result of a future, and everything later is an item in the owner's outbox. The
 //! [`Endpoint`] orders the two, so that no owner has to:
 //!
-//! - Exactly one close ends the items of a producer or consumer, unless its owner has let go of the handle.
-//! - That close enters the outbox only after the answer has been taken, and after all receipts and messages.
+//! - What its topic closes before the answer has been taken is never confirmed. Its opening fails, and it gets no close.
+//! - Otherwise exactly one close ends the items of a producer or consumer, unless its owner has let go of the handle.
+//! - That close enters the outbox after all receipts and messages.
 //! - It is the outcome of each publish that has no other. Such a publish may or may not be stored.
 
 mod debt;
@@ -31,21 +32,21 @@ struct Shared {
     outbox: Arc<Outbox>,
     /// Set before the close enters the outbox.
     is_closed: AtomicBool,
-    phase: Mutex<Phase<Box<Outgoing>>>,
+    phase: Mutex<Phase>,
 }
 
-/// Decides when a close, of type `C`, is passed on.
-enum Phase<C> {
+/// Decides whether the answer and the close reach the owner.
+#[derive(Clone, Copy)]
+enum Phase {
     Opening,
-    /// The topic has closed it, and the owner has not taken the answer yet.
-    ClosedEarly(C),
     Open,
     Ended,
 }
 
-enum Event<C> {
+#[derive(Clone, Copy)]
+enum Event {
     Answered,
-    Closed(C),
+    Closed,
     /// The owner wants no close.
     Left,
 }
@@ -57,9 +58,10 @@ impl Endpoint {
         (Endpoint(Arc::clone(&shared)), Closer(shared))
     }
 
-    /// Lets the close pass. The future of an opening calls it as its last step.
-    pub fn answered(&self) {
-        self.0.on_event(Event::Answered);
+    /// Takes the answer, as the last step of an opening. Returns false if the topic has closed it in the meantime.
+    #[must_use]
+    pub fn take_answer(&self) -> bool {
+        self.0.on_event(Event::Answered)
     }
 
     /// Whether the topic has closed it. An owner that has read its outbox between the answer and this call may have
@@ -88,7 +90,9 @@ impl Closer {
     /// Closes with a notice that says more than that of a drop.
     pub(crate) fn close_with(&self, notice: Outgoing) {
         self.0.is_closed.store(true, Ordering::Release);
-        self.0.on_event(Event::Closed(Box::new(notice)));
+        if self.0.on_event(Event::Closed) {
+            self.0.outbox.push_all(&mut vec![notice]);
+        }
     }
 
     /// Sends no close, because a request of the owner has ended the producer or consumer, and that is answered instead.
@@ -109,27 +113,21 @@ impl Drop for Closer {
 }
 
 impl Shared {
-    fn on_event(&self, event: Event<Box<Outgoing>>) {
-        let due = self.phase.lock().on_event(event);
-        if let Some(close) = due {
-            self.outbox.push_all(&mut vec![*close]);
-        }
+    fn on_event(&self, event: Event) -> bool {
+        self.phase.lock().on_event(event)
     }
 }
 
-impl<C> Phase<C> {
-    /// Returns the close if it is due.
-    fn on_event(&mut self, event: Event<C>) -> Option<C> {
-        *self = match (std::mem::replace(self, Phase::Ended), event) {
-            (Phase::Open, Event::Closed(close)) | (Phase::ClosedEarly(close), Event::Answered) => return Some(close),
-            (Phase::Opening | Phase::Open, Event::Answered) => Phase::Open,
-            // The first close counts.
-            (Phase::Opening, Event::Closed(close)) | (Phase::ClosedEarly(close), Event::Closed(_)) => {
-                Phase::ClosedEarly(close)
-            }
-            (Phase::Ended, _) | (_, Event::Left) => Phase::Ended,
+impl Phase {
+    /// Returns whether the event reaches the owner.
+    fn on_event(&mut self, event: Event) -> bool {
+        let (next, is_passed_on) = match (*self, event) {
+            (Phase::Opening | Phase::Open, Event::Answered) => (Phase::Open, true),
+            (Phase::Open, Event::Closed) => (Phase::Ended, true),
+            (Phase::Opening, Event::Closed) | (Phase::Ended, _) | (_, Event::Left) => (Phase::Ended, false),
         };
-        None
+        *self = next;
+        is_passed_on
     }
 }
 
@@ -137,29 +135,32 @@ impl<C> Phase<C> {
 mod tests {
     use super::*;
 
-    /// `a`: the answer is taken; `l`: the owner leaves; a digit: a close. The result has the close that each event passes on.
+    /// `a`: the answer is taken; `c`: a close; `l`: the owner leaves. The result has the events that reach the owner.
     fn check(events: &str, expected: &str) {
         let mut phase = Phase::Opening;
         let event = |letter| match letter {
             'a' => Event::Answered,
-            'l' => Event::Left,
-            digit => Event::Closed(digit),
+            'c' => Event::Closed,
+            _ => Event::Left,
         };
-        let passed: String = events.chars().map(|letter| phase.on_event(event(letter)).unwrap_or('.')).collect();
+        let passed: String =
+            events.chars().map(|letter| if phase.on_event(event(letter)) { letter } else { '.' }).collect();
         assert_eq!(passed, expected, "{events}");
     }
 
     #[test]
-    fn only_the_first_close_is_passed_on_and_never_before_the_answer() {
-        check("a12l", ".1..");
-        check("12a3", "..1.");
-        check("1a2a", ".1..");
+    fn only_the_first_close_is_passed_on() {
+        check("accl", "ac..");
+    }
+
+    #[test]
+    fn what_is_closed_before_its_answer_is_neither_confirmed_nor_closed() {
+        check("cac", "...");
     }
 
     #[test]
     fn an_owner_that_has_left_gets_no_close() {
-        check("al1", "...");
-        check("1la", "...");
-        check("la1", "...");
+        check("alc", "a..");
+        check("lac", "...");
     }
 }

@@ -7,7 +7,7 @@ use broker::BrokerConfig;
 use bytes::BytesMut;
 use pulsar_proto::frame::encode_command;
 use pulsar_proto::proto::base_command::Type;
-use pulsar_proto::proto::{CommandConnect, CommandPing};
+use pulsar_proto::proto::{CommandConnect, CommandPing, ServerError};
 use pulsar_proto::{Command, NamespaceName, TopicName};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -66,7 +66,7 @@ fn non_persistent_producers_are_not_redirected_to_the_new_owner() {
 }
 
 #[test]
-fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_confirmed_first() {
+fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_refused() {
     // Tokio lets a task take 128 results before it must yield, so the topic closes while most requests are unanswered.
     const PAIRS: u64 = 300;
     // The test client makes the id of a request by adding these to the id of the producer or consumer.
@@ -99,10 +99,17 @@ fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_confirmed
 
         let mut open = BTreeSet::new();
         let mut closed = 0;
-        while closed < 2 * PAIRS {
+        let mut refused = 0;
+        while closed + refused < 2 * PAIRS {
             let request_id = match client.next_command().await {
                 Command::ProducerSuccess(success) if open.insert(success.request_id) => continue,
                 Command::Success(success) if open.insert(success.request_id) => continue,
+                Command::Error(error) if error.message.ends_with("/t is temporarily unavailable") => {
+                    assert_eq!(error.error(), ServerError::ServiceNotReady);
+                    assert!(!open.contains(&error.request_id), "request {} has two answers", error.request_id);
+                    refused += 1;
+                    continue;
+                }
                 Command::CloseProducer(close) => OF_PRODUCER + close.producer_id,
                 Command::CloseConsumer(close) => OF_CONSUMER + close.consumer_id,
                 other => panic!("unexpected {other:?}"),
@@ -110,6 +117,7 @@ fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_confirmed
             assert!(open.remove(&request_id), "request {request_id} is closed before its success");
             closed += 1;
         }
+        assert!(refused > 0, "each request was answered before the topic closed");
 
         // The last ids, which were closed early, are free again.
         let (producer_id, consumer_id) = (PAIRS - 1, 2 * PAIRS - 1);

@@ -170,12 +170,12 @@ impl History<'_> {
     pub(super) fn opened(&mut self, broker: usize, connection: Connection, result: Result<Opened, Option<usize>>) {
         // If the client has disconnected in the meantime, dropping the handle notifies the topic.
         let Some(conn) = self.connections.get_mut(&connection) else { return };
-        let reply = match result {
+        let is_open = |handle: &Opened| match handle {
+            Opened::Producer(producer) => producer.endpoint.take_answer(),
+            Opened::Consumer(consumer) => consumer.endpoint.take_answer(),
+        };
+        let reply = match result.and_then(|handle| Some(handle).filter(is_open).ok_or(None)) {
             Ok(handle) => {
-                match &handle {
-                    Opened::Producer(producer) => producer.endpoint.answered(),
-                    Opened::Consumer(consumer) => consumer.endpoint.answered(),
-                }
                 conn.handle = Some(handle);
                 let topic = self.links[connection.link].topic;
                 if self.model.served(topic, conn.incarnation) {
