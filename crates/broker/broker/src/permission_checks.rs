@@ -133,7 +133,20 @@ impl Broker {
             subscription,
             exchange,
         };
-        Ok(authorization.decide(caller, permission, context)?)
+        authorization.decide(caller, permission, context)?;
+        self.check_same_user(caller).await
+    }
+
+    /// Fails if the caller's user has been deleted. A broker that returns from a pause may have accepted its password, and
+    /// then read the rights of the next user of that name. So the user is read after the rights.
+    async fn check_same_user(&self, caller: &Caller) -> Result<(), AuthorizationError> {
+        let Some(user) = caller.user() else { return Ok(()) };
+        let node = self.inner().storage.metadata.get_from_view(&user.path).await;
+        let node = node.map_err(|error| tenancy::metadata_error("the caller's user", error))?;
+        if node.is_some_and(|node| node.stat.incarnation.0 == user.incarnation) {
+            return Ok(());
+        }
+        Err(Denied::NoPermission { role: caller.role().unwrap_or_default().to_owned() }.into())
     }
 
     /// Returns Kafka's ACLs in a namespace, from the cache that [`Self::authorize`] uses.

@@ -96,8 +96,8 @@ impl Roles {
     /// Returns the homes in a tenant by their roles, as this broker knows them.
     pub fn homes_in(&self, tenant: &str) -> BTreeMap<String, NamespaceName> {
         let homes = self.homes.records();
-        let in_tenant = homes.iter().filter(|(_, home)| home.namespace.tenant() == tenant);
-        in_tenant.map(|(role, home)| (role.clone(), home.namespace.clone())).collect()
+        let in_tenant = homes.iter().filter(|(_, home)| home.record.namespace.tenant() == tenant);
+        in_tenant.map(|(role, home)| (role.clone(), home.record.namespace.clone())).collect()
     }
 
     /// Reads the home of a role from the store.
@@ -303,8 +303,8 @@ impl Roles {
     }
 
     fn check_room_in(&self, tenant: &str) -> Result<(), BrokerError> {
-        if self.homes.records().values().filter(|home| home.namespace.tenant() == tenant).count() < MAX_HOMES_IN_TENANT
-        {
+        let count = self.homes.records().values().filter(|home| home.record.namespace.tenant() == tenant).count();
+        if count < MAX_HOMES_IN_TENANT {
             return Ok(());
         }
         let why = format!("the tenant has {MAX_HOMES_IN_TENANT} homes: remove some, or ask a superuser");

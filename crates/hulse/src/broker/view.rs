@@ -52,8 +52,9 @@ pub(super) const SUBTREES: &[(&str, Remember)] = &[
     // A client that is sent to a former owner looks its topic up again.
     ("/namespace", Remember { trust: Trust::Watched, ..SPARE }),
     ("/admin/policies", ANNOUNCED),
-    // These two have parsed copies, which read the store.
-    (authentication::USERS, Remember { all: false, ..ANNOUNCED }),
+    // Each check of a user's rights confirms that the user still exists.
+    (authentication::USERS, ANNOUNCED),
+    // This has a parsed copy, which reads the store.
     (broker::HOMES, Remember { all: false, ..ANNOUNCED }),
     (broker::ACL_PAGES, SPARE),
     ("/admin/local-policies", SPARE),

@@ -217,11 +217,20 @@ impl Region {
     }
 }
 
+/// Returns the header for a token, or for `NAME:PASSWORD`.
+fn authorization(secret: &str) -> String {
+    use base64::Engine as _;
+    if secret.contains(':') {
+        return format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(secret));
+    }
+    format!("Bearer {secret}")
+}
+
 /// Sends an HTTP request and follows redirects. Returns the status and the body, if there is a response.
 pub(super) async fn request(method: &str, mut url: String, body: &Value, token: Option<&str>) -> Option<(u16, Bytes)> {
     let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
     for _ in 0..5 {
-        let headers = token.map(|token| ("authorization", format!("Bearer {token}"))).into_iter();
+        let headers = token.map(|token| ("authorization", authorization(token))).into_iter();
         let headers = headers.chain([("content-type", "application/json".to_owned())]);
         let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         let request = http_client::Request { method: method.parse().unwrap(), url: &url, headers, body: body.clone() };

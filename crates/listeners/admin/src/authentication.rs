@@ -102,7 +102,7 @@ impl Authentication {
         let roles = role_list(&identity.role, &identity.other_roles);
         // A proxy that forwards a client's token names that client too.
         let original = original.map(|name| if name == &*identity.role { roles.clone() } else { Arc::from(name) });
-        Ok((Caller::new(Some(roles), original, address), identity))
+        Ok((Caller::new(Some(roles), original, address).with_user(identity.user_node()), identity))
     }
 }
 

@@ -86,10 +86,12 @@ pub async fn authenticate(
 ) -> Result<Principal, Refused> {
     let Some(authenticator) = authenticator else { return Ok(Principal::new(None, None, address)) };
     match identify(authenticator, credentials, Origin::new(protocol, address)).await {
-        Ok(Identity { role, other_roles, expires, validity, .. }) => Ok(Principal {
-            validity,
-            ..Principal::new(Some(role_list(&role, &other_roles)), expires.map(unix_ms), address)
-        }),
+        Ok(identity) => {
+            let roles = role_list(&identity.role, &identity.other_roles);
+            let principal = Principal::new(Some(roles), identity.expires.map(unix_ms), address);
+            let caller = principal.caller.with_user(identity.user_node());
+            Ok(Principal { caller, validity: identity.validity, ..principal })
+        }
         Err(reason) => {
             info!(peer = %address, reason, "authentication failed");
             tokio::time::sleep(FAILURE_DELAY).await;

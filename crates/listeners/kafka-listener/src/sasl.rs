@@ -293,8 +293,8 @@ fn finish(state: &mut ConnectionState, outcome: Outcome) -> Option<Bytes> {
         }
         Some(_) => {}
         None => {
-            let caller =
-                Caller::new(Some(role_list(&identity.role, &identity.other_roles)), None, Some(client.address));
+            let roles = role_list(&identity.role, &identity.other_roles);
+            let caller = Caller::new(Some(roles), None, Some(client.address)).with_user(identity.user_node());
             let namespace = namespace.or_else(|| state.shared.broker.roles().home_of(&caller));
             let listener = client.listener.clone();
             state.client = Arc::new(Client::new(&state.shared, caller, client.address, listener, namespace));

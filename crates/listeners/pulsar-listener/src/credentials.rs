@@ -209,7 +209,8 @@ impl Connection {
             self.peer.role =
                 Some(first_role(authenticated.original_principal.as_ref().unwrap_or(&authenticated.role)).into());
             let caller =
-                Caller::new(Some(authenticated.role), authenticated.original_principal, Some(self.transport.remote()));
+                Caller::new(Some(authenticated.role), authenticated.original_principal, Some(self.transport.remote()))
+                    .with_user(authenticated.refreshable.user_node());
             self.home = Home(self.shared.broker.roles().home_of(&caller));
             self.broker_session = self.shared.broker.session(caller);
             self.complete_handshake();

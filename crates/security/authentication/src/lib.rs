@@ -46,6 +46,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use metadata::{Incarnation, Mirrored as _};
+
 pub use anonymizer::RoleAnonymizer;
 pub use authenticator::{Authenticator, ProviderStats, Settings};
 pub use internal::{INTERNAL_ROLE_PREFIX, InternalKey, InternalKeySource};
@@ -110,16 +112,24 @@ pub struct Identity {
     /// Whoever keeps a connection open must close it when this is revoked.
     pub validity: Validity,
     proof: Proof,
+    /// The stored user whose password is the proof.
+    user: Option<Incarnation>,
 }
 
 impl Identity {
+    /// Returns the path and the incarnation of the node of the stored user that has logged in.
+    pub fn user_node(&self) -> Option<(String, u64)> {
+        self.user.map(|incarnation| (User::path(&self.role), incarnation.0))
+    }
+
     /// Creates an identity whose credentials never expire.
     fn without_expiry(role: &str) -> Self {
         Self::proven(role, Proof::Irrevocable)
     }
 
     fn proven(role: &str, proof: Proof) -> Self {
-        Self { role: role.into(), other_roles: Vec::new(), expires: None, validity: Validity::default(), proof }
+        let validity = Validity::default();
+        Self { role: role.into(), other_roles: Vec::new(), expires: None, validity, proof, user: None }
     }
 }
 

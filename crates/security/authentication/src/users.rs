@@ -22,7 +22,7 @@ use self::uses::SeenUses;
 use crate::hash_queue::{FEW_WAITING, HashQueue};
 use crate::passwords::{self, WRONG_PASSWORD};
 use crate::scram::{self, Hash, Verifier};
-use crate::validity::Proof;
+use crate::validity::{Fingerprint, Proof};
 use crate::{AuthenticationError, Authenticator, Identity, Origin};
 
 /// The parent of the node of each user.
@@ -138,13 +138,13 @@ impl UserStore {
             self.users.load().await?;
         }
         let all = self.users.records();
-        let chosen = all.iter().filter(|(_, user)| tenant.is_none() || user.tenant.as_deref() == tenant);
-        Ok(chosen.map(|(name, user)| (name.clone(), user.clone())).collect())
+        let chosen = all.iter().filter(|(_, user)| tenant.is_none() || user.record.tenant.as_deref() == tenant);
+        Ok(chosen.map(|(name, user)| (name.clone(), user.record.clone())).collect())
     }
 
     /// Counts the users of a tenant that this server knows.
     pub fn count(&self, tenant: &str) -> usize {
-        self.users.records().values().filter(|user| user.tenant.as_deref() == Some(tenant)).count()
+        self.users.records().values().filter(|user| user.record.tenant.as_deref() == Some(tenant)).count()
     }
 
     /// Creates, changes or deletes the record of a user. `None` stands for one that does not exist.
@@ -201,7 +201,7 @@ impl UserStore {
     /// Returns the revocations of each role that has some.
     pub async fn revocations(&self) -> Result<BTreeMap<String, Revocations>, UserError> {
         self.revocations.load().await?;
-        Ok(self.revocations.records().iter().map(|(role, of)| (role.clone(), Revocations::clone(of))).collect())
+        Ok(self.revocations.records().iter().map(|(role, of)| (role.clone(), Revocations::clone(&of.record))).collect())
     }
 
     /// Changes which tokens of a role are revoked, and forgets those that have expired.
@@ -241,6 +241,11 @@ impl UserStore {
     pub(crate) fn verifiers(&self, name: &str, hash: Hash) -> Vec<Verifier> {
         let known = self.users.get(name).map(|user| Vec::from_iter(user.verifiers(hash).cloned()));
         known.filter(|all| !all.is_empty()).unwrap_or_else(|| vec![Verifier::decoy(hash, &self.decoy_key, name)])
+    }
+
+    /// Returns the incarnation of the user with this name, if it has the password.
+    pub(crate) fn owner_of(&self, name: &str, password: Fingerprint) -> Option<Incarnation> {
+        self.users.records().get(name).filter(|user| user.record.has(password)).map(|user| user.incarnation)
     }
 
     /// Checks `credentials` of the form `user:password`.

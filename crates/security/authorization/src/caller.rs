@@ -21,6 +21,14 @@ pub struct Caller {
     role: Option<Arc<str>>,
     original_principal: Option<Arc<str>>,
     address: Option<SocketAddr>,
+    user: Option<Arc<UserNode>>,
+}
+
+/// The node of a stored user in the metadata store. A later user of that name has the same role, and is somebody else.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UserNode {
+    pub path: String,
+    pub incarnation: u64,
 }
 
 impl Caller {
@@ -28,7 +36,19 @@ impl Caller {
     /// `original_principal` is that of the client on whose behalf a proxy acts.
     #[must_use]
     pub fn new(role: Option<Arc<str>>, original_principal: Option<Arc<str>>, address: Option<SocketAddr>) -> Caller {
-        Caller { role, original_principal, address }
+        Caller { role, original_principal, address, user: None }
+    }
+
+    /// Ties the caller to the stored user whose password it has shown, by the path and the incarnation of its node.
+    #[must_use]
+    pub fn with_user(self, node: Option<(String, u64)>) -> Caller {
+        Caller { user: node.map(|(path, incarnation)| Arc::new(UserNode { path, incarnation })), ..self }
+    }
+
+    /// Returns the node without which the caller has no granted rights.
+    #[must_use]
+    pub fn user(&self) -> Option<&UserNode> {
+        self.user.as_deref()
     }
 
     /// Returns the authenticated role, or `None` if authentication is disabled. Behind a proxy, this is the proxy's

@@ -24,7 +24,7 @@ mod permission;
 mod scope;
 pub mod stored_acls;
 
-pub use self::caller::{Caller, first_role, role_list};
+pub use self::caller::{Caller, UserNode, first_role, role_list};
 pub use self::decision::{Authorization, Denied, ResourceContext, Rights};
 pub use self::permission::{
     Access, BrokerOperation, NamespaceOperation, Permission, PolicyName, TenantOperation, TopicOperation,

@@ -65,7 +65,7 @@ pub use embedded::{
 pub use guard::Guard;
 pub use incarnation::{Incarnation, Revision};
 pub use memory::MemoryStore;
-pub use mirror::{Mirror, Mirrored, Update};
+pub use mirror::{Copied, Mirror, Mirrored, Update};
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use session::{Session, SessionState, SessionWatch};
 pub use view::{LEASE, REJOIN_TIME, Remember, Trust, Unannounced, View};

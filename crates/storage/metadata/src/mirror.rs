@@ -13,7 +13,7 @@ use runtime::BackgroundJob;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
 
-use crate::{Expected, MetadataError, MetadataStore, Watch};
+use crate::{Expected, Incarnation, MetadataError, MetadataStore, Node, Watch};
 
 const READS_AT_ONCE: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -47,10 +47,17 @@ pub enum Update {
     Delete,
 }
 
+/// A record, with the incarnation of the node from which it was read.
+#[derive(PartialEq)]
+pub struct Copied<T> {
+    pub record: Arc<T>,
+    pub incarnation: Incarnation,
+}
+
 /// The records of one kind, by their keys.
 pub struct Mirror<T> {
     store: Arc<dyn MetadataStore>,
-    records: RwLock<BTreeMap<String, Arc<T>>>,
+    records: RwLock<BTreeMap<String, Copied<T>>>,
     reading: Mutex<()>,
     changed: Arc<Notify>,
 }
@@ -66,11 +73,11 @@ impl<T: Mirrored> Mirror<T> {
     }
 
     pub fn get(&self, key: &str) -> Option<Arc<T>> {
-        self.records.read().get(key).cloned()
+        self.records.read().get(key).map(|copied| copied.record.clone())
     }
 
     /// Locks the whole copy for reading.
-    pub fn records(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<T>>> {
+    pub fn records(&self) -> RwLockReadGuard<'_, BTreeMap<String, Copied<T>>> {
         self.records.read()
     }
 
@@ -169,18 +176,22 @@ impl<T: Mirrored> Mirror<T> {
             let _reading = self.reading.lock().await;
             let nodes = self.store.get_all(&paths).await?;
             for (key, node) in keys.iter().zip(nodes) {
-                self.keep(key, node.and_then(|node| Self::parse(key, &node.value)));
+                let copy = |node: Node| {
+                    let record = Arc::new(Self::parse(key, &node.value)?);
+                    Some(Copied { record, incarnation: node.stat.incarnation })
+                };
+                self.keep(key, node.and_then(copy));
             }
         }
         Ok(())
     }
 
-    fn keep(&self, key: &str, record: Option<T>) {
-        if self.get(key).as_deref() == record.as_ref() {
+    fn keep(&self, key: &str, copy: Option<Copied<T>>) {
+        if self.records.read().get(key) == copy.as_ref() {
             return;
         }
-        match record {
-            Some(record) => self.records.write().insert(key.to_owned(), Arc::new(record)),
+        match copy {
+            Some(copy) => self.records.write().insert(key.to_owned(), copy),
             None => self.records.write().remove(key),
         };
         self.changed.notify_one();

@@ -268,6 +268,11 @@ impl Server {
         self.request_with(Some(&super::token(role)), "GET", path, &Value::Null).await.unwrap().0
     }
 
+    /// Returns the status of a GET with `NAME:PASSWORD`, if there is a response.
+    pub(crate) async fn status_with(&self, password: &str, path: &str) -> Option<u16> {
+        Some(self.request_with(Some(password), "GET", path, &Value::Null).await?.0)
+    }
+
     async fn request_with(&self, token: Option<&str>, method: &str, path: &str, body: &Value) -> Option<(u16, String)> {
         let base = if path.starts_with('/') { "" } else { "/admin/v2/" };
         let url = format!("{}://{}:8080{base}{path}", Access::web_scheme(), self.host());

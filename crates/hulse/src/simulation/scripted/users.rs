@@ -4,6 +4,7 @@ use metadata::Expected;
 
 use crate::simulation::protocols::mqtt::*;
 use crate::simulation::script::*;
+use crate::simulation::store::delay_watches;
 
 const BAD_CREDENTIALS: u8 = 0x86;
 const NOT_AUTHORIZED: u8 = 0x87;
@@ -119,6 +120,51 @@ fn a_node_whose_session_has_expired_reads_the_users_again() {
         wait(5 * SECOND).await;
         assert_eq!(code(&cut_off, PASSWORD).await, BAD_CREDENTIALS);
         assert_eq!(code(&cut_off, "basic:joe:another one").await, 0);
+    });
+}
+
+#[test]
+fn a_node_that_returns_gives_a_deleted_user_none_of_the_rights_of_its_successor() {
+    const TOPICS: &str = "namespaces/public/later/topics";
+    for fault in [Server::freeze, Server::cut_from_store] {
+        script(async move || {
+            delay_watches();
+            let [first, _, absent] = cluster().await;
+            announce_fault(warnings::ABSENT_NODE);
+            announce_fault(warnings::STORE_OUTAGE);
+            announce_fault(warnings::TAKEOVER);
+            // The watch stays late, so that the node reads the new rights while it still has the old password.
+            absent.node().machine().store.set_watch_lag(MINUTE);
+            fault(&absent);
+            until(async || [204, 404].contains(&first.call("DELETE", "users/joe", ()).await.0)).await;
+            first.put("namespaces/public/later", ()).await;
+            first.put("users/joe?namespace=public/later", json!({"password": "of the successor"})).await;
+            assert_eq!(first.status_with("joe:of the successor", TOPICS).await, Some(200));
+            absent.resume();
+            let ask = async |tenths: u32| {
+                wait(tenths * SECOND / 10).await;
+                absent.status_with("joe:open sesame", TOPICS).await
+            };
+            let statuses = join_all((0..50).map(ask)).await;
+            assert!(!statuses.contains(&Some(200)), "{statuses:?}");
+            absent.node().machine().store.set_watch_lag(Duration::ZERO);
+            until(async || absent.status_with("joe:of the successor", TOPICS).await == Some(200)).await;
+        });
+    }
+}
+
+#[test]
+fn a_password_has_its_rights_while_the_store_is_away() {
+    script(async || {
+        let all = cluster().await;
+        wait(2 * metadata::LEASE).await;
+        announce_fault(warnings::STORE_OUTAGE);
+        all.iter().for_each(Server::cut_from_store);
+        wait(2 * metadata::LEASE).await;
+        for node in &all {
+            assert_eq!(node.status_with("joe:open sesame", "namespaces/public/default/topics").await, Some(200));
+        }
+        all.iter().for_each(Server::resume);
     });
 }
 

@@ -51,9 +51,13 @@ impl Authenticator {
     }
 
     /// Gives an identity its validity, unless its credentials are revoked already.
-    pub(super) fn admit(&self, identity: Identity, origin: Origin) -> Result<Identity, AuthenticationError> {
+    pub(super) fn admit(&self, mut identity: Identity, origin: Origin) -> Result<Identity, AuthenticationError> {
         if identity.role.starts_with(INTERNAL_ROLE_PREFIX) {
             return Err(AuthenticationError::new("the role is reserved for internal tokens"));
+        }
+        if let Proof::StoredPassword(hash) = identity.proof {
+            let owner = self.user_store().and_then(|all| all.owner_of(&identity.role, hash));
+            identity.user = Some(owner.ok_or_else(|| AuthenticationError::new(WRONG_PASSWORD))?);
         }
         let validity = self.inner.logins.add(&identity, origin);
         self.check_again(&identity).map_err(AuthenticationError::new)?;
@@ -95,11 +99,11 @@ impl Authenticator {
         }
     }
 
-    fn check_again(&self, Identity { role, other_roles, proof, .. }: &Identity) -> Result<(), &'static str> {
+    fn check_again(&self, Identity { role, other_roles, proof, user, .. }: &Identity) -> Result<(), &'static str> {
         let store = self.user_store();
         let has_password = match *proof {
             Proof::Irrevocable => true,
-            Proof::StoredPassword(hash) => store.and_then(|all| all.users.get(role)).is_some_and(|user| user.has(hash)),
+            Proof::StoredPassword(hash) => store.and_then(|all| all.owner_of(role, hash)) == *user,
             Proof::PasswordInFile(hash) => self.password_file().and_then(|file| file.hash_of(role)) == Some(hash),
             Proof::Token(token) => {
                 if token.key.is_some_and(|key| self.token_provider().is_none_or(|keys| !keys.has(key))) {
