@@ -391,6 +391,8 @@ def test_what_rabbitmqs_api_cannot_express_is_refused_with_the_reason(reference)
         ("red7-app", []),
         ("red7-boss", ["administrator"]),
     ]
+    app = acting(reference.all[0], basic("red7-app", password["password"]))
+    assert [api(one, "whoami")["tags"] for one in (boss, app)] == [["administrator"], ["management"]]
     for path, body, expected, reason in (
         ("users/red7-app", {"password_hash": "c2FsdA=="}, 400, "send the password instead"),
         ("users/red7-app", {"password": "short"}, 400, "8 to 1024 bytes"),

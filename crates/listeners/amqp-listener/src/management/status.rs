@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use super::listing::{CONCURRENCY, Kind};
 use super::{Answer, Call, Selection};
-use crate::admission::role_of;
 use crate::exception::{Code, Exception};
 use crate::listener::RABBITMQ_VERSION;
 
@@ -92,11 +91,6 @@ impl Call {
             rows.push(selection.show(view));
         }
         Ok(rows)
-    }
-
-    pub(super) async fn whoami(&self) -> Result<String, Exception> {
-        let tag = if self.session.is_superuser().await { "administrator" } else { "management" };
-        Ok(json!({ "name": role_of(&self.caller).unwrap_or("guest"), "tags": [tag] }).to_string())
     }
 
     pub(super) async fn check_health(&self, check: &[&str]) -> Result<Answer, Exception> {

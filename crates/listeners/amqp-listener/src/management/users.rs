@@ -60,6 +60,13 @@ impl Call {
         Ok(selection.show(view(name, &user, &self.admins_of(self.tenant_to_administer(&user)).await?)))
     }
 
+    pub(super) async fn whoami(&self) -> Result<String, Exception> {
+        let is_admin = self.session.is_superuser().await
+            || self.shared.administers(&self.caller, &self.own_tenant().await?).await?;
+        let tag = if is_admin { ADMINISTRATOR } else { "management" };
+        Ok(json!({ "name": role_of(&self.caller).unwrap_or("guest"), "tags": [tag] }).to_string())
+    }
+
     pub(super) async fn set_user(&self, name: &str, body: Bytes) -> Result<Answer, Exception> {
         let broker = self.session.broker();
         let store = self.user_store();
