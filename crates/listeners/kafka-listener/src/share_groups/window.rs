@@ -24,6 +24,9 @@ use std::time::Duration;
 
 use broker::api::work_queue::FailedRecords;
 
+/// The protocol has a signed 16-bit number for the count of the next delivery.
+const MAX_FAILURES: u32 = i16::MAX as u32 - 1;
+
 /// The unfinished records of a partition. `Id` identifies an entry to the subscription.
 pub(super) struct Window<Id> {
     /// They may change at any time. A waiting record that a lower limit has overtaken is delivered one last time.
@@ -192,15 +195,15 @@ impl<Id: Clone> Window<Id> {
         }
     }
 
-    /// Takes over the failures that the subscription has kept for the entry at `first`, which has just been added. They
-    /// always leave one delivery.
+    /// Takes over the failures that the subscription has kept for the entry at `first`, which has just been added. A
+    /// record that has reached a lower limit with them is delivered one last time, with its true count.
     pub(super) fn restore(&mut self, first: u64, failed: &[FailedRecords]) {
         let Some(end) = self.entries.get(&first).map(|entry| entry.end) else { return };
         for FailedRecords { indexes, failures } in failed {
             let [from, to] = [indexes.start, indexes.end].map(|index| end.min(first + u64::from(index)));
             self.split_at(from);
             self.split_at(to);
-            let deliveries = u16::try_from(*failures).unwrap_or(u16::MAX).min(self.limits.deliveries.saturating_sub(1));
+            let deliveries = (*failures).min(MAX_FAILURES) as u16;
             self.runs.range_mut(from..to).for_each(|(_, run)| run.deliveries = run.deliveries.max(deliveries));
         }
     }

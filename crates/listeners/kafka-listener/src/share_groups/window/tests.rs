@@ -124,13 +124,14 @@ fn the_next_window_continues_the_count_of_each_record() {
     assert_eq!(*failed, [(0..3, 1), (3..4, 2)].map(|(indexes, failures)| FailedRecords { indexes, failures }));
     assert!(window.take_failures().is_empty());
 
+    // Under the lower limit, the record that has failed twice comes alone, for the last time.
     for (deliveries, expected) in
-        [(5, "10..11#2 12..13#2 13..14#3 14..16#1"), (2, "10..11#2 12..13#2 13..14#2 14..16#1")]
+        [(5, ["10..11#2 12..13#2 13..14#3 14..16#1", "", ""]), (2, ["10..11#2 12..13#2", "13..14#3", "14..16#1"])]
     {
         let mut next = Window::new(Limits { deliveries, ..LIMITS });
         next.add(Dispatched { unfinished: vec![10..11, 12..16], ..entry(10..16) });
         next.restore(10, failed);
-        assert_eq!(acquire(&mut next, 1, PLENTY), expected);
+        assert_eq!([1, 2, 3].map(|holder| acquire(&mut next, holder, PLENTY)), expected);
     }
 }
 
