@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pulsar_proto::frame::CHECKSUM_MAGIC;
 use pulsar_proto::message_metadata::MetadataPeek;
-use pulsar_proto::wire::Reader;
+use pulsar_proto::wire::{Field, Reader};
 use pulsar_proto::{TxnId, entry_metadata};
 
 use crate::fields::{APPEND_TIME, KAFKA_FORMAT, entry, property, single};
@@ -55,31 +55,36 @@ pub(crate) struct Properties<'a> {
 
 impl<'a> Metadata<'a> {
     pub(crate) fn parse(encoded: &'a [u8]) -> Option<Metadata<'a>> {
-        let peek = MetadataPeek::parse(encoded).ok()?;
         let mut all = Metadata {
             encoded,
-            peek,
+            peek: MetadataPeek::default(),
             is_kafka_format: false,
             has_append_time: false,
             has_raw_snappy: false,
             has_null_key: false,
             kafka_timestamp_ms: None,
         };
-        let mut fields = Reader::new(encoded);
-        while let Some(field) = fields.next_field().ok()? {
-            match field.number {
-                entry::PROPERTY => {
-                    let property = parse_property(field.bytes().ok()?)?;
-                    all.is_kafka_format |= property == KAFKA_FORMAT;
-                    all.has_append_time |= property == APPEND_TIME && peek.is_batch();
-                }
-                single::KAFKA_TIMESTAMP => all.kafka_timestamp_ms = field.varint().ok().map(unzigzag),
-                entry::RAW_SNAPPY => all.has_raw_snappy = field.varint().ok() == Some(1),
-                entry::NULL_KEY => all.has_null_key = field.varint().ok()? != 0,
-                _ => {}
+        let mut is_malformed = false;
+        all.peek = MetadataPeek::parse_with(encoded, |field| is_malformed |= all.take_field(field).is_none()).ok()?;
+        all.has_append_time &= all.peek.is_batch();
+        (!is_malformed).then_some(all)
+    }
+
+    /// Takes a field that [`MetadataPeek`] lacks. Returns `None` if it is malformed.
+    #[inline]
+    fn take_field(&mut self, field: Field<'a>) -> Option<()> {
+        match field.number {
+            entry::PROPERTY => {
+                let property = parse_property(field.bytes().ok()?)?;
+                self.is_kafka_format |= property == KAFKA_FORMAT;
+                self.has_append_time |= property == APPEND_TIME;
             }
+            single::KAFKA_TIMESTAMP => self.kafka_timestamp_ms = field.varint().ok().map(unzigzag),
+            entry::RAW_SNAPPY => self.has_raw_snappy = field.varint().ok() == Some(1),
+            entry::NULL_KEY => self.has_null_key = field.varint().ok()? != 0,
+            _ => {}
         }
-        Some(all)
+        Some(())
     }
 
     pub(crate) fn transaction(&self) -> Option<TxnId> {

@@ -28,6 +28,8 @@ pub struct EntryFacts {
     pub is_marker: bool,
     /// Whether the entry belongs to a transaction and is therefore valid only if that transaction commits.
     pub is_transactional: bool,
+    /// Whether the producer has named a version of the topic's schema.
+    pub has_schema_version: bool,
 }
 
 /// One chunk of a message that was too large for a single entry.
@@ -55,6 +57,7 @@ impl EntryFacts {
             is_batch: false,
             is_marker: false,
             is_transactional: false,
+            has_schema_version: false,
         };
         let Some(peek) = peek(&entry[block_at..]) else { return unknown };
         EntryFacts {
@@ -70,6 +73,7 @@ impl EntryFacts {
             is_batch: peek.is_batch(),
             is_marker: peek.marker_type.is_some(),
             is_transactional: peek.txnid_most_bits.is_some() && peek.txnid_least_bits.is_some(),
+            has_schema_version: peek.schema_version.is_some(),
             ..unknown
         }
     }
@@ -148,6 +152,10 @@ mod tests {
             (
                 MessageMetadata { txnid_most_bits: Some(0), txnid_least_bits: Some(0), ..plain() },
                 EntryFacts { is_transactional: true, ..one },
+            ),
+            (
+                MessageMetadata { schema_version: Some(vec![0; 8].into()), ..plain() },
+                EntryFacts { has_schema_version: true, ..one },
             ),
             (MessageMetadata { deliver_at_time: Some(9), ..plain() }, EntryFacts { deliver_at_ms: Some(9), ..one }),
             (MessageMetadata { deliver_at_time: Some(-9), ..plain() }, one),

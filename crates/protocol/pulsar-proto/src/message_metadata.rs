@@ -65,7 +65,7 @@ impl<'a> MetadataPeek<'a> {
 
     /// Like [`Self::parse`], and passes the remaining fields to `other`.
     #[inline]
-    pub(crate) fn parse_with(metadata: &'a [u8], mut other: impl FnMut(Field<'a>)) -> Result<Self, MetadataError> {
+    pub fn parse_with(metadata: &'a [u8], mut other: impl FnMut(Field<'a>)) -> Result<Self, MetadataError> {
         let mut peek = MetadataPeek::default();
         let (mut producer_name, mut sequence_id, mut publish_time_ms) = (None, None, None);
         let mut reader = Reader::new(metadata);

@@ -12,7 +12,7 @@ pub(crate) struct Prefixes(BTreeMap<u64, ValuePrefix>);
 impl Prefixes {
     pub(crate) async fn of(entries: &[FetchedEntry], translator: &Arc<Translator>) -> Result<Prefixes, FetchError> {
         let mut prefixes = BTreeMap::new();
-        for entry in entries {
+        for entry in entries.iter().filter(|entry| entry.facts.has_schema_version) {
             let Some(version) = translator.concerns_kafka(&entry.payload) else { continue };
             let prefix = translator.prefix(version).await.map_err(|error| FetchError::Storage(error.message))?;
             prefixes.extend(
