@@ -172,13 +172,25 @@ struct Slot {
     batches: Vec<Bytes>,
     memory: Vec<Held>,
     failure: Option<Box<Failure>>,
-    is_done: bool,
-    is_resting: bool,
+    state: SlotState,
     has_opened: bool,
     /// Whether the last read gave nothing.
     was_empty: bool,
-    /// Whether the reader's work in progress was begun for this request.
-    is_working: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum SlotState {
+    /// It is visited in each pass. Work that its reader has in progress is that of an earlier request.
+    #[default]
+    Active,
+    /// It has messages, and waits until fewer reads are in progress.
+    Queued,
+    /// Its reader opens or reads the partition for this request.
+    Working,
+    /// It waits for messages, and is not visited until its log wakes it.
+    Resting,
+    /// It takes nothing more.
+    Done,
 }
 
 pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
@@ -188,7 +200,8 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     if let Some(quota) = state.quota(&call.client_id, Direction::Fetch) {
         request.max_bytes = request.max_bytes.min(quota.bytes_per_second.try_into().unwrap_or(i32::MAX));
     }
-    let (cx, now) = (state.cx(&call), Instant::now());
+    let cx = state.cx(&call);
+    let now = Instant::now();
     cx.shared.areas.records.partitions.sweep(since_start());
     let fetching = state.areas.records.fetching.get_or_insert_with(|| Box::new(Fetching::new(now)));
     if let Err(code) = fetch_session::apply(&mut fetching.session, &cx, &request) {
@@ -325,11 +338,12 @@ impl Fetching {
         request.reading += usize::from(matches!(reader.state, ReaderState::Reading(..)));
         reader.slot = self.slots.len();
         self.active.push(reader.slot);
+        let is_read_ahead = std::mem::take(&mut reader.is_ahead) && matches!(reader.state, ReaderState::Reading(..));
         self.slots.push(Slot {
             reader: index,
             offset: wanted.offset,
             first_offset: wanted.offset,
-            is_working: std::mem::take(&mut reader.is_ahead) && matches!(reader.state, ReaderState::Reading(..)),
+            state: if is_read_ahead { SlotState::Working } else { SlotState::Active },
             leader_epoch: wanted.leader_epoch,
             max_bytes: at_least_one(wanted.max_bytes),
             ..Slot::default()
@@ -342,7 +356,9 @@ impl Fetching {
         while let Some(index) = self.changed.pop() {
             let reader = &self.readers[index];
             if reader.named.0 == self.number {
-                if std::mem::take(&mut self.slots[reader.slot].is_resting) {
+                let slot = &mut self.slots[reader.slot];
+                if slot.is_resting() {
+                    slot.state = SlotState::Active;
                     self.active.push(reader.slot);
                 }
             } else if let Some(wanted) = self.session.as_ref().and_then(|session| session.wanted_of(&reader.key)) {
@@ -365,7 +381,7 @@ impl Fetching {
     /// Chooses the partitions whose turn is next and that have at least as much left as this answer takes of them, as many
     /// as fill an answer.
     fn plan_ahead(&mut self, request: &Request) {
-        let mut next = Vec::from_iter(self.slots.iter().filter(|slot| slot.failure.is_none() && !slot.is_resting));
+        let mut next = Vec::from_iter(self.slots.iter().filter(|slot| slot.failure.is_none() && !slot.is_resting()));
         next.sort_unstable_by_key(|slot| self.readers[slot.reader].rank(slot.reader));
         let mut bytes = 0;
         for slot in next {
@@ -427,7 +443,8 @@ impl Fetching {
             self.read_ahead(outbox, cx);
         }
         while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            let (now, lacks_memory) = (Instant::now(), outbox.share().pool().is_wanted());
+            let now = Instant::now();
+            let lacks_memory = outbox.share().pool().is_wanted();
             for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.has_leftover()) {
                 if Some(reader.named.0) != current && now >= reader.named.1 + UNUSED_READ_LIFETIME {
                     reader.finished = None;
@@ -462,7 +479,7 @@ impl Fetching {
             self.active.retain(|index| {
                 let slot = &mut self.slots[*index];
                 self.readers[slot.reader].advance(slot, request, cx);
-                !slot.is_resting
+                !slot.is_resting()
             });
             request.granted = None;
             if request.pass.has_progressed && request.pass.has_deferred || request.poll_memory(cx).is_ready() {
@@ -490,7 +507,7 @@ impl Fetching {
         });
         if let Some(session) = &self.session {
             // A client that does not move on must get the same batches again.
-            let unsettled = self.slots.iter().filter(|slot| !slot.is_resting || !slot.memory.is_empty());
+            let unsettled = self.slots.iter().filter(|slot| !slot.is_resting() || !slot.memory.is_empty());
             self.changed.extend(unsettled.map(|slot| slot.reader));
             if session.is_incremental {
                 self.slots.sort_by_key(|slot| &self.readers[slot.reader].key.topic);
@@ -585,14 +602,16 @@ impl Reader {
 
     /// Does for the slot whatever needs no waiting.
     fn advance(&mut self, slot: &mut Slot, request: &mut Request, cx: &mut Context<'_>) {
-        while !slot.is_done {
+        while slot.state != SlotState::Done {
             let (state, step) = match std::mem::replace(&mut self.state, ReaderState::Closed) {
                 ReaderState::Closed => self.open(slot, request),
                 ReaderState::Opening(mut opening) => match opening.as_mut().poll(cx) {
                     Poll::Pending => (ReaderState::Opening(opening), Poll::Pending),
                     Poll::Ready(opened) => {
-                        (request.opening, request.pass.has_progressed) = (request.opening - 1, true);
-                        (slot.has_opened, slot.is_working) = (true, false);
+                        request.opening -= 1;
+                        request.pass.has_progressed = true;
+                        slot.has_opened = true;
+                        slot.state = SlotState::Active;
                         let failed = |failure| {
                             slot.fail(failure, request);
                             ReaderState::Closed
@@ -604,15 +623,16 @@ impl Reader {
                 ReaderState::Reading(fetch, mut reading) => match reading.as_mut().poll(cx) {
                     Poll::Pending => (ReaderState::Reading(fetch, reading), Poll::Pending),
                     Poll::Ready((open, result)) => {
-                        (request.reading, request.pass.has_progressed) = (request.reading - 1, true);
-                        slot.is_working = false;
+                        request.reading -= 1;
+                        request.pass.has_progressed = true;
+                        slot.state = SlotState::Active;
                         (self.on_read(open, fetch, result, slot, request), Poll::Ready(()))
                     }
                 },
             };
             self.state = state;
             if step.is_pending() {
-                request.pass.is_working |= slot.is_working;
+                request.pass.is_working |= slot.state == SlotState::Working;
                 return;
             }
         }
@@ -620,7 +640,8 @@ impl Reader {
 
     #[cold]
     fn open(&mut self, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
-        (self.offsets, self.finished) = (None, None);
+        self.offsets = None;
+        self.finished = None;
         if slot.has_opened || slot.bytes > 0 {
             slot.fail(Failure::moved(), request);
             return (ReaderState::Closed, Poll::Ready(()));
@@ -629,14 +650,21 @@ impl Reader {
             request.pass.has_deferred = true;
             return (ReaderState::Closed, Poll::Pending);
         }
-        (request.opening, slot.is_working) = (request.opening + 1, true);
-        let (cx, key) = (request.cx.clone(), self.key.clone());
+        request.opening += 1;
+        slot.state = SlotState::Working;
+        let cx = request.cx.clone();
+        let key = self.key.clone();
         let opening = Box::pin(async move { OpenLog::open(&cx, &key).await.map(Box::new) });
         (ReaderState::Opening(opening), Poll::Ready(()))
     }
 
     /// Takes a finished read, begins one, or waits for messages.
     fn read(&mut self, open: Box<OpenLog>, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
+        // Each finished read of a backlog begins a pass, in which most partitions still wait for their turn.
+        if slot.state == SlotState::Queued && request.reading >= MAX_READING {
+            request.pass.has_deferred = true;
+            return (ReaderState::Idle(open), Poll::Pending);
+        }
         // A partition that was closed may be open here again, and if not, opening it finds its owner.
         let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
         self.offsets = Some(offsets);
@@ -655,7 +683,8 @@ impl Reader {
             if fits_slot && fits_answer {
                 slot.take(read, memory, &open, request);
             } else {
-                (self.finished, slot.is_done, request.is_final) = (Some((fetch, read, memory)), true, true);
+                self.finished = Some((fetch, read, memory));
+                slot.finish(request);
             }
             return (ReaderState::Idle(open), Poll::Ready(()));
         }
@@ -666,14 +695,16 @@ impl Reader {
         if open.log.is_in_range(offset, offsets)
             && open.log.poll_beyond(offset, request.isolation, &mut Context::from_waker(&self.waker)).is_pending()
         {
-            slot.is_resting = true;
+            slot.state = SlotState::Resting;
             return (ReaderState::Idle(open), Poll::Pending);
         }
         if request.reading >= MAX_READING {
+            slot.state = SlotState::Queued;
             request.pass.has_deferred = true;
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        let (share, estimate) = (open.partition.read_account.share(), read_estimate(&open));
+        let share = open.partition.read_account.share();
+        let estimate = read_estimate(&open);
         // The grant is kept until the read has been charged instead.
         let granted = request.granted.take();
         if granted.is_none() && share.room() <= estimate {
@@ -681,7 +712,8 @@ impl Reader {
             request.pass.lacking.get_or_insert_with(|| (share.clone(), estimate.max(1)));
             return (ReaderState::Idle(open), Poll::Pending);
         }
-        (request.reading, slot.is_working) = (request.reading + 1, true);
+        request.reading += 1;
+        slot.state = SlotState::Working;
         let max_bytes = slot.max_bytes.saturating_sub(slot.bytes).min(request.read_bytes);
         let fetch = Fetch { offset, max_bytes, isolation: request.isolation };
         (begin_read(open, fetch, request.options), Poll::Ready(()))
@@ -712,6 +744,16 @@ impl Reader {
 }
 
 impl Slot {
+    fn is_resting(&self) -> bool {
+        self.state == SlotState::Resting
+    }
+
+    /// Ends the slot, and with it the request's wait for more.
+    fn finish(&mut self, request: &mut Request) {
+        self.state = SlotState::Done;
+        request.is_final = true;
+    }
+
     fn wants(&self, fetch: &Fetch, request: &Request) -> bool {
         fetch.offset as i64 == self.offset && fetch.isolation == request.isolation
     }
@@ -723,7 +765,10 @@ impl Slot {
         counters.entries_out.fetch_add(read.entries, Relaxed);
         // A read gets nowhere if a dispatch rate was exceeded meanwhile, or if it needs more memory. It is repeated
         // once, so that nothing can spin.
-        self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;
+        if self.was_empty && read.batches.is_empty() {
+            self.state = SlotState::Done;
+        }
+        self.was_empty = read.batches.is_empty();
         // Skipped offsets take hundreds of covers, one for each answer, so none may wait for `min_bytes`.
         request.is_final |= read.is_cover && read.next_offset as i64 - self.offset >= i64::from(i32::MAX);
         self.offset = read.next_offset as i64;
@@ -742,7 +787,7 @@ impl Slot {
     fn fail(&mut self, mut failure: Failure, request: &mut Request) {
         // The answer has no room for the message, which would only hold memory.
         failure.refusal.message = String::new();
-        (self.is_done, request.is_final) = (true, true);
+        self.finish(request);
         self.failure = self.batches.is_empty().then(|| Box::new(failure));
     }
 }
