@@ -74,6 +74,7 @@ pub(crate) fn kafka() -> Result<Server, Failed> {
     let settings = format!(
         "node.id=1 process.roles=broker,controller log.dirs=data
          listeners=PLAINTEXT://127.0.0.1:{port},SSL://{},CONTROLLER://127.0.0.1:{controller}
+         listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SSL:SSL,CONTROLLER:PLAINTEXT
          ssl.keystore.type=PEM ssl.keystore.location={}
          controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller} {KAFKA}",
         tls.address,
