@@ -74,7 +74,7 @@ pub(crate) struct Plan {
 pub(crate) struct SpanCache {
     /// Three quarters of it are for extents, and an eighth each for marks and for [spare buffers](Self::spare_bytes).
     limit_bytes: usize,
-    /// By segment and number.
+    /// The spans, by their segment and their number in it.
     spans: FxHashMap<(SegmentId, u64), Span>,
     /// The entries of each ledger that its last read has asked for or marked.
     marked: FxHashMap<LedgerId, Range<EntryId>>,

@@ -169,8 +169,7 @@ impl Streak {
 fn shortened(mut obstacle: Obstacle) -> Obstacle {
     match &mut obstacle {
         Obstacle::Error { message, .. } | Obstacle::Limit { message } | Obstacle::Unreadable { message, .. } => {
-            let end = (0..=MAX_TEXT_BYTES).rev().find(|end| message.is_char_boundary(*end));
-            message.truncate(end.unwrap_or(0));
+            message.truncate(message.floor_char_boundary(MAX_TEXT_BYTES));
             message.shrink_to_fit();
         }
         Obstacle::Transaction(_) => {}

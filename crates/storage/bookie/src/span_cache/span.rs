@@ -58,8 +58,8 @@ impl Span {
         }
     }
 
-    /// Returns the blocks around an offset in the segment that are worth one read and that no extent holds, and how many
-    /// of their bytes are wanted.
+    /// Returns the range to read for an offset in the segment, and how many of its bytes are wanted. It covers the wanted
+    /// blocks near the offset, and none that an extent holds already.
     pub(super) fn wanted_around(&self, offset: u64) -> (Range<u64>, u64) {
         let start = offset / SPAN_BYTES * SPAN_BYTES;
         let block_of = |offset: u64| ((offset - start) / BLOCK_BYTES) as usize;

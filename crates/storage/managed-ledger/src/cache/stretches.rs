@@ -11,7 +11,7 @@ use crate::position::Position;
 /// Invariant: no stretch lies within another. So of those that begin before a position, the last one ends last.
 #[derive(Default)]
 pub(super) struct Stretches {
-    /// By their first positions.
+    /// The stretches, by their first positions.
     all: BTreeMap<Position, Stretch>,
     /// The keys of `all`, oldest first.
     order: VecDeque<Position>,
