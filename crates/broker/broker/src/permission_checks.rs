@@ -2,6 +2,7 @@
 //! may have changed.
 
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
 
 use authorization::{Caller, Denied, Permission, ResourceContext, TopicOperation};
 use broker_types::{BrokerError, BrokerErrorKind, is_amqp_delayed, is_system};
@@ -56,8 +57,8 @@ impl Broker {
 
     /// Succeeds if the caller has the permission on the resource.
     ///
-    /// The check is free while authorization is disabled, and does not read the metadata store for cached tenants and
-    /// namespaces. For anything long-lived, call it once at the start and again whenever
+    /// The check is free while authorization is disabled, and otherwise works on cached tenants, namespaces and
+    /// users. For anything long-lived, call it once at the start and again whenever
     /// [`Self::watch_permission_changes`] fires.
     pub async fn authorize(
         &self,
@@ -138,12 +139,17 @@ impl Broker {
     }
 
     /// Fails if the caller's user has been deleted. A broker that returns from a pause may have accepted its password, and
-    /// then read the rights of the next user of that name. So the user is read after the rights.
+    /// then read the rights of the next user of that name. So the user is read again whenever rights have been read.
     async fn check_same_user(&self, caller: &Caller) -> Result<(), AuthorizationError> {
         let Some(user) = caller.user() else { return Ok(()) };
+        let reads = self.inner().tenancy.reads_of_rights();
+        if user.found_after.load(Relaxed) >= reads {
+            return Ok(());
+        }
         let node = self.inner().storage.metadata.get_from_view(&user.path).await;
         let node = node.map_err(|error| tenancy::metadata_error("the caller's user", error))?;
         if node.is_some_and(|node| node.stat.incarnation.0 == user.incarnation) {
+            user.found_after.fetch_max(reads, Relaxed);
             return Ok(());
         }
         Err(Denied::NoPermission { role: caller.role().unwrap_or_default().to_owned() }.into())

@@ -74,6 +74,8 @@ pub struct Tenancy {
     groups: Mutex<FxHashMap<String, GroupLimits>>,
     /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
     cache_epoch: AtomicU64,
+    /// See [`Self::reads_of_rights`].
+    reads_of_rights: AtomicU64,
     /// Set while the cluster is known never to have had a scalable topic.
     has_no_scalable_topics: AtomicBool,
 }
@@ -100,6 +102,7 @@ impl Tenancy {
             paged_acls: Mutex::default(),
             groups: Mutex::default(),
             cache_epoch: AtomicU64::new(0),
+            reads_of_rights: AtomicU64::new(1),
             has_no_scalable_topics: AtomicBool::new(false),
         }
     }

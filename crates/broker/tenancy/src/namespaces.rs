@@ -96,6 +96,11 @@ impl Tenancy {
         self.load_namespace(name).await
     }
 
+    /// Returns a number above 0 that rises before [`Self::namespace`] or [`Self::cached_tenant`] returns anything new.
+    pub fn reads_of_rights(&self) -> u64 {
+        self.reads_of_rights.load(Ordering::Acquire)
+    }
+
     /// Reads a namespace from the metadata store into the cache.
     fn load_namespace<'a>(
         &'a self,
@@ -115,6 +120,7 @@ impl Tenancy {
             let mut namespace = Namespace::new(policies, bundles, group);
             namespace.local = local;
             let namespace = Arc::new(namespace);
+            self.reads_of_rights.fetch_add(1, Ordering::AcqRel);
             let mut cache = self.namespaces.write();
             // An event that arrived in the meantime may have invalidated what was read above.
             if self.cache_epoch.load(Ordering::Acquire) == epoch {
@@ -386,6 +392,7 @@ impl Tenancy {
         let epoch = self.cache_epoch.load(Ordering::Acquire);
         let found = self.read_from_view::<TenantInfo>(&tenant_path(tenant)).await?;
         let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
+        self.reads_of_rights.fetch_add(1, Ordering::AcqRel);
         let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {

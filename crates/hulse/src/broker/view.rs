@@ -52,7 +52,7 @@ pub(super) const SUBTREES: &[(&str, Remember)] = &[
     // A client that is sent to a former owner looks its topic up again.
     ("/namespace", Remember { trust: Trust::Watched, ..SPARE }),
     ("/admin/policies", ANNOUNCED),
-    // Each check of a user's rights confirms that the user still exists.
+    // A check of a user's rights confirms that the user still exists, also during an outage.
     (authentication::USERS, ANNOUNCED),
     // This has a parsed copy, which reads the store.
     (broker::HOMES, Remember { all: false, ..ANNOUNCED }),

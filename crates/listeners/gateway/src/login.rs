@@ -65,6 +65,12 @@ impl Principal {
         }
     }
 
+    /// See [`Caller::with_user`].
+    #[must_use]
+    pub fn with_user(self, node: Option<(String, u64)>) -> Principal {
+        Principal { caller: self.caller.with_user(node), ..self }
+    }
+
     /// Returns the role list. Renewed credentials must have the same, because the permissions were checked for it.
     pub fn roles(&self) -> Option<&str> {
         self.caller.roles()
@@ -89,8 +95,8 @@ pub async fn authenticate(
         Ok(identity) => {
             let roles = role_list(&identity.role, &identity.other_roles);
             let principal = Principal::new(Some(roles), identity.expires.map(unix_ms), address);
-            let caller = principal.caller.with_user(identity.user_node());
-            Ok(Principal { caller, validity: identity.validity, ..principal })
+            let principal = principal.with_user(identity.user_node());
+            Ok(Principal { validity: identity.validity, ..principal })
         }
         Err(reason) => {
             info!(peer = %address, reason, "authentication failed");

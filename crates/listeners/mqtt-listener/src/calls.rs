@@ -167,6 +167,11 @@ pub(crate) struct Relay {
     pub(crate) connect: Bytes,
     #[prost(bool, tag = 5)]
     pub(crate) is_id_assigned: bool,
+    /// The node of the stored user whose password it has shown.
+    #[prost(string, optional, tag = 6)]
+    pub(crate) user_path: Option<String>,
+    #[prost(uint64, optional, tag = 7)]
+    pub(crate) user_incarnation: Option<u64>,
 }
 
 #[derive(Clone, Message)]
@@ -632,9 +637,17 @@ mod tests {
         let message = RetainedMessage { path: text("p"), entry: "e".into() };
         let entries = vec![SequencedEntry { producer: 1, number: 2, entry: "e".into() }];
         let (role, connect) = (Some(text("r")), "c".into());
-        let relay =
-            Relay { role: role.clone(), expires_at_ms: Some(1), address: text("a"), connect, is_id_assigned: true };
+        let relay = Relay {
+            role: role.clone(),
+            expires_at_ms: Some(1),
+            address: text("a"),
+            connect,
+            is_id_assigned: true,
+            ..Relay::default()
+        };
         assert_eq!(relay.encode_to_vec(), b"\x0a\x01r\x10\x01\x1a\x01a\x22\x01c\x28\x01");
+        let of_user = Relay { user_path: Some(text("u")), user_incarnation: Some(2), ..Relay::default() };
+        assert_eq!(of_user.encode_to_vec(), b"\x32\x01u\x38\x02");
         let name = Some(SessionName { role: None, client_id: text("c") });
         let hosted = vec![HostedSession { connection: 1, name: name.clone(), is_logged: true, is_pending: false }];
         assert_eq!(

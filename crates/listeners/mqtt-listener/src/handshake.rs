@@ -72,7 +72,8 @@ impl Arrival {
             info!(peer = %transport.remote(), "MQTT connection closed: another broker has relayed an invalid client");
             return None;
         };
-        let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address);
+        let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address)
+            .with_user(client.user_path.clone().zip(client.user_incarnation));
         let key = SessionKey { role: principal.role.clone(), client_id: connect.client_id.as_str().into() };
         let (thread, is_id_assigned) = (thread::current().id(), client.is_id_assigned);
         Some(Box::new(Arrival {
@@ -257,8 +258,16 @@ async fn log_in(
     let (key, keep_alive_s, mut packet) = (key_of(&connect.client_id), connect.keep_alive_s, BytesMut::new());
     let version = connect.version;
     Packet::Connect(Box::new(connect)).encode(version, &mut packet);
-    let (role, expires_at_ms) = (principal.roles().map(str::to_owned), principal.expires_at_ms);
-    let client = Relay { role, expires_at_ms, address: peer.to_string(), connect: packet.freeze(), is_id_assigned };
+    let stored_user = principal.caller.user();
+    let client = Relay {
+        role: principal.roles().map(str::to_owned),
+        expires_at_ms: principal.expires_at_ms,
+        address: peer.to_string(),
+        connect: packet.freeze(),
+        is_id_assigned,
+        user_path: stored_user.map(|user| user.path.clone()),
+        user_incarnation: stored_user.map(|user| user.incarnation),
+    };
     Ok((client, key, keep_alive_s, principal.validity))
 }
 

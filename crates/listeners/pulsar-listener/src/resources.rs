@@ -516,7 +516,8 @@ impl Connection {
                     }
                     (true, Err(reason)) => {
                         self.consumers.slots.remove(&consumer_id);
-                        self.answer(replies::refused(request_id, reason));
+                        // As for a producer.
+                        self.answer_in_order(replies::refused(request_id, reason));
                     }
                     (false, _) => {}
                 }

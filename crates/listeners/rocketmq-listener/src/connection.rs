@@ -212,7 +212,9 @@ impl Connection {
         let (Ok(address), Ok(host)) = (hello.number("address"), hello.number("host")) else {
             return opening.refuse("the relayed client is malformed".to_owned()).await;
         };
-        let login = Login::vouched(Principal::new(hello.fields.get("role").map(Into::into), None, address));
+        let user = hello.fields.get("userPath").map(str::to_owned).zip(hello.number("userIncarnation").ok());
+        let principal = Principal::new(hello.fields.get("role").map(Into::into), None, address);
+        let login = Login::vouched(principal.with_user(user));
         let mut connection = Box::new(Connection::new(port, opening.accept().await));
         connection.admit(login, &hello, Some(host));
         connection.run().await;

@@ -126,6 +126,9 @@ impl Client {
             .with("address", caller.address().unwrap_or(self.origin.host))
             .with("host", self.origin.host);
         caller.roles().into_iter().for_each(|role| hello.fields.push("role", role));
+        if let Some(user) = caller.user() {
+            hello = hello.with("userPath", &user.path).with("userIncarnation", user.incarnation);
+        }
         hello
     }
 }

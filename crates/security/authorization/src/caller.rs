@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use policies::acls::{Acl, Principal};
 
@@ -25,11 +26,21 @@ pub struct Caller {
 }
 
 /// The node of a stored user in the metadata store. A later user of that name has the same role, and is somebody else.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct UserNode {
     pub path: String,
     pub incarnation: u64,
+    /// The broker's count of its reads of rights when it last found the node, or 0.
+    pub found_after: AtomicU64,
 }
+
+impl PartialEq for UserNode {
+    fn eq(&self, other: &UserNode) -> bool {
+        self.path == other.path && self.incarnation == other.incarnation
+    }
+}
+
+impl Eq for UserNode {}
 
 impl Caller {
     /// Creates a caller. `role` is the authenticated role list, or `None` if authentication is disabled.
@@ -42,7 +53,8 @@ impl Caller {
     /// Ties the caller to the stored user whose password it has shown, by the path and the incarnation of its node.
     #[must_use]
     pub fn with_user(self, node: Option<(String, u64)>) -> Caller {
-        Caller { user: node.map(|(path, incarnation)| Arc::new(UserNode { path, incarnation })), ..self }
+        let user = node.map(|(path, incarnation)| UserNode { path, incarnation, found_after: AtomicU64::new(0) });
+        Caller { user: user.map(Arc::new), ..self }
     }
 
     /// Returns the node without which the caller has no granted rights.

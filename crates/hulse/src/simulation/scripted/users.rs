@@ -126,16 +126,22 @@ fn a_node_whose_session_has_expired_reads_the_users_again() {
 #[test]
 fn a_node_that_returns_gives_a_deleted_user_none_of_the_rights_of_its_successor() {
     const TOPICS: &str = "namespaces/public/later/topics";
-    for fault in [Server::freeze, Server::cut_from_store] {
+    for is_frozen in [true, false] {
         script(async move || {
             delay_watches();
             let [first, _, absent] = cluster().await;
             announce_fault(warnings::ABSENT_NODE);
             announce_fault(warnings::STORE_OUTAGE);
             announce_fault(warnings::TAKEOVER);
+            let mut device = absent.mqtt(login(PASSWORD)).await;
             // The watch stays late, so that the node reads the new rights while it still has the old password.
             absent.node().machine().store.set_watch_lag(MINUTE);
-            fault(&absent);
+            if is_frozen {
+                absent.freeze();
+                device.send(&Message::new("persistent://public/later/t", "of the deleted user")).await;
+            } else {
+                absent.cut_from_store();
+            }
             until(async || [204, 404].contains(&first.call("DELETE", "users/joe", ()).await.0)).await;
             first.put("namespaces/public/later", ()).await;
             first.put("users/joe?namespace=public/later", json!({"password": "of the successor"})).await;
@@ -149,6 +155,7 @@ fn a_node_that_returns_gives_a_deleted_user_none_of_the_rights_of_its_successor(
             assert!(!statuses.contains(&Some(200)), "{statuses:?}");
             absent.node().machine().store.set_watch_lag(Duration::ZERO);
             until(async || absent.status_with("joe:of the successor", TOPICS).await == Some(200)).await;
+            assert_eq!(first.get(TOPICS).await, json!([]));
         });
     }
 }
