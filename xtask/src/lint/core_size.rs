@@ -8,7 +8,7 @@ const MANAGED_LEDGER: &str = "crates/storage/managed-ledger/src/";
 const FORMATS: &str = "crates/broker/topics/src/formats/";
 
 const MAX_BROKER_FILES: usize = 20;
-const MAX_TOPIC_METHODS: usize = 200;
+const MAX_TOPIC_METHODS: usize = 197;
 const MAX_MANAGED_LEDGER_METHODS: usize = 125;
 const MAX_MANAGED_LEDGER_FIELDS: usize = 13;
 
@@ -94,11 +94,11 @@ mod tests {
     #[test]
     fn each_rule_is_enforced() {
         for (broker_files, topic_methods, path, text, expected) in [
-            (20, 200, FORMATS, "\"hulse.a\"", 0),
-            (20, 200, TOPICS, "\nmod tests {\"hulse.a\"", 0),
-            (20, 200, TOPICS, "\"hulse.a\"", 1),
-            (21, 200, TOPICS, "", 1),
-            (20, 201, TOPICS, "", 1),
+            (20, 197, FORMATS, "\"hulse.a\"", 0),
+            (20, 197, TOPICS, "\nmod tests {\"hulse.a\"", 0),
+            (20, 197, TOPICS, "\"hulse.a\"", 1),
+            (21, 197, TOPICS, "", 1),
+            (20, 198, TOPICS, "", 1),
             (0, 0, TOPICS, "", 2),
         ] {
             let mut files = vec![(BROKER, block("Broker", 2)); broker_files];
