@@ -164,14 +164,17 @@ fn a_node_that_returns_gives_a_deleted_user_none_of_the_rights_of_its_successor(
 fn a_password_has_its_rights_while_the_store_is_away() {
     script(async || {
         let all = cluster().await;
+        all[0].put(&topic("t/partitions"), 1).await;
         wait(2 * metadata::LEASE).await;
         announce_fault(warnings::STORE_OUTAGE);
         all.iter().for_each(Server::cut_from_store);
         wait(2 * metadata::LEASE).await;
         for node in &all {
-            assert_eq!(node.status_with("joe:open sesame", "namespaces/public/default/topics").await, Some(200));
+            let status = node.status_with("joe:open sesame", &topic("t/partitions?checkAllowAutoCreation=true")).await;
+            assert_eq!(status, Some(200));
         }
         all.iter().for_each(Server::resume);
+        announce_the_final_stop();
     });
 }
 
