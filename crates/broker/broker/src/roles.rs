@@ -93,6 +93,11 @@ impl Roles {
         (is_trusted && !self.is_reserved(name)).then(|| home.namespace.clone())
     }
 
+    /// Returns whether a name that a client gives in its login is a tenant. It also answers during an outage of the store.
+    pub async fn is_tenant(&self, name: &str) -> Result<bool, BrokerError> {
+        self.tenancy.has_tenant(name).await
+    }
+
     /// Returns the homes in a tenant by their roles, as this broker knows them.
     pub fn homes_in(&self, tenant: &str) -> BTreeMap<String, NamespaceName> {
         let homes = self.homes.records();

@@ -384,6 +384,12 @@ impl Tenancy {
         Ok(self.read(&tenant_path(tenant)).await?.map(|(info, _)| info))
     }
 
+    /// Also denies a tenant during an outage of the store. The view knows the list of tenants, but no absent node.
+    pub async fn has_tenant(&self, tenant: &str) -> Result<bool, BrokerError> {
+        let is_listed = self.children_from_view("/admin/policies").await?.iter().any(|name| name == tenant);
+        Ok(is_listed && self.cached_tenant(tenant).await?.is_some())
+    }
+
     /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
     pub async fn cached_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
         if let Some(info) = self.cached_tenants.read().get(tenant) {

@@ -107,7 +107,7 @@ async fn take_or_connect(open: &mut Option<Socket>, broker: IpAddr, port: u16) -
 async fn connect(broker: IpAddr, port: u16) -> Attempt<Socket> {
     let mut socket = Socket::connect(broker, port).await?;
     if let Some(token) = Access::token().filter(|_| port == kafka::PORT) {
-        Box::pin(kafka::log_in(&mut socket, &token)).await?;
+        Box::pin(kafka::log_in(&mut socket, "public/default", &token)).await?;
     }
     Ok(socket)
 }

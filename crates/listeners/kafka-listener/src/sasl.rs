@@ -355,7 +355,9 @@ async fn accept(
         }
         // Many clients insist on a user name, so one that is not a tenant selects nothing.
         Some(tenant) => match NamespaceName::parse(&format!("{tenant}/{}", shared.settings.namespace.local_name())) {
-            Ok(namespace) => shared.broker.tenant(tenant).await.map_err(|error| error.message)?.map(|_| namespace),
+            Ok(namespace) => {
+                shared.broker.roles().is_tenant(tenant).await.map_err(|error| error.message)?.then_some(namespace)
+            }
             Err(_) => None,
         },
     };

@@ -327,10 +327,10 @@ fn produce_request(topic: TopicName, partition: i32, records: &[Record]) -> Atte
     Ok(ProduceRequest::default().with_acks(-1).with_timeout_ms(5000).with_topic_data(vec![topic]))
 }
 
-pub(super) async fn log_in(socket: &mut Socket, token: &str) -> Attempt<()> {
+pub(super) async fn log_in(socket: &mut Socket, user: &str, token: &str) -> Attempt<()> {
     let handshake = call(socket, 1, SaslHandshakeRequest::default().with_mechanism("PLAIN".into())).await?;
     expect(handshake.error_code == 0, handshake)?;
-    let login = format!("\0public/default\0token:{token}");
+    let login = format!("\0{user}\0token:{token}");
     let answer = call(socket, 1, SaslAuthenticateRequest::default().with_auth_bytes(login.into())).await?;
     expect(answer.error_code == 0, answer)
 }

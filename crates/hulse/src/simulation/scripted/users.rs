@@ -179,6 +179,25 @@ fn a_password_has_its_rights_while_the_store_is_away() {
 }
 
 #[test]
+fn a_kafka_client_logs_in_with_any_user_name_while_the_store_is_away() {
+    script(async || {
+        announce("make the store demand credentials");
+        let all: [Server; 3] = nodes(&format!("{TOKENS} --kafka brokerClientTokenRole=admin")).await;
+        wait(2 * metadata::LEASE).await;
+        announce_fault(warnings::STORE_OUTAGE);
+        all.iter().for_each(Server::cut_from_store);
+        wait(2 * metadata::LEASE).await;
+        let began = Instant::now();
+        for (node, user) in all.iter().zip(["public", "public/default", "no-tenant"]) {
+            node.kafka().await.log_in(user, &token("a")).await;
+        }
+        assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
+        all.iter().for_each(Server::resume);
+        announce_the_final_stop();
+    });
+}
+
+#[test]
 fn a_revocation_spares_renewed_connections_and_publishes_no_will() {
     script(async || {
         let server = standalone(&format!("{TOKENS} --mqtt")).await;

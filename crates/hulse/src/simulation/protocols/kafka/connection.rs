@@ -19,7 +19,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 
-use super::{PORT, call, produce_request, record, write_request};
+use super::{PORT, call, log_in, produce_request, record, write_request};
 use crate::simulation::protocols::{Attempt, Socket, connect, patiently};
 
 /// As a key or a value, this text stands for none.
@@ -35,6 +35,10 @@ pub(crate) struct Connection(pub(super) Socket);
 impl Connection {
     pub(crate) async fn open(broker: IpAddr) -> Connection {
         Connection(connect(broker, PORT).await.unwrap())
+    }
+
+    pub(crate) async fn log_in(&mut self, user: &str, token: &str) {
+        log_in(&mut self.0, user, token).await.unwrap();
     }
 
     /// Creates a topic with one partition. `configs` has words such as `retention.ms=1000`.
