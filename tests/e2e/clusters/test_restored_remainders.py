@@ -1,6 +1,7 @@
 """A restore of the metadata, `hulse verify` and its repairs keep the remainders of thinned ledgers."""
 
 import contextlib
+import re
 import subprocess
 
 import cluster
@@ -13,6 +14,7 @@ from pulsar_support import connected
 from restoring import lose_store, metadata, without_metadata
 from test_metadata_restore import STRIPED, await_collection, change
 from test_repairs import PATIENT, verify
+from test_store_continuity import holds
 
 pytestmark = pytest.mark.long
 
@@ -77,9 +79,14 @@ def restore(running, backup):
     lose_store(running, cluster.etcd)
     with without_metadata(running.bookies):
         plan = metadata("restore", "--metadata-store", running.store, backup, "--yes")
-    assert "0 untraced, 0 lost" in plan, plan
+    # A bookie that collects late may keep a stripe of a replaced ledger without the first entry, which has the label.
+    untraced = [int(ledger) for ledger in re.findall(r"UNTRACED +ledger (\d+) has no label", plan)]
+    assert f" {len(untraced)} untraced, 0 lost" in plan, plan
     for bookie in running.bookies:
         bookie.start()
+    for ledger in untraced:
+        assert not any(holds(bookie, ledger, 0) for bookie in running.bookies), plan
+        assert [holds(bookie, ledger, 1) for bookie in running.bookies] == [False, False, True], plan
 
 
 def accept(broker):

@@ -8,15 +8,18 @@ mod remainders;
 mod tests;
 mod topics;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::ledger_path::{ledger_path, parse_ledger_path};
 use broker_types::{COMPACTION_CURSOR, HOLDING_CURSOR, HOLDING_PROPERTY};
+use managed_ledger::remainder::is_remainder;
 use serde_json::Value;
 
 use crate::backup::{Nodes, below};
+use crate::survey::mark_untraced;
 use crate::{Backup, Error, Objects, Survey};
 
 /// What the operator has chosen.
@@ -207,7 +210,12 @@ impl Planner<'_> {
 
     fn finish(mut self) -> Plan {
         for (ledger, found) in &self.survey.ledgers {
+            let mut metadata = Cow::Borrowed(&found.metadata);
             if found.label.is_none() && self.kept.insert(*ledger) {
+                // Brokers read the header of each remainder that no topic names, and would fail on this one for ever.
+                if is_remainder(&metadata) {
+                    mark_untraced(metadata.to_mut());
+                }
                 self.note(
                     Note::Untraced,
                     format!("ledger {ledger} has no label; it is kept for `hulse shell readledger`"),
@@ -217,7 +225,7 @@ impl Planner<'_> {
                 let path = ledger_path(LedgerId(*ledger));
                 let unknown =
                     self.backup.nodes.get(&path).map(|old| bookkeeper_proto::LedgerMetadata::unknown_fields(old));
-                self.plan.nodes.insert(path, found.metadata.encode_with(&unknown.unwrap_or_default()));
+                self.plan.nodes.insert(path, metadata.encode_with(&unknown.unwrap_or_default()));
             }
         }
         for (ledger, copy) in &self.objects.new {

@@ -25,6 +25,9 @@ use crate::{Backup, Error, Objects, Progress, for_each};
 /// This many ledgers before the first new one may belong to topics that were being created. Their labels tell.
 const IDS_IN_FLIGHT: i64 = 4096;
 
+/// The component in the metadata of a ledger whose owner is unknown.
+const UNTRACED: &str = "hulse-untraced";
+
 /// A bookie that can say what it holds.
 #[async_trait]
 pub trait Inventory: BookieAccess {
@@ -316,7 +319,7 @@ fn new_metadata(one: &Inspected, label: Option<&Label>) -> LedgerMetadata {
         }
         Some(LedgerKind::Remainder) => (remainder::COMPONENT, vec![("pulsar/managed-ledger", owner)]),
         Some(LedgerKind::Schema) => ("schema", vec![("pulsar/schemaId", owner)]),
-        None => ("hulse-untraced", Vec::new()),
+        None => (UNTRACED, Vec::new()),
     };
     custom.extend([("application", "pulsar".to_owned()), ("component", component.to_owned())]);
     let mut metadata = LedgerMetadata {
@@ -333,6 +336,12 @@ fn new_metadata(one: &Inspected, label: Option<&Label>) -> LedgerMetadata {
     };
     ledger::set_wanted_replicas(&mut metadata, wanted_replicas as usize);
     metadata
+}
+
+/// Takes a ledger from its owner, so that brokers leave it alone.
+pub(crate) fn mark_untraced(metadata: &mut LedgerMetadata) {
+    metadata.custom.retain(|(key, _)| key == "application");
+    metadata.custom.push(("component".to_owned(), UNTRACED.into()));
 }
 
 /// Traces a topic's ledger that the backup has, but that was created after the topic's node was read.

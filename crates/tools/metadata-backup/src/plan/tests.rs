@@ -2,7 +2,7 @@
 
 use bookkeeper_proto::LedgerMetadata;
 use bookkeeper_proto::label::LabelPosition;
-use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo};
+use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, RemainderInfo};
 use prost::Message;
 
 use super::*;
@@ -21,6 +21,10 @@ fn messages(created_ms: u64, after: i64) -> Option<Label> {
     Some(Label { created_ms, after: end_of(after), ..Label::new(LedgerKind::Messages, NAME) })
 }
 
+fn closed_ledger() -> LedgerMetadata {
+    LedgerMetadata::decode(b"BookieMetadataFormatVersion\t1\n1\n1\n50\n0\tb:1\n4\tCLOSED").unwrap()
+}
+
 fn plan(held: Vec<(i64, Option<Label>)>) -> Plan {
     let listed = |ledger_id, entries| LedgerInfo { ledger_id, entries, ..LedgerInfo::default() };
     let info = ManagedLedgerInfo {
@@ -34,10 +38,9 @@ fn plan(held: Vec<(i64, Option<Label>)>) -> Plan {
 
 fn plan_from(nodes: Nodes, held: Vec<(i64, Option<Label>)>) -> Plan {
     let backup = Backup { taken_ms: TAKEN_MS, first_new_ledger: Some(10), nodes, ..Backup::default() };
-    let metadata = LedgerMetadata::decode(b"BookieMetadataFormatVersion\t1\n1\n1\n50\n0\tb:1\n4\tCLOSED").unwrap();
     let mut survey = Survey::default();
     for (ledger, label) in held {
-        survey.ledgers.insert(ledger, Found { metadata: metadata.clone(), label, missing: 0, last_payload: None });
+        survey.ledgers.insert(ledger, Found { metadata: closed_ledger(), label, missing: 0, last_payload: None });
     }
     let objects = Objects { searched: ["s3://bucket/".to_owned()].into(), ..Objects::default() };
     Plan::new(&backup, &survey, &objects, &PlanOptions::default()).unwrap()
@@ -141,6 +144,31 @@ fn a_thinned_ledger_is_restored_from_the_newest_copy_that_must_have_been_named()
             assert_eq!(info.entries(), if info.remainder.is_some() { 4 } else { 5 }, "{case}");
         }
     }
+}
+
+#[test]
+fn a_replaced_remainder_without_its_header_is_kept_as_untraced() {
+    let remainder = Some(RemainderInfo { ledger_id: 5, entries: 4 });
+    let listed = LedgerInfo { ledger_id: 1, entries: Some(4), remainder, ..LedgerInfo::default() };
+    let info = ManagedLedgerInfo { ledger_info: vec![listed], ..ManagedLedgerInfo::default() };
+    let mut metadata = closed_ledger();
+    metadata.custom = vec![("component".to_owned(), managed_ledger::remainder::COMPONENT.into())];
+    let path = ledger_path(LedgerId(5));
+    let nodes = [(PATH.into(), info.encode_to_vec().into()), (path.clone(), metadata.encode())].into();
+    let backup = Backup { taken_ms: TAKEN_MS, first_new_ledger: Some(10), nodes, ..Backup::default() };
+    let (after, replaces) = (Some(LabelPosition { ledger: 1, entry: 3 }), Some(5));
+    let newer = Label { after, replaces, remaining_entries: 4, ..Label::new(LedgerKind::Remainder, NAME) };
+
+    let mut survey = Survey::default();
+    survey.ledgers.insert(5, Found { metadata: metadata.clone(), label: None, missing: 2, last_payload: None });
+    let restored = |survey: &Survey| {
+        let plan = Plan::new(&backup, survey, &Objects::default(), &PlanOptions::default()).unwrap();
+        let is_untraced = plan.notes.iter().any(|(note, _)| *note == Note::Untraced);
+        (is_remainder(&LedgerMetadata::decode(&plan.nodes[&path]).unwrap()), is_untraced)
+    };
+    assert_eq!(restored(&survey), (true, false), "its topic has no other copy");
+    survey.ledgers.insert(20, Found { metadata, label: Some(newer), missing: 0, last_payload: None });
+    assert_eq!(restored(&survey), (false, true));
 }
 
 #[test]

@@ -176,6 +176,11 @@ impl Planner<'_> {
                 continue;
             };
             history.gone.remove(&id);
+            let was_replaced = listed.remainder.is_some() && located.stored_in() != listed.stored_in();
+            if was_replaced && self.survey.ledgers.get(&listed.stored_in()).is_some_and(|found| found.label.is_none()) {
+                // What is left of it has no header, and so becomes an untraced ledger.
+                self.kept.remove(&listed.stored_in());
+            }
             if located.offload_context.as_ref().is_some_and(|copy| copy.bookkeeper_deleted()) {
                 self.kept.remove(&id);
                 let copy =
