@@ -41,7 +41,15 @@ def running(home: pathlib.Path, port: int, plugin: str, more: dict[str, object] 
 
     def has_started() -> bool:
         with urllib.request.urlopen(f"{url}/v1/info", timeout=REQUEST_SECONDS) as answer:
-            return not json.load(answer)["starting"]
+            if json.load(answer)["starting"]:
+                return False
+        # Queries fail until the coordinator has found itself as a worker.
+        try:
+            return bool(query(url, "SELECT node_id FROM system.runtime.nodes WHERE state = 'active'"))
+        except AssertionError as error:
+            if "NO_NODES_AVAILABLE" not in str(error):
+                raise
+            return False
 
     main = ["-cp", f"{installed}/lib/*", "io.trino.server.TrinoServer"]
     with kafka_clients.running(home / "trino.log", program, *options, *main):
