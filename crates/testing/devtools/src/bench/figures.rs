@@ -150,7 +150,7 @@ fn ratio(above: &[&Row], row: &Row, column: Column, versus: RatioReference) -> O
 }
 
 /// Formats a number with about three significant digits.
-fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value.abs() < **limit).count();
     if value.is_finite() { format!("{value:.decimals$}") } else { "–".to_owned() }
 }

@@ -53,10 +53,10 @@ use rand::{RngCore, SeedableRng};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::case::{Case, Disturbance, PublishMode, Workload};
-use self::figures::RatioReference;
+use self::figures::{RatioReference, Row};
 use self::load::Plan;
 use self::runner::{ServerSource, ServerUnderTest};
-use self::suites::{Subject, Suite};
+use self::suites::{Panel, Subject, Suite};
 use self::target::{Kind, Target};
 use crate::run::{self, Failed, block_on, failed};
 
@@ -123,7 +123,7 @@ pub(crate) struct Args {
     /// Seconds of warm-up load before the measured window
     #[arg(long, default_value_t = 3)]
     warmup: u64,
-    /// Number of runs of each case; the table shows medians and ranges [default: 5 for `headline` and the `catch-up` suites, else 1]
+    /// Number of runs of each case; the table shows medians and ranges [default: 5 for `headline`, `readme` and the `catch-up` suites, else 1]
     #[arg(long)]
     rounds: Option<u32>,
     /// Message size in bytes
@@ -200,6 +200,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     println!("Command: `cargo xtask {}`", std::env::args().skip(1).collect::<Vec<_>>().join(" "));
     let mut failures = Vec::new();
     let rows = runner::run(args, &subjects, &servers_under_test, &mut failures)?;
+    if let Some(folder) = args.plots.as_ref().filter(|_| args.suites == [Suite::Readme]) {
+        std::fs::write(folder.join("readme.svg"), readme_chart(&servers_under_test, &rows)).map_err(failed)?;
+    }
     if is_headline && args.sizes.latency_rate.is_none() {
         let at_maximum = rows.iter().filter(|row| row.case == suites::MAXIMUM_LOAD);
         let slowest = at_maximum.map(|row| row.median("msg/s in")).fold(f64::INFINITY, f64::min);
@@ -211,6 +214,15 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
 }
 
+fn readme_chart(servers: &[ServerUnderTest], rows: &[Row]) -> String {
+    let labels = Vec::from_iter(servers.iter().map(|server| &*server.label));
+    let panels = suites::README_CHART.map(|Panel { title, case, column }| {
+        let row_of = |label| rows.iter().find(|row| row.case.starts_with(case) && row.server == label);
+        (title, labels.iter().map(|label| row_of(*label).map_or(f64::NAN, |row| row.median(column))).collect())
+    });
+    plot::bars(&labels, &panels)
+}
+
 /// Makes glibc keep freed receive buffers for reuse. It keeps twice the size of the largest block below 32 MiB that was
 /// freed. Otherwise the load generator's page faults would depend on the protocol and on the runs before.
 fn keep_freed_memory() {
@@ -219,7 +231,8 @@ fn keep_freed_memory() {
 
 impl Args {
     fn rounds(&self) -> u32 {
-        let has_medians = |suite: &Suite| matches!(suite, Suite::Headline | Suite::CatchUp | Suite::CatchUpNodes);
+        let has_medians =
+            |suite: &Suite| matches!(suite, Suite::Headline | Suite::Readme | Suite::CatchUp | Suite::CatchUpNodes);
         self.rounds.unwrap_or(if self.suites.iter().any(has_medians) { 5 } else { 1 })
     }
 

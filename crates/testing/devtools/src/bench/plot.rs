@@ -1,6 +1,8 @@
-//! Plots publish latency as an SVG image, over time or by percentile.
+//! Draws SVG images: publish latency over time or by percentile, and bars that compare servers.
 
 use std::ops::Range;
+
+use super::figures::number;
 
 /// The worst latency in each time slot of a run. Times are in microseconds since the start of the measurement.
 #[derive(Debug, Clone, Default)]
@@ -18,6 +20,13 @@ const LEFT: f64 = 60.0;
 const WIDTH: f64 = 560.0;
 const TOP: f64 = 30.0;
 const HEIGHT: f64 = 150.0;
+
+/// The layout of [`bars`], in pixels: the servers' names, and then three panels in each row.
+const NAMES_WIDTH: usize = 160;
+const PANEL_WIDTH: usize = 230;
+const PANELS_IN_ROW: usize = 3;
+const LONGEST_BAR: f64 = 170.0;
+const BAR_STEP: usize = 20;
 
 impl Timeline {
     pub(crate) fn record(&mut self, span_us: Range<u64>) {
@@ -63,14 +72,41 @@ pub(crate) fn percentiles(title: &str, lines: &[(&str, [f64; 5])]) -> String {
     parts.join("\n") + "\n</svg>\n"
 }
 
-/// Returns the start of an image: its background, title and latency axis.
+/// Draws a panel for each title, with a bar for each of the `servers`. Every scale is linear and begins at zero.
+pub(crate) fn bars(servers: &[&str], panels: &[(&str, Vec<f64>)]) -> String {
+    let row_height = BAR_STEP * (servers.len() + 2);
+    let rows = panels.len().div_ceil(PANELS_IN_ROW);
+    let mut parts = background(NAMES_WIDTH + PANELS_IN_ROW * PANEL_WIDTH, rows * row_height);
+    for (index, (title, values)) in panels.iter().enumerate() {
+        let (row, column) = (index / PANELS_IN_ROW, index % PANELS_IN_ROW);
+        let (left, top) = (NAMES_WIDTH + column * PANEL_WIDTH, row * row_height + BAR_STEP);
+        parts.push(format!("<text x='{left}' y='{top}' font-weight='bold'>{}</text>", escaped(title)));
+        let highest = values.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
+        for (line, (server, value)) in (1..).zip(servers.iter().zip(values)) {
+            let (y, length) = (top + line * BAR_STEP, (LONGEST_BAR * value / highest).round() as usize);
+            if column == 0 {
+                parts.push(format!("<text x='{}' y='{y}' text-anchor='end'>{}</text>", left - 8, escaped(server)));
+            }
+            let colour = COLOURS[usize::from(!server.starts_with("Hulse"))];
+            parts.push(format!("<rect x='{left}' y='{}' width='{length}' height='14' fill='{colour}'/>", y - 11));
+            parts.push(format!("<text x='{}' y='{y}'>{}</text>", left + length + 4, number(*value)));
+        }
+    }
+    parts.join("\n") + "\n</svg>\n"
+}
+
+fn background(width: usize, height: usize) -> Vec<String> {
+    let size = format!("width='{width}' height='{height}'");
+    vec![
+        format!("<svg xmlns='http://www.w3.org/2000/svg' {size} font-family='sans-serif' font-size='11'>"),
+        format!("<rect {size} fill='white'/>"),
+    ]
+}
+
+/// Returns the start of a plot of latency: its background, title and latency axis.
 fn frame(title: &str) -> Vec<String> {
-    let mut parts = vec![
-        "<svg xmlns='http://www.w3.org/2000/svg' width='640' height='250' font-family='sans-serif' font-size='11'>"
-            .to_owned(),
-        "<rect width='640' height='250' fill='white'/>".to_owned(),
-        format!("<text x='{LEFT}' y='18'>{}</text>", escaped(title)),
-    ];
+    let mut parts = background(640, 250);
+    parts.push(format!("<text x='{LEFT}' y='18'>{}</text>", escaped(title)));
     for (power, label) in (2..).zip(["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"]) {
         let y = y(10_u64.pow(power));
         parts.push(format!("<path d='M{LEFT} {y}h{WIDTH}' stroke='#ddd'/>"));
@@ -107,6 +143,14 @@ mod tests {
     fn each_percentile_has_its_column() {
         let drawn = percentiles("case", &[("a", [0.1, 1.0, 10.0, 100.0, 1000.0])]);
         assert!(drawn.contains("points='116,180 228,150 340,120 452,90 564,60'"), "{drawn}");
+    }
+
+    #[test]
+    fn bars_are_proportional_and_a_failed_server_has_none() {
+        let drawn = bars(&["Hulse", "b", "c"], &[("title", vec![5.0, 10.0, f64::NAN])]);
+        let lengths = drawn.lines().filter_map(|line| line.split_once("' height='14'")?.0.rsplit('\'').next());
+        assert_eq!(Vec::from_iter(lengths), ["85", "170", "0"]);
+        assert!(drawn.contains(">5.00<") && drawn.contains(">–<"), "{drawn}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(crate) enum Suite {
     HeadlineShort,
     /// Throughput with all replicas counted, latency up to p99.99, and catch-up with small entries
     Comparison,
-    /// The comparison in the README: both protocols, and all replicas counted; use it with --replicated
+    /// The comparison in the README: both protocols, with and without fsync; --plots draws its chart
     Readme,
     /// The cost of durable writes, against the baseline server and `fio`
     Writes,
@@ -58,6 +58,23 @@ const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
 
 /// The case whose lowest rate is halved for [`headline_latency`].
 pub(crate) const MAXIMUM_LOAD: &str = "full";
+
+/// A panel in the chart of [`Suite::Readme`].
+pub(crate) struct Panel {
+    pub(crate) title: &'static str,
+    /// The beginning of the case's name.
+    pub(crate) case: &'static str,
+    pub(crate) column: &'static str,
+}
+
+pub(crate) const README_CHART: [Panel; 6] = [
+    Panel { title: "Full load: MB/s (more is better)", case: "full", column: "MB/s in" },
+    Panel { title: "Full load: CPU µs a message", case: "full", column: "CPU µs/msg" },
+    Panel { title: "Full load: memory, MB", case: "full", column: "RSS MB" },
+    Panel { title: "Cold backlog: MB/s (more is better)", case: "drain", column: "MB/s out" },
+    Panel { title: "Cold backlog: CPU s/GB", case: "drain", column: "CPU s/GB" },
+    Panel { title: "10 000 a second: publish p50, ms", case: "rate", column: "publish p50 ms" },
+];
 
 /// The default of `--latency-rate` in [`Suite::Comparison`].
 const COMPARISON_RATE: u32 = 20_000;
@@ -127,13 +144,9 @@ impl Suite {
                 ]
             }
             Suite::Readme => vec![
-                subject("Maximum throughput", SELECTABLE, "full+all-replicas"),
-                subject("Publish latency", &[Hulse, HulseKafka, Pulsar, Kafka], "rate-50000+size-400+all-replicas"),
-                subject(
-                    "A cold backlog of small entries",
-                    READING,
-                    &format!("drain-{megabytes}+partitions-100+batch-1"),
-                ),
+                subject("Maximum throughput", SELECTABLE, "full"),
+                subject("Publish latency", SELECTABLE, "rate-10000"),
+                subject("A cold backlog", SELECTABLE, &format!("drain-{megabytes}+partitions-100+batch-16")),
             ],
             Suite::Writes => vec![
                 subject("Fixed rates", SELECTABLE, "rate-10000 rate-10000+cloud rate-200+size-100"),
