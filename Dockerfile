@@ -1,6 +1,6 @@
 # An image with a shell, CA certificates and Python for functions: docker build -t hulse .
 # `cargo xtask package` builds a minimal image with the same settings. docs/start/install.md describes both.
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 # The repository is not sent to the build. For `hulse --version`: --build-arg HULSE_COMMIT=$(git rev-parse --short=8 HEAD)

@@ -21,7 +21,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '["gate"]' || '["gate", "long", "release", "compute"]') }}
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests of clusters and functions create namespaces.
       options: --privileged --init
       volumes: ["/usr/local/lib/android:/unused-toolchains/android", "/usr/share/dotnet:/unused-toolchains/dotnet"]
@@ -37,7 +37,17 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - uses: actions/setup-go@v5
         with:
           go-version-file: tests/e2e/go/go.mod

@@ -61,6 +61,12 @@ def broker(*options):
     return jvm("broker", *options, "org.apache.pulsar.PulsarBrokerStarter")
 
 
+def java_17():
+    """Returns the `java` for the programs that do not run on a current one: Cassandra, Elasticsearch and Flink."""
+    found = sorted(pathlib.Path("/usr/lib/jvm").glob("java-17-*/bin/java"))
+    return str(found[0]) if found else missing("Java 17")
+
+
 def jvm(project, *options_and_main):
     need("mvn")
     need("java")
@@ -70,7 +76,8 @@ def jvm(project, *options_and_main):
     if "PYTEST_CURRENT_TEST" in os.environ:
         # Quick to start rather than quick for long: tests measure nothing.
         options += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-    return ["java", "-Xmx1g", *options, "-cp", f"{out / 'classes'}:{out / 'lib'}/*", main]
+    program = java_17() if project.startswith("flink") else "java"
+    return [program, "-Xmx1g", *options, "-cp", f"{out / 'classes'}:{out / 'lib'}/*", main]
 
 
 def go():

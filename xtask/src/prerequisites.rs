@@ -36,16 +36,16 @@ pub(crate) const GIT: Prerequisite = Prerequisite {
 };
 
 pub(crate) const PYTHON: Prerequisite = Prerequisite {
-    provide: || succeeds("python3", &["-c", "import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))"]),
-    advice: "install Python 3.11 or newer with venv (Debian: python3-venv)",
+    provide: || succeeds("python3", &["-c", "import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 14))"]),
+    advice: "install Python 3.14 with venv; Pulsar's client has no build for 3.15",
 };
 
 pub(crate) const NODE: Prerequisite = Prerequisite {
     provide: || {
-        succeeds("node", &["-e", "process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)"])
+        succeeds("node", &["-e", "process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)"])
             && succeeds("npm", &["--version"])
     },
-    advice: "install Node.js 20 or newer, and npm",
+    advice: "install Node.js 26 or newer, and npm",
 };
 
 pub(crate) const MDBOOK: Prerequisite =
@@ -59,10 +59,8 @@ pub(crate) const ETCD: Prerequisite = Prerequisite {
     advice: "install etcd (Debian: etcd-server and etcd-client)",
 };
 
-pub(crate) const MAVEN: Prerequisite = Prerequisite {
-    provide: || succeeds("mvn", &["--version"]),
-    advice: "install Java and Maven (Debian: default-jdk-headless and maven)",
-};
+pub(crate) const MAVEN: Prerequisite =
+    Prerequisite { provide: || succeeds("mvn", &["--version"]), advice: "install Java 25 and Maven 3.10" };
 
 pub(crate) const ZOOKEEPER: Prerequisite = Prerequisite {
     provide: || Path::new("/usr/share/java/zookeeper.jar").exists() && succeeds("java", &["-version"]),

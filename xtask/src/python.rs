@@ -8,9 +8,9 @@ use xtask::run::{self, Failed};
 /// What the end-to-end tests need.
 const TEST_PACKAGES: &[&str] = &[
     "pulsar-client==3.13.0",
-    "fastavro==1.14.0",
-    "pytest==8.4.2",
-    "pytest-xdist==3.8.0",
+    "fastavro==1.16.0",
+    "pytest==9.2.0",
+    "pytest-xdist==3.9.0",
     // Clients of the other protocols.
     "celery==5.7.0",
     "confluent-kafka[avro,json,protobuf,schemaregistry]==2.16.2",
@@ -24,26 +24,26 @@ const TEST_PACKAGES: &[&str] = &[
     "pandas==3.1.2",
     "polars==2.2.0",
     "pyarrow==27.0.0",
-    "sqlalchemy==2.1.10",
+    "sqlalchemy==2.1.11",
     // Clients of the databases that connectors write to and read from.
     "cassandra-driver==3.30.1",
     "psycopg[binary]==3.3.11",
-    "pymongo==4.20.3",
+    "pymongo==4.21.0",
     "pymysql==1.2.4",
     // Readers of Iceberg tables.
-    "duckdb==1.5.5",
-    "duckdb-extension-avro==1.5.5",
-    "duckdb-extension-iceberg==1.5.5",
+    "duckdb==2.0.0",
+    "duckdb-extension-avro==2.0.0",
+    "duckdb-extension-iceberg==2.0.0",
     "pyiceberg==0.12.0",
     "pyiceberg-core==0.11.0",
     "pytz==2026.6",
 ];
 
 /// The S3 server of the tests of tiered storage. It is large, so it has an environment that few commands wait for.
-const MOTO_PACKAGES: [&str; 3] = ["moto==5.2.7", "flask==3.1.3", "flask-cors==6.0.5"];
+const MOTO_PACKAGES: [&str; 3] = ["moto==5.2.7", "flask==3.1.3", "flask-cors==6.1.0"];
 
 /// The C compiler and linker for other platforms.
-const CROSS_PACKAGES: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.24.1"];
+const CROSS_PACKAGES: [&str; 2] = ["ziglang==0.17.1", "cargo-zigbuild==0.25.1"];
 
 /// Starts the long run that its first argument names.
 const RUN: &str = "tests/e2e/run.py";

@@ -54,7 +54,7 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 use parking_lot::Mutex;
 use rand::distr::uniform::SampleUniform;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::clients::{Stream, Workload};

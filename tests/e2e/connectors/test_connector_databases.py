@@ -101,7 +101,7 @@ def test_types_and_names_of_postgres(bench, db):
     bench.sink({"tableName": 'Odd "name'})
     bench.settle()
     row = (True, decimal.Decimal(fields["d"]), "abc", "x", "ok", b"\0\xff", {"k": [1]}, ['"', None, "NULL"])
-    row += (datetime.date(1970, 1, 2), datetime.datetime.fromtimestamp(1.5, datetime.timezone.utc))
+    row += (datetime.date(1970, 1, 2), datetime.datetime.fromtimestamp(1.5, datetime.UTC))
     # A batch that was rolled back has used up numbers of the sequence.
     found = db.sql('SELECT * FROM "Odd ""name" ORDER BY serial')
     assert [values[1:] for values in found] == [(1, 2, *row), (2, 4, *row)]

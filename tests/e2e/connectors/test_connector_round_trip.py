@@ -38,7 +38,7 @@ def test_each_logical_type_of_avro_is_read_back(bench, db):
 
     is_postgres, price, some = isinstance(db, Postgres), decimal.Decimal("128.50"), uuid.UUID(int=1)
     money, at = logical("bytes", "decimal", precision=5, scale=2), datetime.datetime(1969, 12, 31, 23, 59, 59, 999000)
-    instant = at.replace(tzinfo=datetime.timezone.utc) if is_postgres else at
+    instant = at.replace(tzinfo=datetime.UTC) if is_postgres else at
     second = datetime.time(0, 0, 1) if is_postgres else datetime.timedelta(seconds=1)
     span = datetime.timedelta(2, 3) if is_postgres else "P0M2DT3.000S"
     # The type, what is sent, and what is read. The sink adds all columns but the first two.

@@ -7,6 +7,7 @@
   <packaging>jar</packaging>
   <description>Flink SQL with its Pulsar connector</description>
   <properties>
+    <!-- Pulsar's connector exists only for Flink 1.18, which runs on Java 17. -->
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <!-- Where everything built goes; the test runner gives a folder of its own. -->
@@ -61,12 +62,12 @@
       <plugin>
         <groupId>org.apache.maven.plugins</groupId>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.13.0</version>
+        <version>3.16.0</version>
       </plugin>
       <plugin>
         <groupId>org.apache.maven.plugins</groupId>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
         <executions>
           <execution>
             <phase>package</phase>

@@ -29,7 +29,7 @@ QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 
 
 def test_trino_queries_a_topic_by_its_subject(kafka, tmp_path):
-    java, (_, cli), server, port = trino_server.java(), trino_server.fetch(), kafka(), free_port()
+    (_, cli), server, port = trino_server.fetch(), kafka(), free_port()
     server.create_topic("orders", 2)
     registry = SchemaRegistryClient({"url": f"{server.web}/schema-registry/public/default"})
     schema = json.dumps({"type": "record", "name": "Order", "fields": [{"name": "amount", "type": "long"}]})
@@ -39,7 +39,7 @@ def test_trino_queries_a_topic_by_its_subject(kafka, tmp_path):
     assert producer.flush(SECONDS) == 0
 
     variables = {"KAFKA": server.bootstrap, "HULSE": server.web, "TRINO": f"http://127.0.0.1:{port}"}
-    with Guide(PAGE, home := tmp_path / "trino", variables, {"trino": [java, *QUICK_JVM, "-jar", cli]}) as guide:
+    with Guide(PAGE, home := tmp_path / "trino", variables, {"trino": ["java", *QUICK_JVM, "-jar", cli]}) as guide:
         (home / "etc/catalog").mkdir(parents=True)
         guide.run("Trino")
         with trino_server.running(home, port, "kafka"):

@@ -6,10 +6,10 @@ import os
 import re
 import subprocess
 import tarfile
+import tomllib
 
 import languages
 import pytest
-import tomllib
 from bookies import Bookie
 from cluster import Broker
 from functions_support import Worker

@@ -51,7 +51,7 @@ def mixed_group(server: KafkaServer) -> None:
 
     with contextlib.ExitStack() as running:
 
-        def start(option: str) -> "subprocess.Popen[bytes]":
+        def start(option: str) -> subprocess.Popen[bytes]:
             command = [*console, "--topic", "t", "--group", "g", "--consumer-property", option]
             process = running.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             running.callback(process.terminate)

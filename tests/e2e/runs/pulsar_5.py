@@ -1,4 +1,4 @@
-"""Checks Hulse with the V5 client of Pulsar 5.0.1, against its broker and in a cluster with it. It needs Java 25."""
+"""Checks Hulse with the V5 client of Pulsar 5.0.1, against its broker and in a cluster with it."""
 
 import base64
 import contextlib

@@ -1,4 +1,4 @@
-"""Plays seeded histories on Pulsar 5.0.1 and on Hulse, and compares what is confirmed and delivered. It needs Java 25.
+"""Plays seeded histories on Pulsar 5.0.1 and on Hulse, and compares what is confirmed and delivered.
 
 A history mixes the Java, Python and Go clients over batching, chunking, deduplication, compression, all subscription
 types, seeks, unloads and admin calls. Probes then check docs/start/differences.md on both servers. The part `scalable`

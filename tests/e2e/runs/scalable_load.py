@@ -1,4 +1,4 @@
-"""Checks scalable topics under splits, merges and kills, and beside Pulsar 5.0.1. It needs Java 25."""
+"""Checks scalable topics under splits, merges and kills, and beside Pulsar 5.0.1."""
 
 import argparse
 import collections

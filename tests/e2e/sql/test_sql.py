@@ -93,7 +93,7 @@ def test_psql_sees_the_newest_message(broker, port):
 def test_special_columns_describe_the_message(rows):
     columns = "__key__, __properties__, __event_time__, __schema_version__, __error__, __partition__, __topic__"
     [(*found, partition, topic)] = rows(f"SELECT {columns} FROM orders WHERE id = 7")
-    assert found == ["7", '{"n":"7"}', datetime.datetime.fromtimestamp(1.007, datetime.timezone.utc), 0, None]
+    assert found == ["7", '{"n":"7"}', datetime.datetime.fromtimestamp(1.007, datetime.UTC), 0, None]
     assert topic == f"persistent://public/default/orders-partition-{partition}"
     assert rows("SELECT count(DISTINCT __message_id__), count(DISTINCT __partition__) FROM orders") == [(10, 3)]
 
@@ -206,7 +206,7 @@ def test_times_partitions_and_limits_are_pushed_down(broker, tmp_path):
             return connection.execute(f"SELECT count(*) FROM history WHERE {condition}", parameters).fetchone()[0]
 
         def ago(seconds):
-            return datetime.datetime.fromtimestamp(now - seconds, datetime.timezone.utc)
+            return datetime.datetime.fromtimestamp(now - seconds, datetime.UTC)
 
         assert count("__publish_time__ > now() - INTERVAL '30 minutes'") == 12
         assert count("__publish_time__ >= %s", ago(10)) == 11
@@ -332,7 +332,7 @@ def test_the_jdbc_driver_lists_tables_and_runs_prepared_statements(port):
 
 @pytest.mark.parametrize("style", ["%t", "%b"])
 def test_parameters_and_results_keep_their_values(rows, style):
-    moment = datetime.datetime(2026, 3, 4, 5, 6, 7, 890, datetime.timezone.utc)
+    moment = datetime.datetime(2026, 3, 4, 5, 6, 7, 890, datetime.UTC)
     values = [True, -7, 2**40, 0.1, "ü'", b"\0\xff", moment, moment.date(), moment.time(), None]
     sql = "SELECT " + ", ".join(f"{style} AS c{index}" for index in range(len(values)))
     assert rows(sql, *values, binary=style == "%b") == [tuple(values)]

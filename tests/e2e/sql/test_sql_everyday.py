@@ -104,7 +104,7 @@ def answer(connection, case):
 def is_same(ours, theirs):
     """Exact numbers must have the same digits, also the zeros at their end. Floats must agree to 14 digits."""
     if isinstance(theirs, list):
-        return isinstance(ours, list) and len(ours) == len(theirs) and all(map(is_same, ours, theirs))
+        return isinstance(ours, list) and len(ours) == len(theirs) and all(map(is_same, ours, theirs, strict=True))
     if {type(ours), type(theirs)} <= {int, decimal.Decimal}:
         return str(ours) == str(theirs)
     if isinstance(theirs, float) and type(ours) in (int, float, decimal.Decimal):

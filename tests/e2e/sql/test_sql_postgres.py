@@ -18,7 +18,7 @@ sys.path.append(str(ROOT / "examples/iot"))
 import database
 
 QUERIES, ROWS, PARTITIONS = 200, 600, 3
-START = datetime.datetime(2026, 1, 1, tzinfo=datetime.timezone.utc)
+START = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 WORDS = ["", "a", "A", "ab", "b c", "it's", "zürich", "%", "東京"]
 MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
 SCHEMA = record(

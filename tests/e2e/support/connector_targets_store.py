@@ -291,7 +291,8 @@ class Cassandra(SinkTarget):
         options += [f"-Dcassandra.config={settings.as_uri()}", f"-Dcassandra.storagedir={self.folder}"]
         options += ["-Dcassandra-foreground=yes", "-Dcassandra.skip_wait_for_gossip_to_settle=0"]
         options += ["-Dcassandra.ring_delay_ms=0", f"-Dlogback.configurationFile={self.folder / 'logback.xml'}"]
-        command = ["java", "-Xmx1g", "-XX:TieredStopAtLevel=1", f"-javaagent:{agent}", *options, "-cp", class_path]
+        options += ["-Xmx1g", "-XX:TieredStopAtLevel=1", f"-javaagent:{agent}"]
+        command = [languages.java_17(), *options, "-cp", class_path]
         main = "org.apache.cassandra.service.CassandraDaemon"
         self.process = Process([*command, main], self.folder / "cassandra.log", self.connect)
 

@@ -24,7 +24,6 @@ QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 
 class Elasticsearch(OpenSearch):
     def start(self) -> None:
-        languages.need("java")
         home = downloads.from_maven("elasticsearch", ARTIFACT) / f"elasticsearch-{VERSION}"
         config = self.folder / "config"
         if not config.exists():
@@ -33,7 +32,7 @@ class Elasticsearch(OpenSearch):
         env = {
             "ES_PATH_CONF": str(config),
             "ES_TMPDIR": str(self.folder),
-            "ES_JAVA_HOME": str(Path(shutil.which("java")).resolve().parents[1]),
+            "ES_JAVA_HOME": str(Path(languages.java_17()).resolve().parents[1]),
         }
         # Elasticsearch does not run as root. The user namespace gives it another id and the same files.
         as_user = ["unshare", "--map-user=1000", "--map-group=1000"] if os.geteuid() == 0 else []

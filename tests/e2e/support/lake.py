@@ -28,7 +28,7 @@ def record(name="R", /, **fields):
 
 
 def utc(micros):
-    return EPOCH.replace(tzinfo=datetime.timezone.utc) + datetime.timedelta(microseconds=micros)
+    return EPOCH.replace(tzinfo=datetime.UTC) + datetime.timedelta(microseconds=micros)
 
 
 ITEMS = {"type": "array", "items": ["null", record("Item", sizes={"type": "array", "items": "int"})]}

@@ -1,7 +1,6 @@
-"""Fetches and runs Trino, which needs Java 25."""
+"""Fetches and runs Trino."""
 
 import contextlib
-import glob
 import json
 import pathlib
 import urllib.request
@@ -10,14 +9,9 @@ from typing import Any
 
 import downloads
 import kafka_clients
-import pytest
 
 VERSION = "476"
 REQUEST_SECONDS = 180
-
-
-def java() -> str:
-    return next(iter(glob.glob("/usr/lib/jvm/*25*/bin/java")), None) or pytest.skip("Java 25 is not installed")
 
 
 def fetch() -> tuple[pathlib.Path, pathlib.Path]:
@@ -30,7 +24,7 @@ def fetch() -> tuple[pathlib.Path, pathlib.Path]:
 @contextlib.contextmanager
 def running(home: pathlib.Path, port: int, plugin: str, more: dict[str, object] | None = None) -> Iterator[str]:
     """Runs a coordinator with the catalogs in `home/etc/catalog`, and yields its URL."""
-    program, (installed, _), url = java(), fetch(), f"http://127.0.0.1:{port}"
+    (installed, _), url = fetch(), f"http://127.0.0.1:{port}"
     # The other plug-ins would only slow the start down.
     (home / "plugin").mkdir()
     (home / "plugin" / plugin).symlink_to(installed / "plugin" / plugin)
@@ -52,7 +46,7 @@ def running(home: pathlib.Path, port: int, plugin: str, more: dict[str, object] 
             return False
 
     main = ["-cp", f"{installed}/lib/*", "io.trino.server.TrinoServer"]
-    with kafka_clients.running(home / "trino.log", program, *options, *main):
+    with kafka_clients.running(home / "trino.log", "java", *options, *main):
         kafka_clients.eventually(has_started, "Trino")
         yield url
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use xtask::run::{self, Failed};
 
-const TOOLS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
+const TOOLS: [&str; 2] = ["ruff==0.17.9", "mypy==2.5.0"];
 
 pub(super) fn check() -> Result<(), Failed> {
     let python = crate::python::interpreter_with(&TOOLS)?;

@@ -152,7 +152,7 @@ fn number(digits: &[u8]) -> Option<Number> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde_json::json;
 
     use super::parse;

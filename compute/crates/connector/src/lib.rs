@@ -32,6 +32,7 @@ mod source;
 mod status;
 pub mod tls;
 
+pub use ::tls::crypto_provider;
 pub use async_trait::async_trait;
 pub use bytes::Bytes;
 pub use client::OutgoingMessage;

@@ -76,7 +76,7 @@ pub fn run<H: Handler + 'static>(
     load: impl FnOnce(Package<'_>) -> Result<H, Fatal>,
 ) -> ExitCode {
     // This fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crate::crypto_provider().install_default();
     process.run(async |process| {
         let Plan { work, identity, settings, redactor, warnings, .. } =
             Plan::new(connectors, &process.start).map_err(Fatal::Other)?;

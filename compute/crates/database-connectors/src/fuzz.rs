@@ -75,7 +75,7 @@ fn envelopes(of: &Type, value: &Value<'_>) -> Vec<connector::Bytes> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::testing::{hex, mutate};

@@ -7,8 +7,8 @@ use connector::{
     Bytes, Config, Connector, Error, InvalidConfig, Key, Output, Role, SchemaType, Source, SourceRecord, Value,
     async_trait, json, schema,
 };
+use rand::RngExt;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
 pub(crate) const SOURCE: Connector = Connector {
     name: "data-generator",
@@ -41,7 +41,7 @@ impl DataGenerator {
 #[async_trait(?Send)]
 impl Source for DataGenerator {
     async fn run(&mut self, output: &Output) -> Result<(), Error> {
-        let mut random = SmallRng::from_os_rng();
+        let mut random = rand::make_rng::<SmallRng>();
         let definition = definition("Person", &person(&mut random)).to_string();
         let schema = Some(Arc::new(schema::of(SchemaType::Json, &definition)));
         loop {

@@ -266,7 +266,7 @@ fn resume(mut file: File, metadata: &Metadata, stored: Option<Value>) -> io::Res
         return Err(io::Error::other("zip archives are not supported: use gzip"));
     }
     let is_gzip = head.starts_with(b"\x1f\x8b");
-    let hash = |bytes: &[u8]| format!("{:x}", Sha256::digest(bytes));
+    let hash = |bytes: &[u8]| String::from_iter(Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")));
     let inode = identity(metadata);
     let stored = stored.and_then(|stored| serde_json::from_value::<Place>(stored).ok()).filter(|place| {
         place.inode == inode

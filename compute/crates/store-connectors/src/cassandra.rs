@@ -346,6 +346,7 @@ fn stored_name(text: &str) -> String {
 }
 
 impl Connection {
+    #[expect(clippy::result_large_err, reason = "it is the driver's error, which `write` matches")]
     async fn query(&self, text: String) -> Result<QueryResult, ExecutionError> {
         let mut statement = Statement::new(text);
         statement.set_consistency(self.insert.get_consistency().unwrap_or_default());

@@ -87,7 +87,7 @@ fn layout(bytes: &[u8]) -> Layout {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     #[test]
     fn mutated_postgres_constants_are_read_or_refused() {

@@ -87,7 +87,7 @@ fn significant(text: &str) -> Option<(&str, i64)> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::hex;

@@ -62,7 +62,7 @@ fn convert(value: &Value<'_>) {
 /// Calls `parse` with seeded mutations of `valid`.
 #[cfg(test)]
 pub(crate) fn mutate(valid: &[u8], parse: fn(&[u8])) {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let mut random = rand::rngs::SmallRng::seed_from_u64(1);
     for _ in 0..500 {
         let (mut bytes, [from, to]) = (valid.to_vec(), [(); 2].map(|()| random.random_range(0..valid.len())));

@@ -42,7 +42,9 @@ impl Transport {
         let tls = match url.scheme() {
             "https" => self.tls.client_config()?,
             // A machine without CA certificates can still use plain HTTP.
-            _ => rustls::ClientConfig::builder()
+            _ => rustls::ClientConfig::builder_with_provider(connector::crypto_provider().into())
+                .with_safe_default_protocol_versions()
+                .map_err(|error| Error::unavailable("cannot set up TLS", &error))?
                 .with_root_certificates(rustls::RootCertStore::empty())
                 .with_no_client_auth(),
         };

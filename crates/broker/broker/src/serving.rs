@@ -743,7 +743,7 @@ impl Broker {
             web_service_url_tls: report.web_service_url_tls.clone(),
             authoritative: true,
             local: other.is_none(),
-            listeners: Some(report.advertised_listeners.clone()).filter(|_| !self.config().listeners.is_empty()),
+            listeners: (!self.config().listeners.is_empty()).then(|| report.advertised_listeners.clone()),
         };
         self.for_default_listener(topic, found)
     }

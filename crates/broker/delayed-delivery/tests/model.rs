@@ -11,7 +11,7 @@ use delayed_delivery::format::{Summary, read_segment};
 use delayed_delivery::{Cursor, Delay, Failure, Index, Job, JobResult};
 use managed_ledger::Position;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const LEDGER_ENTRIES: usize = 70;
 const BUCKET_ENTRIES: usize = 5;

@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use metadata::{Expected, MemoryStore};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
 use super::*;

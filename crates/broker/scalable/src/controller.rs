@@ -194,7 +194,7 @@ impl<R> Controller<R> {
 
     fn begin(&mut self, layout: &Layout, change: Change, now_ms: u64) -> Result<VecDeque<Step>, BrokerError> {
         layout.changed(change, now_ms)?.check_size()?;
-        self.begun = Some((layout.next_segment_id, change)).filter(|_| change != Change::Create);
+        self.begun = (change != Change::Create).then_some((layout.next_segment_id, change));
         let recorded = Layout { pending: Some(change), ..layout.clone() };
         let mut steps = remaining_steps(&recorded, now_ms).expect("the change has just been tried");
         steps.push_front(Step::Write(recorded));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use broker_types::{BrokerError, ScalableConfig};
 use pulsar_proto::TopicName;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::auto_scale::AutoScaler;

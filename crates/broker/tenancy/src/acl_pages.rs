@@ -171,7 +171,7 @@ fn failed(error: MetadataError) -> BrokerError {
 
 #[cfg(test)]
 mod tests {
-    use metadata::{MemoryStore, MetadataStore as _};
+    use metadata::MemoryStore;
 
     use super::*;
     use crate::TenancyLimits;

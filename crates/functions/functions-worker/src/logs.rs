@@ -169,7 +169,7 @@ fn edited(message: &[u8], path: &[u32], edit: &dyn Fn(&[u8]) -> Vec<u8>) -> Vec<
 impl Tables {
     /// Whether the function is as `change` leaves it.
     pub(crate) fn has(&self, change: &Change) -> bool {
-        let expected = Some(&change.function.stored).filter(|_| !change.is_deletion);
+        let expected = (!change.is_deletion).then_some(&change.function.stored);
         self.functions.get(&change.function.name).map(|function| &function.stored) == expected
     }
 

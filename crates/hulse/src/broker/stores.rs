@@ -54,7 +54,7 @@ pub(super) enum StoresError {
          --broker-service-url pulsar://HOST:6650",
         others(known)
     )]
-    NoCluster { cluster: String, address: Address, metadata: Address, known: Vec<String> },
+    NoCluster { cluster: String, address: Box<Address>, metadata: Box<Address>, known: Vec<String> },
 }
 
 fn others(known: &[String]) -> String {
@@ -148,7 +148,12 @@ impl Stores {
             return Ok(());
         }
         let (address, metadata) = (cluster_settings.configuration.clone(), cluster_settings.metadata.clone());
-        Err(StoresError::NoCluster { cluster: cluster_settings.cluster.clone(), address, metadata, known })
+        Err(StoresError::NoCluster {
+            cluster: cluster_settings.cluster.clone(),
+            address: address.into(),
+            metadata: metadata.into(),
+            known,
+        })
     }
 
     /// Closes the sessions, which removes the remaining ephemeral registrations immediately.

@@ -9,7 +9,7 @@ use bookkeeper_proto::{AddDone, AddOp, AddSink, EnsembleSlotId, EntryBuf, EntryH
 use disk::simulated::{Op, SimDisk};
 use disk::{BLOCK, OpenMode};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::bookie_access::InProcess;
@@ -81,7 +81,7 @@ impl Node {
 
     /// Returns a ledger client that has access to the ledger metadata but not to the log.
     fn catalogue(&self) -> Ledgers {
-        Ledgers::new(self.metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng())
+        Ledgers::new(self.metadata.clone(), Vec::new(), Default::default(), rand::make_rng())
     }
 
     fn make_ledger(&self) -> LedgerId {
@@ -90,7 +90,7 @@ impl Node {
             self.metadata.clone(),
             vec![(crate::standalone::BOOKIE.into(), access)],
             Default::default(),
-            rand::rngs::StdRng::from_os_rng(),
+            rand::make_rng(),
         );
         block_on(async {
             ledger::initialize(&*self.metadata, "test").await.unwrap();

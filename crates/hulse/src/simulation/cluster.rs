@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client::Client;
 use disk::simulated::SimDisk;
 use metadata::MemoryStore;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use runtime::{clock, random};

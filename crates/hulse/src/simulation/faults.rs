@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use metadata::MetadataStore as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use runtime::{TaskKind, simulation};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use metadata::MetadataStore as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use runtime::random;
 use serde_json::Value;
 use tokio::time::sleep;

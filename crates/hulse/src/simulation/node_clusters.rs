@@ -10,7 +10,7 @@ use disk::simulated::SimDisk;
 use futures_util::future::try_join_all;
 use metadata::MemoryStore;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use runtime::{clock, random};
 use tokio::time::sleep;
 

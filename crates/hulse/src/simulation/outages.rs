@@ -8,7 +8,7 @@ use client::{Client, ClientOptions, Consumer, ConsumerOptions, InitialPosition, 
 use futures_util::future::{join_all, try_join_all};
 use metadata::{MetadataStore as _, REJOIN_TIME};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use metadata::{Event, MetadataStore as _, Watch};
-use rand::Rng as _;
+use rand::RngExt as _;
 use runtime::{random, simulation};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};

@@ -1,6 +1,6 @@
 //! The regular expressions of clients. Their memory and the steps of a match are bounded. No I/O.
 
-use fancy_regex::Expr;
+use fancy_regex::{Assertion, Expr};
 use regex::bytes::{Regex, RegexBuilder};
 
 use crate::exception::{Code, Exception};
@@ -117,10 +117,11 @@ fn with_ascii_classes(text: &str) -> String {
 /// Returns the size of an expression with its counted repetitions written out, or `None` if it is not supported.
 fn weight(expression: &Expr) -> Option<usize> {
     match expression {
-        Expr::Empty | Expr::Any { .. } | Expr::StartText | Expr::EndText | Expr::Literal { casei: false, .. } => {
-            Some(1)
-        }
-        Expr::StartLine | Expr::EndLine | Expr::Literal { .. } | Expr::Delegate { .. } => Some(PART_WEIGHT),
+        Expr::Empty
+        | Expr::Any { .. }
+        | Expr::Assertion(Assertion::StartText | Assertion::EndText)
+        | Expr::Literal { casei: false, .. } => Some(1),
+        Expr::Assertion(_) | Expr::Literal { .. } | Expr::Delegate { .. } => Some(PART_WEIGHT),
         Expr::Concat(parts) | Expr::Alt(parts) => {
             parts.iter().try_fold(0usize, |sum, part| Some(sum.saturating_add(weight(part)?)))
         }

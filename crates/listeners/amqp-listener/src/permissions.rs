@@ -229,7 +229,7 @@ fn name_of(tokens: &[Token]) -> Result<Name, &'static str> {
 mod tests {
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom as _;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

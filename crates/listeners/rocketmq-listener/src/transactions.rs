@@ -163,7 +163,7 @@ pub(crate) async fn end(client: &Client, request: &Command) -> Result<Command, R
 }
 
 pub(crate) async fn serve(shared: &Shared, mut ends: mpsc::Receiver<End>) -> Infallible {
-    let Some(settings) = shared.settings.transactions else { return std::future::pending().await };
+    let Some(settings) = shared.settings.transactions else { std::future::pending().await };
     let tenure = async || {
         let mut links = Publisher::internal(&shared.gateway).links;
         let Err(reason) = Driver::new(shared, &mut links, settings).run(&mut ends).await;

@@ -258,7 +258,7 @@ impl Session {
         let mut cleanup = Box::pin(cleanup);
         let is_clean = timeout(CLOSING_STEP_TIMEOUT, &mut cleanup).await.is_ok();
         // A stalled session must free its memory now.
-        let cleanup = Some(cleanup).filter(|_| !is_clean && self.ending.stall.0.is_some());
+        let cleanup = (!is_clean && self.ending.stall.0.is_some()).then_some(cleanup);
         let close = match self.ending.reason.get_or_insert_with(going_away) {
             EndReason::ByPeer(close) => close.as_ref(),
             EndReason::ByServer(close) => Some(&*close),

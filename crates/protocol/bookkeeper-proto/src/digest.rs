@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use checksum::Shift;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha1::{Digest as _, Sha1};
 
 /// From this length on, the faster checksum of payloads saves more than it costs to join it to that of the header.

@@ -8,7 +8,7 @@
 //! | [`PortKey::prove`] of that greeting, if it has a challenge | Empty |
 
 use bytes::Bytes;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use prost::Message;
 use sha1::Sha1;
 

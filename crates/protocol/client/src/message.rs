@@ -53,7 +53,7 @@ impl Native {
         let mut fields = Reader::new(metadata);
         let natives = std::iter::from_fn(|| fields.next_field().ok()?).filter_map(|one| {
             let field = HulseField::of(one.number, is_replicated)?;
-            Some((field, one.bytes().ok()?)).filter(|_| matches!(field, HulseField::Amqp | HulseField::Mqtt))
+            matches!(field, HulseField::Amqp | HulseField::Mqtt).then_some((field, one.bytes().ok()?))
         });
         natives.last().map(|(field, bytes)| Native { field, bytes: Bytes::copy_from_slice(bytes) })
     }

@@ -1,7 +1,7 @@
 //! Readers: consumers with a non-durable subscription and an explicit start position.
 
 use pulsar_proto::MessageId as Id;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::client::{Client, random};
 use crate::consumer::{Consumer, ConsumerOptions, Durability, OnEncrypted, SeekTarget, Start};

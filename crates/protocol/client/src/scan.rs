@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pulsar_proto::proto::{CommandScalableTopicClose, CommandScalableTopicLookup, PublishTimes, ServerError};
 use pulsar_proto::{Command, MessageId as Id, TopicName};
-use rand::Rng;
+use rand::RngExt;
 use runtime::Backoff;
 use thiserror::Error;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use pulsar_proto::proto::{
     ServerError, Subscription, TxnAction,
 };
 use pulsar_proto::{Command, MessageId as Id, TxnId};
-use rand::Rng;
+use rand::RngExt;
 use rustc_hash::FxHashSet;
 use thiserror::Error;
 use tokio::sync::oneshot;

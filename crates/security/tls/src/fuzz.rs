@@ -47,7 +47,7 @@ pub fn key_store(input: &[u8]) {
 fn verifier() -> Version1Verifier {
     let mut authorities = RootCertStore::empty();
     authorities.add(from_pem(include_bytes!("../tests/version-1/ca"))).expect("the sample CA is valid");
-    let (authorities, provider) = (Arc::new(authorities), rustls::crypto::ring::default_provider());
+    let (authorities, provider) = (Arc::new(authorities), crate::crypto_provider());
     let algorithms = provider.signature_verification_algorithms;
     let inner = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::new(provider)).build();
     Version1Verifier { inner: inner.expect("there is a CA"), authorities, algorithms }

@@ -41,7 +41,7 @@ pub use self::expiry::{Validity, certificates_in_use, keep_certificates};
 pub use self::files::{Identity, pem_text};
 pub use self::key_store::{KeyStoreError, read_store_password, set_store_password};
 pub use self::large_reads::LargeReads;
-pub use self::protocol_settings::ProtocolSettings;
+pub use self::protocol_settings::{ProtocolSettings, crypto_provider};
 pub use self::reloaded::Reloaded;
 pub use self::server::{ClientAuth, ServerSettings, ServerTls};
 pub use self::x509::common_name;

@@ -81,7 +81,7 @@ impl ProtocolSettings {
         });
         let ciphers: Vec<CipherSuite> = ciphers.collect::<Result<_, _>>()?;
         if !ciphers.is_empty() {
-            let mut provider = ring::default_provider();
+            let mut provider = crypto_provider();
             provider.cipher_suites.retain(|suite| ciphers.contains(&suite.suite()));
             settings.provider = Arc::new(provider);
         }
@@ -89,12 +89,18 @@ impl ProtocolSettings {
     }
 }
 
+/// Returns the cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "`ring` has no post-quantum key exchange, but its successor is a second cryptographic library"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 impl Default for ProtocolSettings {
     fn default() -> Self {
-        Self {
-            provider: Arc::new(ring::default_provider()),
-            versions: VERSIONS.iter().map(|(_, version)| *version).collect(),
-        }
+        Self { provider: Arc::new(crypto_provider()), versions: VERSIONS.iter().map(|(_, version)| *version).collect() }
     }
 }
 
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn every_supported_cipher_has_a_name() {
-        let provider = ring::default_provider();
+        let provider = crypto_provider();
         for suite in provider.cipher_suites {
             assert!(CIPHERS.iter().any(|(.., cipher)| *cipher == suite.suite()), "{suite:?}");
         }

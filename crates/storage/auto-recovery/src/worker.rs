@@ -24,7 +24,7 @@ use ledger::ErrorChain;
 use ledger::directory::RETURNS;
 use ledger::placement::{Policy, RACKS_PATH};
 use metadata::{Event, MetadataStore};
-use rand::Rng;
+use rand::RngExt;
 use runtime::{BackgroundJob, RECHECK_INTERVAL, TaskKind, random};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -120,9 +120,9 @@ impl Table {
         let location = |bytes: &[u8]| Location { offset: read_u32(bytes, 0), len: read_u32(bytes, 4) };
         if run.is_dense() {
             table.first = first.0;
-            table.slots = bytes.chunks_exact(8).map(location).collect();
+            table.slots = bytes.as_chunks::<8>().0.iter().map(|slot| location(slot)).collect();
         } else {
-            for slot in bytes.chunks_exact(16) {
+            for slot in bytes.as_chunks::<16>().0 {
                 table.insert(EntryId(read_u64(slot, 0) as i64), location(&slot[8..]));
             }
         }
@@ -344,7 +344,7 @@ pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &SegmentStamp
     let (head, rest) = bytes.split_at_checked(SUMMARY_HEAD_LEN)?;
     let counts: [usize; 2] = std::array::from_fn(|i| read_u32(head, i * 4) as usize);
     let (rows, mut rest) = rest.split_at_checked(counts[0].checked_mul(RUN_LEN)?)?;
-    let runs: Vec<(LedgerId, SealedRun)> = rows.chunks_exact(RUN_LEN).map(decode_run).collect();
+    let runs: Vec<(LedgerId, SealedRun)> = rows.as_chunks::<RUN_LEN>().0.iter().map(|row| decode_run(row)).collect();
     // Pages are found by their first ledger.
     if !runs.is_sorted_by(|(before, _), (after, _)| before < after) {
         return None;

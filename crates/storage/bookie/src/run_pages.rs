@@ -111,7 +111,7 @@ impl RunPage {
 }
 
 fn decode_rows(rows: &[u8]) -> SealedRuns {
-    SealedRuns::new(rows.chunks_exact(RUN_LEN).map(decode_run).collect())
+    SealedRuns::new(rows.as_chunks::<RUN_LEN>().0.iter().map(|row| decode_run(row)).collect())
 }
 
 #[cfg(test)]

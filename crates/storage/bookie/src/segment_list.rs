@@ -84,7 +84,7 @@ impl FromIterator<SegmentId> for SegmentList {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -653,7 +653,7 @@ fn the_fence_of_a_deleted_copy_outlives_its_segments_and_ends_with_the_ledger() 
 
 #[test]
 fn a_ledger_that_is_copied_back_after_its_deletion_survives_merges_and_crashes() {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     for seed in 0..40 {
         let (mut disk, mut random) = (SimDisk::new(seed), rand::rngs::SmallRng::seed_from_u64(seed));
         let config = || BookieConfig { revives_ledgers: true, ..with_aggressive_compaction(config()) };

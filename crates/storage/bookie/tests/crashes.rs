@@ -17,7 +17,7 @@ use disk::SyncPoint;
 use disk::simulated::{Fault, SimDisk};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common;
 use crate::common::{

@@ -15,7 +15,7 @@ use bookkeeper_proto::{AddOp, BookieError, EntryId, LedgerId};
 use disk::Disk;
 use disk::simulated::SimDisk;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{self, add_all, plain_op, write_lac};
 

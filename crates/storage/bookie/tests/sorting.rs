@@ -13,7 +13,7 @@ use bookkeeper_proto::{AddOp, EntryId, LedgerId};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{self, add_all, delete, plain_op};
 use crate::corruption::golden;

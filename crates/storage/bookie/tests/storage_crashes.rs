@@ -15,7 +15,7 @@ use disk::simulated::{Fault, SimDisk};
 use disk::{Disk, SyncPoint};
 use parking_lot::{Condvar, Mutex};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{KEY, add_op, config, entry_bytes};
 

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use cluster_version::Compatibility;
 use metadata::{Expected, MetadataError, MetadataStore};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use runtime::{Cutoff, HashMap};
 

@@ -57,7 +57,7 @@ impl BookieAccess for MirroredBookies {
 impl AddSink for JoinedAdd {
     fn added(&self, done: Vec<AddDone>) {
         let is_decided = if done.iter().all(|done| done.result.is_ok()) {
-            self.missing.fetch_update(Ordering::AcqRel, Ordering::Acquire, |missing| missing.checked_sub(1)) == Ok(1)
+            self.missing.try_update(Ordering::AcqRel, Ordering::Acquire, |missing| missing.checked_sub(1)) == Ok(1)
         } else {
             self.missing.swap(0, Ordering::AcqRel) > 0
         };

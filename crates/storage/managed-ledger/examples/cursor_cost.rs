@@ -20,7 +20,7 @@ use managed_ledger::{
 };
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const BACKLOG: u64 = 100_000;
 

@@ -307,7 +307,9 @@ impl<'a> Replay<'a> {
         };
         self.acks.restore_all(&stored, self.ledger_list);
         if let Some(delta) = &info.delta {
-            delta.acked.chunks_exact(3).for_each(|range| self.acks.restore(LedgerId(range[0]), range[1], range[2]));
+            for &[ledger, first, last] in delta.acked.as_chunks().0 {
+                self.acks.restore(LedgerId(ledger), first, last);
+            }
             self.acks.restore_all(&StoredAcks { ranges: &[], bitmaps: &[], partial: &delta.partial }, self.ledger_list);
         }
     }

@@ -460,7 +460,7 @@ impl UnloadedLog {
     }
 
     fn failure(&self, source: LedgerError) -> OpenError {
-        OpenError::Ledger { name: self.name.to_string(), source }
+        OpenError::ledger(&self.name, source)
     }
 }
 

@@ -19,7 +19,7 @@ use managed_ledger::{
 use metadata::{Expected, MetadataStore};
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::fixture::{Driver, Fixture, NAME, block_on, count_pauses};
 

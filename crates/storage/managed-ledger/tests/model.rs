@@ -14,7 +14,7 @@ use managed_ledger::{
     ReadLimit,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::fixture::{Driver, Fixture};
 

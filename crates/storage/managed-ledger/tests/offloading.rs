@@ -22,7 +22,7 @@ use managed_ledger::{
 use parking_lot::Mutex;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::fixture::{Driver, Fixture, FlakyStore, NAME, block_on};
 

@@ -13,7 +13,7 @@ use managed_ledger::{
     Ack, CursorId, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::fixture::{Driver, Fixture};
 

@@ -53,7 +53,7 @@ pub(crate) fn parse_errors(bytes: &[u8]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::parse_errors;
 

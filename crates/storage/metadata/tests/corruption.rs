@@ -12,7 +12,7 @@ use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
 use metadata::{CreateMode, EmbeddedStore, Expected, MetadataError, MetadataStore, Mode, OpenError, Witness};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{clock, now};
 

@@ -51,6 +51,7 @@ impl Client {
     /// Builds a client. This reads files, but contacts no server.
     pub(crate) fn new(location: &Location, credentials: &Credentials) -> object_store::Result<Client> {
         // This fails only if the process has a provider already.
+        #[expect(deprecated, reason = "`ring` is the one cryptographic library, as in the crate `tls`")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plaintext = location.endpoint.starts_with("http://");
         let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plaintext);

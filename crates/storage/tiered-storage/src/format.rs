@@ -118,7 +118,7 @@ impl Index {
             let (first_entry, _number, offset) = (stored.get_u64(), stored.get_u32(), stored.get_u64());
             Block { first_entry, offset }
         };
-        let blocks: Vec<Block> = rest.chunks_exact(INDEX_ENTRY_BYTES).map(block).collect();
+        let blocks: Vec<Block> = rest.as_chunks::<INDEX_ENTRY_BYTES>().0.iter().map(|entry| block(entry)).collect();
         require(blocks.first() == Some(&Block { first_entry: 0, offset: 0 }), "its first block is missing")?;
         let end = Block { first_entry: entries, offset: data_bytes };
         let is_in_order = blocks.iter().zip(blocks.iter().skip(1).chain([&end])).all(|(block, next)| {
@@ -130,7 +130,7 @@ impl Index {
         let checksums = match custom(CHECKSUMS) {
             Some([CHECKSUMS_VERSION, checksums @ ..]) => {
                 require(checksums.len() == 4 * blocks.len(), "it does not have one checksum for each block")?;
-                Some(checksums.chunks_exact(4).map(|mut checksum| checksum.get_u32()).collect())
+                Some(checksums.as_chunks().0.iter().copied().map(u32::from_be_bytes).collect())
             }
             // Without checksums, or with those of a later version, the objects are read like Pulsar's.
             _ => None,

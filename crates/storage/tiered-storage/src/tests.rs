@@ -14,7 +14,7 @@ use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore as _};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::format::{Index, Writer};
 use crate::store::Names;

@@ -11,7 +11,7 @@ pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = 
     std::iter::from_fn(move || {
         loop {
             match reader.read_event().ok()? {
-                Event::Start(start) if start.local_name().as_ref() == name.as_bytes() => {
+                Event::Start(start) if start.local_name().as_ref() == name => {
                     let content = reader.read_to_end(start.name()).ok()?;
                     return xml.get(content.start as usize..content.end as usize);
                 }

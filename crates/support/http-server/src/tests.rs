@@ -357,7 +357,12 @@ fn over_tls_the_client_is_known_and_clear_text_is_refused() {
             stream.write_all(b"GET /who HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
             read_response(&mut stream).await
         };
-        let builder = || ClientConfig::builder().with_root_certificates(authority.roots());
+        let builder = || {
+            ClientConfig::builder_with_provider(Arc::new(tls::crypto_provider()))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(authority.roots())
+        };
         assert_eq!(who(builder().with_no_client_auth()).await, "HTTP/1.1 200 OK 127.0.0.1 true None");
         let (chain, key) = authority.issue();
         let expected = format!("HTTP/1.1 200 OK 127.0.0.1 true {:?}", Some(chain[0].as_ref()));

@@ -34,7 +34,7 @@ pub fn text(bytes: &[u8]) -> String {
 /// valid, or else ISO 8859-1, which Java uses.
 fn decode(bytes: &[u8]) -> String {
     let utf_16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16_lossy(&units)
     };
     match bytes {

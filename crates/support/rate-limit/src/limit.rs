@@ -127,7 +127,7 @@ impl Account {
         let ThreadReserve { unused_ns: reserve, charged } = &self.reserves[thread % self.reserves.len()];
         charged.fetch_add(amount, Relaxed);
         let left = |reserve_ns: i64| (reserve_ns >= cost_ns).then(|| reserve_ns - cost_ns);
-        if reserve.fetch_update(Relaxed, Relaxed, left).is_ok() {
+        if reserve.try_update(Relaxed, Relaxed, left).is_ok() {
             return Duration::ZERO;
         }
         let reserve_ns = RESERVES_NS / self.reserves.len() as i64;

@@ -97,7 +97,7 @@ impl Meter {
             now_ns + ((owed_ns as f64 * (new / old)) as i64).clamp(-burst_ns(rate), MAX_DEBT_NS)
         };
         if old != new {
-            let _ = self.paid_ns.fetch_update(Relaxed, Relaxed, |paid_ns| Some(rescaled(paid_ns)));
+            let _ = self.paid_ns.try_update(Relaxed, Relaxed, |paid_ns| Some(rescaled(paid_ns)));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// A delay that doubles with each failure, from `first` to `longest`.
 #[derive(Clone, Debug, PartialEq, Eq)]

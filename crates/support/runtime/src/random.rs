@@ -1,9 +1,11 @@
 //! Random values. They come from a cryptographic generator that the operating system seeds, and in a simulation from
 //! its seed.
 
+use std::convert::Infallible;
+
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng, TryRng};
 use uuid::Uuid;
 
 /// Draws any value of a type.
@@ -28,19 +30,21 @@ pub fn generator() -> StdRng {
 #[derive(Clone, Copy, Debug)]
 pub struct Source;
 
-impl RngCore for Source {
-    fn next_u32(&mut self) -> u32 {
-        self.next_u64() as u32
+impl TryRng for Source {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(self.next_u64() as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        return_if_simulated!(world => world.values.lock().next_u64());
-        rand::rng().next_u64()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        return_if_simulated!(world => world.values.lock().try_next_u64());
+        rand::rng().try_next_u64()
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        return_if_simulated!(world => world.values.lock().fill_bytes(bytes));
-        rand::rng().fill_bytes(bytes);
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        return_if_simulated!(world => world.values.lock().try_fill_bytes(bytes));
+        rand::rng().try_fill_bytes(bytes)
     }
 }
 

@@ -438,7 +438,7 @@ impl Share {
 
     fn charge_if(&self, amount: usize, is_allowed: impl Fn(usize) -> bool) -> bool {
         let add = |used: usize| used.checked_add(amount).filter(|_| is_allowed(used));
-        let is_charged = self.pool().0.used.fetch_update(SeqCst, SeqCst, add).is_ok();
+        let is_charged = self.pool().0.used.try_update(SeqCst, SeqCst, add).is_ok();
         if is_charged {
             self.0.held.fetch_add(amount, SeqCst);
         }

@@ -26,7 +26,7 @@ macro_rules! hex_id {
                 if text.len() != 2 * $bytes {
                     return None;
                 }
-                for (byte, digits) in bytes.iter_mut().zip(text.chunks_exact(2)) {
+                for (byte, digits) in bytes.iter_mut().zip(text.as_chunks::<2>().0) {
                     *byte = hex_byte(digits)?;
                 }
                 (bytes != [0; $bytes]).then_some(Self(bytes))

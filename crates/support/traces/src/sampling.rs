@@ -193,7 +193,7 @@ impl RateLimit {
     /// Admits one event per `interval_us`, and bursts that are up to `burst_us` ahead of that rate.
     pub(crate) fn admit(&self, now_us: u64, interval_us: u64, burst_us: u64) -> bool {
         let next = |used_us: u64| (used_us < now_us + burst_us).then(|| used_us.max(now_us) + interval_us);
-        self.0.fetch_update(Relaxed, Relaxed, next).is_ok()
+        self.0.try_update(Relaxed, Relaxed, next).is_ok()
     }
 }
 

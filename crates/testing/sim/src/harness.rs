@@ -14,7 +14,7 @@ use std::sync::Once;
 use disk::SyncPoint;
 use disk::simulated::{Fault, Op, SimDisk};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::invariant::InvariantError;
 use crate::streams::stream;

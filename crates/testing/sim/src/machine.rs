@@ -20,7 +20,7 @@ use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use metadata::{EmbeddedStore, Mode};
 use parking_lot::Mutex;
 use rand::rngs::{SmallRng, StdRng};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::executor;
 use crate::harness::{DiskFault, Record};

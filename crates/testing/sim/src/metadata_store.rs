@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use disk::simulated::SimDisk;
 use metadata::{CreateMode, EmbeddedStore, Expected, MetadataError, MetadataStore, Mode};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::executor;

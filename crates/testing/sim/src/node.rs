@@ -14,7 +14,7 @@ use managed_ledger::{
     AddError, CursorId, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, Now, OpenError,
     OpenOptions, Position, Read, ReadLimit, TaskResult,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::executor::Executor;

@@ -9,8 +9,6 @@ use bytes::Bytes;
 use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTlsFiles, ResolveError, locate};
 use ledger::{BookieAccess, Ledgers, LedgersConfig, OpenLedger, Quorums, Verify, WriteError};
 use metadata::MetadataStore;
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
 use crate::failure::metadata as failed;
@@ -73,7 +71,7 @@ pub(crate) async fn for_bookies(
         }
     }
     // The random numbers distinguish this ledger creator from others, so the generator needs a unique seed.
-    Ok(Ledgers::new(store.clone(), reached, config, StdRng::from_os_rng()))
+    Ok(Ledgers::new(store.clone(), reached, config, rand::make_rng()))
 }
 
 /// Creates a client for an existing ledger, using the password from its metadata.

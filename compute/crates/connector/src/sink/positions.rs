@@ -170,7 +170,7 @@ fn text_of(topics: BTreeMap<String, Range>) -> String {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::Positions;
 

@@ -38,7 +38,7 @@ use datafusion_postgres::pgwire::messages::startup::{
 };
 use parking_lot::Mutex;
 use pulsar_proto::NamespaceName;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};

@@ -8,7 +8,7 @@ use prost_reflect::prost::encoding::{bool, double, message, sint64, string, uint
 use prost_reflect::prost_types::Timestamp;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Map, Value, json};
 
 use super::tests::{PROTOBUF, logical, protobuf_schema, record, with_properties};

@@ -96,7 +96,10 @@ impl Shares {
         let (large, kept) = (&self.large, if held.amount() == 1 { 0 } else { held.amount() });
         let (pool, more) = (large.pool(), parts - kept);
         // A job that is alone would get all parts by beginning again.
-        let alone = || Some(large.force(more)).filter(|_| pool.used() == parts);
+        let alone = || {
+            let forced = large.force(more);
+            (pool.used() == parts).then_some(forced)
+        };
         let more = if pool.is_wanted() { None } else { large.try_take(more, more).or_else(alone) };
         let Some(more) = more else { return false };
         match kept {

@@ -279,8 +279,7 @@ impl Outbox {
     #[inline]
     fn release(&self, weight: usize) {
         let less = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(weight));
-        let unnamed =
-            self.unnamed_bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).unwrap_or(0).min(weight);
+        let unnamed = self.unnamed_bytes.try_update(Ordering::SeqCst, Ordering::SeqCst, less).unwrap_or(0).min(weight);
         if unnamed > 0 {
             self.budget.unnamed.release(unnamed);
         }

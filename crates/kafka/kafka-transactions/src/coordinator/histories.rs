@@ -2,7 +2,7 @@
 //! answers, late requests, and deliveries that fail or arrive long after their coordinator has died.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::Stored;

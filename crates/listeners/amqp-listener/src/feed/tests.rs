@@ -5,7 +5,7 @@ use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchBuilder;
 use pulsar_proto::proto::{MessageMetadata, SingleMessageMetadata};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

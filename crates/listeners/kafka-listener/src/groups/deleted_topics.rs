@@ -23,7 +23,7 @@ pub(super) async fn follow(shared: &Shared, tenure: &Tenure) -> Infallible {
     let mut suspects: Option<BTreeSet<TopicId>> = None;
     loop {
         while suspects.as_ref().is_some_and(BTreeSet::is_empty) {
-            let Some(event) = watch.next().await else { return std::future::pending().await };
+            let Some(event) = watch.next().await else { std::future::pending().await };
             note(&event, &mut suspects);
         }
         tokio::time::sleep(DELAY).await;

@@ -110,7 +110,7 @@ pub(super) async fn commit_in_transaction(cx: Cx, request: TxnOffsetCommitReques
             return Err(mismatch());
         };
         verify_transaction(&cx, &request, &group.log).await?;
-        let member = Membership { identity, generation: request.generation_id };
+        let member = Membership { identity, generation: request.generation_id_or_member_epoch };
         let staging = Some(Staging { producer_id: request.producer_id.0, outcomes });
         group.commit(Commit { member, staging, ..Commit::default() }, &mut topics).await
     };

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse};
 use metadata::MetadataStore;
-use rand::Rng as _;
+use rand::RngExt as _;
 use runtime::random;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;

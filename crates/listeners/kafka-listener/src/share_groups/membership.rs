@@ -84,7 +84,7 @@ impl Membership {
             }
             None => None,
             Some(member) if epoch > member.epoch => return Err(HeartbeatError::Fenced),
-            Some(member) => Some(member.epoch).filter(|_| member.profile.assignment == profile.assignment),
+            Some(member) => (member.profile.assignment == profile.assignment).then_some(member.epoch),
         };
         let current = kept_epoch.unwrap_or_else(|| self.next_epoch());
         self.members.insert(id.to_owned(), Member { epoch: current, expires, profile });

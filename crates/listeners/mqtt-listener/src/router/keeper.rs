@@ -493,7 +493,7 @@ impl Table {
 mod tests {
     use bytes::Bytes;
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
     use crate::names::{Filter, default_scope};

@@ -142,7 +142,7 @@ mod tests {
 
     use broker::api::{Purpose, TenantBudget};
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
     use crate::records::Contents;

@@ -17,7 +17,7 @@ use prost::Message as _;
 use pulsar_proto::proto::command_subscribe::SubType;
 use pulsar_proto::proto::{MessageIdData, Schema, ServerError};
 use pulsar_proto::{MessageId as Id, TopicName};
-use rand::Rng;
+use rand::RngExt;
 use runtime::TaskKind;
 use tokio::sync::Notify;
 

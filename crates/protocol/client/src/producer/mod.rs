@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pulsar_proto::proto::{CompressionType, ProducerAccessMode, Schema};
 use pulsar_proto::{MessageId as Id, TopicName};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::futures::Notified;
 use tokio::sync::oneshot;
 

@@ -25,7 +25,7 @@ pub(super) fn hash(password: &[u8], stored: &str) -> String {
         }
     }
     let mut key = [0; 64];
-    for (byte, bits) in password.iter().take(8).zip(key.chunks_exact_mut(8)) {
+    for (byte, bits) in password.iter().take(8).zip(key.as_chunks_mut::<8>().0) {
         (0..7).for_each(|bit| bits[bit] = byte >> (6 - bit) & 1);
     }
     let keys = round_keys(&key);
@@ -67,7 +67,7 @@ fn encrypt(block: &Bits<64>, keys: &[Bits<48>; 16], expansion: &[u8; 48]) -> Bit
     for key in keys {
         let mixed = pick(&right, expansion);
         let mut substituted = [0; 32];
-        for (at, out) in substituted.chunks_exact_mut(4).enumerate() {
+        for (at, out) in substituted.as_chunks_mut::<4>().0.iter_mut().enumerate() {
             let six: [u8; 6] = std::array::from_fn(|bit| mixed[6 * at + bit] ^ key[6 * at + bit]);
             let (row, column) = (number(&[six[0], six[5]]), number(&six[1..5]));
             let four = BOXES[at][16 * row + column];

@@ -27,8 +27,7 @@ impl LossyStore {
     fn is_answered(&self, path: &str) -> bool {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let lose_one = |left: u32| left.checked_sub(1);
-        !path.contains("/locks/")
-            || self.unanswered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lose_one).is_err()
+        !path.contains("/locks/") || self.unanswered.try_update(Ordering::Relaxed, Ordering::Relaxed, lose_one).is_err()
     }
 }
 

@@ -361,7 +361,7 @@ impl Repairer {
 
     /// Closes an open ledger by recovery after its writer's grace period.
     pub(super) async fn recover(
-        &self,
+        &mut self,
         ledger: LedgerId,
         found: &VersionedMetadata,
         registered: &Registered,
@@ -394,13 +394,17 @@ impl Repairer {
     }
 
     /// Chooses replacements for the lost bookies of the last segment, within the ledger's isolation groups if possible.
-    async fn spares(&self, found: &VersionedMetadata, registered: &Registered) -> Result<Vec<BookieId>, RepairError> {
+    async fn spares(
+        &mut self,
+        found: &VersionedMetadata,
+        registered: &Registered,
+    ) -> Result<Vec<BookieId>, RepairError> {
         let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
         let (ensemble, racks) = (&found.metadata.last_segment().bookies, self.catalog.racks().await?);
         let is_lost = |position: &usize| registered.presence(&ensemble[*position]) == Presence::Gone;
         let lost: Vec<usize> = (0..ensemble.len()).filter(is_lost).collect();
         let sites = ReplicaPlacement { policy: &self.policy, racks: &racks };
-        let among = |bookies| sites.replacements(quorums, ensemble, &lost, bookies, &mut self.rng.clone());
+        let mut among = |bookies| sites.replacements(quorums, ensemble, &lost, bookies, &mut self.rng);
         let admitted = sites.admitted(&found.metadata, &registered.writable);
         let chosen = among(&admitted);
         Ok(if chosen.len() < lost.len() { among(&registered.writable) } else { chosen })

@@ -65,7 +65,7 @@ impl Repairer {
     }
 
     /// Closes a ledger by recovery, unless it is closed or deleted. Its writer goes on in a new ledger.
-    pub(crate) async fn close(&self, ledger: LedgerId) -> Result<(), RepairError> {
+    pub(crate) async fn close(&mut self, ledger: LedgerId) -> Result<(), RepairError> {
         match self.catalog.find(ledger).await? {
             Some(found) if !matches!(found.metadata.state, LedgerState::Closed { .. }) => {
                 self.recover(ledger, &found, &self.catalog.registered().await?).await

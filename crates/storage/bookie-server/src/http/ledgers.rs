@@ -17,7 +17,6 @@ const LEDGERS_PER_PAGE: usize = 100;
 const ENTRIES_PER_PAGE: i64 = 1000;
 
 /// Parses the `ledger_id` parameter, which must not be negative.
-#[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 fn ledger(params: &Params) -> Result<Option<LedgerId>, Response> {
     match number(params, "ledger_id")? {
         Some(id) if id < 0 => Err(bad_request(format!("ledger_id={id}: expected the id of a ledger"))),

@@ -43,14 +43,12 @@ pub(super) fn json(body: &impl Serialize) -> Response {
 }
 
 /// Returns BookKeeper's error response unless `method` is the expected one. HEAD counts as GET.
-#[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 pub(super) fn require_method(wanted: &Method, method: &Method) -> Result<(), Response> {
     let is_fine = method == wanted || (wanted == Method::GET && method == Method::HEAD);
     if is_fine { Ok(()) } else { Err(not_found(format!("Not found method. Should be {wanted} method"))) }
 }
 
 /// Parses the query parameter `name` as an integer, if it is present.
-#[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
 pub(super) fn number(params: &Params, name: &str) -> Result<Option<i64>, Response> {
     let Some(text) = params.get(name) else { return Ok(None) };
     text.parse().map(Some).map_err(|_| bad_request(format!("{name}={text}: expected a whole number")))

@@ -138,7 +138,7 @@ impl Budget {
     fn try_frame(&self, connection: u64, amount: usize) -> bool {
         let take = |limit: usize| {
             let fits = |used: usize| used.checked_add(amount).filter(|used| *used <= limit);
-            self.used.fetch_update(SeqCst, SeqCst, fits).is_ok()
+            self.used.try_update(SeqCst, SeqCst, fits).is_ok()
         };
         if take(self.limit) {
             return true;

@@ -5,7 +5,7 @@ use std::net::Shutdown;
 
 use bookkeeper_proto::wire::Status;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::fixture::{Fixture, eventually, read};
 

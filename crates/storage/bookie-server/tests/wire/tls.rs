@@ -63,7 +63,7 @@ fn upgrade(
     assert_eq!(client.ask(Request::StartTls), Response::StartTls { status: Status::Ok });
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(folder.join("authority.pem")).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tls::crypto_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
     let config = match certificate {

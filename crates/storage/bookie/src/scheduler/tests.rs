@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use disk::simulated::Speed;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Decides at random which changes that were not fsynced survive a simulated crash.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// How much data that was not fsynced survives one crash. The model is drawn once per crash, because purely independent

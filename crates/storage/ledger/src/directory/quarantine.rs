@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bookkeeper_proto::BookieId;
-use rand::Rng;
+use rand::{Rng, RngExt};
 use runtime::HashMap;
 
 /// When a bookie is quarantined, and for how long. The defaults are those of a Pulsar broker.

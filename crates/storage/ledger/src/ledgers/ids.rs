@@ -31,7 +31,7 @@ impl Ledgers {
 
     /// Returns a random number with which this client can tell its write of a node from an otherwise equal one.
     pub fn new_token(&self) -> u64 {
-        rand::Rng::random(&mut *self.token_rng.lock())
+        rand::RngExt::random(&mut *self.token_rng.lock())
     }
 
     /// Allocates a ledger id that is greater than all earlier ones. As in BookKeeper, the id is the number of a

@@ -87,14 +87,20 @@ pub enum OpenError {
     LastEntry {
         name: String,
         #[source]
-        source: ReadError,
+        source: Box<ReadError>,
     },
     #[error("cannot use a ledger of `{name}`")]
     Ledger {
         name: String,
         #[source]
-        source: ledger::LedgerError,
+        source: Box<ledger::LedgerError>,
     },
+}
+
+impl OpenError {
+    pub(crate) fn ledger(name: &str, source: ledger::LedgerError) -> OpenError {
+        OpenError::Ledger { name: name.to_owned(), source: Box::new(source) }
+    }
 }
 
 /// When a managed ledger that is being opened gets an open ledger.
@@ -141,7 +147,6 @@ pub(crate) fn custom_metadata(
 
 /// Fails if a ledger is offloaded in a form that cannot be read or deleted. An incomplete offload does not count,
 /// because it has changed nothing.
-#[expect(clippy::result_large_err, reason = "it is the error of `open`, returned once per topic")]
 fn check_offloaded(context: &Context, name: &str, info: &ManagedLedgerInfo) -> Result<(), OpenError> {
     for ledger in &info.ledger_info {
         let Some(offload) = ledger.offload_context.as_ref().filter(|offload| offload.is_offloaded()) else { continue };
@@ -254,7 +259,7 @@ async fn open_once(
 ) -> Result<ManagedLedger, OpenError> {
     let path = path_of(name);
     let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
-    let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
+    let ledger_error = |source| OpenError::ledger(name, source);
 
     let node = stored_list::read(&*context.metadata, name).await?;
     // A node without a value is merely the parent of other nodes.
@@ -372,7 +377,8 @@ async fn open_once(
                 let locations =
                     LedgerLocations { name: name.into(), config: config.clone(), offloaded, thinned: Vec::new() };
                 let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
-                let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
+                let entries =
+                    read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source: Box::new(source) })?;
                 let next_index = entries.first().and_then(Entry::indexes).map(|indexes| indexes.end);
                 LedgerTail::before(next_index)
             }
@@ -430,7 +436,7 @@ async fn open_once(
     let mut writer = Writer::new(options.now, &log, next_index);
     let mut appender = None;
     if takes_adds && first == FirstLedger::AtOnce {
-        let previous = Some(log.ledger_list.highest_id()).filter(|_| !needs_id);
+        let previous = (!needs_id).then(|| log.ledger_list.highest_id());
         let custom = custom_metadata(&log.config, name, None);
         match task::create_ledger(context, previous, log.config.quorums, custom).await {
             Ok(created) => appender = Some(created),
@@ -594,12 +600,12 @@ async fn load_cursor(context: &Context, log: &Log, child: &str) -> Result<Option
                 acks_of_info(&info, &log.ledger_list)
             }
             Err(ReplayError::Temporary(source)) => {
-                return Err(OpenError::Ledger { name: log.name.to_string(), source });
+                return Err(OpenError::ledger(&log.name, source));
             }
         },
     };
     let checked = check_abandoned(context, log, &mut store).await;
-    let abandoned = checked.map_err(|source| OpenError::Ledger { name: log.name.to_string(), source })?;
+    let abandoned = checked.map_err(|source| OpenError::ledger(&log.name, source))?;
     is_current &= !abandoned.latest_state;
     // The log may have the last copy of the lost entries, so the cursor must keep it from being trimmed.
     let acks = if abandoned.compacted_entries { Acks::new(log.ledger_list.start()) } else { acks };

@@ -57,7 +57,7 @@ impl SourceLedgers {
     pub(crate) async fn read(context: &Context, source: &str, known: &Remainders) -> Result<Self, OpenError> {
         let listed = stored_ledgers(&*context.metadata, source).await?;
         let loaded = remainder::load(context, listed.iter().filter_map(|info| info.remainder).collect(), known).await;
-        let remainders = loaded.map_err(|error| OpenError::Ledger { name: source.to_owned(), source: error })?;
+        let remainders = loaded.map_err(|error| OpenError::ledger(source, error))?;
         Ok(SourceLedgers { listed, remainders })
     }
 }
@@ -278,7 +278,7 @@ pub(super) async fn drop_borrowed_ledgers(
     let mut own = Vec::new();
     for ledger in &info.ledger_info {
         let found = context.ledgers.metadata(LedgerId(ledger.ledger_id)).await;
-        let is_own = match found.map_err(|source| OpenError::Ledger { name: name.to_owned(), source })? {
+        let is_own = match found.map_err(|source| OpenError::ledger(name, source))? {
             Some(metadata) => {
                 metadata.custom.iter().any(|(key, owner)| key == "pulsar/managed-ledger" && owner == name)
             }

@@ -9,8 +9,6 @@ use ledger::directory::{DirectoryConfig, DirectoryStores, RegisteredBookies};
 use ledger::remote::{RemoteBookie, RemoteConfig, resolve};
 use ledger::{Ledgers, LedgersConfig, Quorums};
 use metadata::{ConnectOptions, MetadataStore, ServiceUri};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -65,7 +63,7 @@ impl Cluster {
             ..RemoteConfig::default()
         };
         let stores = DirectoryStores { ledgers: store.clone(), root, racks: store.clone() };
-        let (placement, rng) = (DirectoryConfig::default(), StdRng::from_os_rng());
+        let (placement, rng) = (DirectoryConfig::default(), rand::make_rng());
         let bookies = RegisteredBookies::follow(stores, placement, config.clone(), rng, &Handle::current()).await?;
         Ok(Client { store, bookies: Arc::new(bookies), config })
     }
@@ -126,7 +124,7 @@ impl Client {
     pub(super) fn ledgers_with(&self, (ensemble, write, ack): (u32, u32, u32), config: LedgersConfig) -> Ledgers {
         let quorums = Quorums::new(ensemble, write, ack).expect("the cases use valid quorums");
         let config = LedgersConfig { quorums, ..config };
-        Ledgers::with_bookies(self.store.clone(), self.bookies.clone(), config, StdRng::from_os_rng())
+        Ledgers::with_bookies(self.store.clone(), self.bookies.clone(), config, rand::make_rng())
     }
 
     /// Returns a client for requests to one specific bookie.

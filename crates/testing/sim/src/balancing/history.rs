@@ -8,7 +8,7 @@ use broker_types::LoadBalancing;
 use load_balancer::{
     Action, Balancer, Decision, LoadReport, MODULAR_LOAD_MANAGER, Now, PlacementRequest, ResourceUsage, Rules,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::checks::{Checks, FAULTS_END, HISTORY_END, STEP, Summary};

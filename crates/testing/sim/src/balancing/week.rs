@@ -18,7 +18,7 @@ use broker_types::LoadBalancing;
 use load_balancer::{
     Action, Balancer, LoadReport, MODULAR_LOAD_MANAGER, NamespaceRules, Now, PlacementRequest, ResourceUsage, Rules,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use self::partitions::Partitions;

@@ -2,7 +2,7 @@
 
 use broker_types::{Bundle, Bundles};
 use load_balancer::BundleStats;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::Plan;

@@ -7,7 +7,7 @@ use ledger::{BookieAccess, Ledgers, LedgersConfig, Quorums};
 use metadata::MemoryStore;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::context::SimContext;
 use super::event_queue::SimTime;
@@ -67,10 +67,10 @@ impl Client {
         }
     }
 
-    /// Returns connections to all bookies, and a random generator to choose among them, for auto-recovery.
-    pub(super) fn bookie_connections(&mut self) -> (BookieConnections, StdRng) {
+    /// Returns connections to all bookies, and a seed to choose among them, for auto-recovery.
+    pub(super) fn bookie_connections(&mut self) -> (BookieConnections, u64) {
         let all = (0..self.bookies).map(|bookie| (bookie_id(bookie), connect(&self.network, self.number, bookie)));
-        (BookieConnections(all.collect()), StdRng::seed_from_u64(self.rng.random()))
+        (BookieConnections(all.collect()), self.rng.random())
     }
 
     /// Returns a BookKeeper client that creates ledgers with these quorums on random bookies. `injected_bug` affects

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 use ledger::{EnsembleChangeOutcome, Ledgers, NewLedger, WriterEvent};
 use metadata::MemoryStore;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::client::Client;

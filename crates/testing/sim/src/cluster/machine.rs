@@ -11,7 +11,7 @@ use bytes::Bytes;
 use disk::simulated::{Fault, SimDisk};
 use metadata::{CreateMode, MemoryStore, MetadataStore};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::client::bookie_id;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bookkeeper_proto::{BookieId, EntryId, EntryView, LedgerId, LedgerMetadata, LedgerState};
 use bytes::Bytes;
 use ledger::{LedgerHandle, Quorums};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::invariant::{InvariantError, ensure_invariant};
 use crate::streams::stream;

@@ -9,7 +9,7 @@ use auto_recovery::{Bookies, Catalog, Locks, Repairer, UnderReplication, WorkerC
 use bookkeeper_proto::{BookieId, LedgerId, LedgersRoot};
 use ledger::BookieAccess;
 use ledger::placement::Policy;
-use rand::Rng;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::operations::{ClientOperation, PAUSE};
@@ -34,13 +34,13 @@ impl ClientOperation {
         may_recover: bool,
         store: Arc<Store>,
         connections: BookieConnections,
-        rng: StdRng,
+        seed: u64,
     ) {
         let (root, client) = (LedgersRoot::default(), self.client);
         let nodes = UnderReplication::new(store.clone(), &root);
         let catalog = Catalog { store, root };
-        // Draw from a clone of the generator, so that this draw does not change which bookies are chosen.
-        let mut locks = Locks::new(nodes, "sim".to_owned(), rng.clone().random());
+        let mut locks = Locks::new(nodes, "sim".to_owned(), seed);
+        let rng = StdRng::seed_from_u64(seed);
         let mut repairer = Repairer::new(catalog, Arc::new(connections), &config(), Arc::default()).with_rng(rng);
         for _ in 0..self.tries {
             if let Ok(true) = locks.claim(ledger).await {

@@ -11,7 +11,7 @@ use metadata::{
     CreateMode, Created, Expected, MemoryStore, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch,
 };
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 
 use super::conditions::RouteConditions;
 use super::context::SimContext;

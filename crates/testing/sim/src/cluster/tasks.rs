@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// A set of tasks, each with an output. Unlike [`crate::Executor`], it polls only woken tasks, because most of the

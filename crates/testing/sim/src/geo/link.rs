@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use pulsar_proto::{Command, FrameDecoder, PayloadBlock};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use replication::Event;
 

@@ -16,7 +16,7 @@ mod topic;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use self::link::Link;

@@ -7,7 +7,7 @@ use kafka_groups::{
     Answer, Call, Commit, ConsumerHeartbeat, GroupError, Identity, Join, Joined, Membership, Offset, Partition,
     Protocol, Reply, Staging, SyncGroup,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub(super) const TOPIC: &str = "t";

@@ -20,7 +20,7 @@ use kafka_groups::{
     Answer, Call, Config, Coordinator, Description, Effect, Event, GroupError, Membership, Now, Record, Replay, Reply,
     Request, Resolved, Topic,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use self::client::{Client, PARTITIONS, TIMEOUT_MS, TOPIC, TOPIC_ID};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bookie::LogCopy;
 use disk::simulated::SimDisk;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::{Failed, Node, NodeHistory, NodeModel};

@@ -1,7 +1,7 @@
 //! The random workload of a node: the actions of producers, consumers, operators and the clock.
 
 use managed_ledger::{Ack, CursorId, Effects, InitialPosition, ManagedLedger, NewCursor, NewEntry, Position};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::{CURSORS, Failed, Node, Request, TOPICS, name};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use ledger::{Ledgers, Quorums};
 use metadata::MetadataStore;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::CommandContext;
 use crate::{Failure, bookies, client};

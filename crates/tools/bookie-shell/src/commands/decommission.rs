@@ -10,8 +10,8 @@ use bookkeeper_proto::{BookieId, LedgerId, LedgerState, LedgersRoot};
 use ledger::directory::RemoteBookies;
 use ledger::placement::Policy;
 use metadata::{Expected, MetadataStore};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use tokio::runtime::Handle;
 
 use super::CommandContext;
@@ -88,7 +88,7 @@ pub(super) async fn recover(
         }
     }
     let mut repairer = repairer(call, store, catalog)?.without(leaving.iter().cloned().collect());
-    let mut locks = Locks::new(under_replication.clone(), HOLDER.to_owned(), StdRng::from_os_rng().random());
+    let mut locks = Locks::new(under_replication.clone(), HOLDER.to_owned(), rand::make_rng::<StdRng>().random());
     let (mut recovered, mut left) = (0, 0);
     for ledger in ledgers {
         if !locks.claim(ledger).await? {

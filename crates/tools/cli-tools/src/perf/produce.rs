@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use client::{Batching, CompressionType, OutgoingMessage, Producer, ProducerOptions, Receipt, Routing};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep_until};
 
 use super::report::Kind;

@@ -29,7 +29,7 @@ impl MessageBudget {
     /// now used up.
     fn take(&self) -> (bool, bool) {
         let Some(left) = &self.left else { return (true, false) };
-        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
+        match left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
             Ok(before) => (true, before == 1),
             Err(_) => (false, true),
         }

@@ -1,7 +1,7 @@
 use connector::json;
 use connector::values::{Value, decimal};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::change::tests::settings;

@@ -123,9 +123,9 @@ impl Number {
         let exponent = [1000, 100, 10, 1].map(|unit| b'0' + (exponent / unit % 10) as u8);
         let body = exponent.into_iter().chain(digits.trim_end_matches('0').bytes());
         match self.digits.sign() {
-            Sign::Minus => "<".bytes().chain(body.map(|one| b'9' - one + b'0')).chain([b'~']).map(char::from).collect(),
+            Sign::Minus => "<".bytes().chain(body.map(|one| b'9' - one + b'0')).chain(*b"~").map(char::from).collect(),
             Sign::NoSign => "=".to_owned(),
-            Sign::Plus => ">".bytes().chain(body).chain([b'!']).map(char::from).collect(),
+            Sign::Plus => ">".bytes().chain(body).chain(*b"!").map(char::from).collect(),
         }
     }
 

@@ -80,7 +80,7 @@ async fn history() {
     site.first().put(&format!("tenants/{TENANT}"), json!({"allowedClusters": clusters})).await;
     site.first().put(&format!("namespaces/{NAMESPACE}"), ()).await;
 
-    let protocols = Vec::from_iter(PROTOCOLS.choose_multiple(&mut runtime::random::Source, draw(1..4)).copied());
+    let protocols = Vec::from_iter(PROTOCOLS.sample(&mut runtime::random::Source, draw(1..4)).copied());
     eprintln!("{kind:?} {threshold} {protocols:?}");
     let mut streams = Vec::new();
     for (index, protocol) in protocols.into_iter().enumerate() {

@@ -69,7 +69,7 @@ struct Sender<'a> {
 
 pub(crate) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible {
     if !shared.broker.config().replication.replicates_subscriptions {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let (mut queue, mut running) = (Queue::default(), FuturesUnordered::new());
     let (mut next_look, mut next_warning) = (Instant::now(), Instant::now());

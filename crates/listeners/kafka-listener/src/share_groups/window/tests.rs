@@ -1,5 +1,5 @@
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
@@ -26,7 +26,10 @@ fn progress(window: &mut Window<u64>) -> String {
 
 /// Acquires and releases records until none is left, and returns what each request has got.
 fn fail_all(window: &mut Window<u64>) -> String {
-    let fail = || Some(acquire(window, 1, PLENTY)).filter(|_| window.release_if(|_| true));
+    let fail = || {
+        let acquired = acquire(window, 1, PLENTY);
+        window.release_if(|_| true).then_some(acquired)
+    };
     Vec::from_iter(std::iter::from_fn(fail)).join(" | ")
 }
 

@@ -1,6 +1,6 @@
 use bookkeeper_proto::{Digester, EnsembleSlotId, LedgerId, MasterKey};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::{OnFailure, Quorums};

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use broker_types::{Bundle, Bundles};
 use load_balancer::{BundleStats, Now};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::DAY;

@@ -13,8 +13,8 @@ use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig, Now};
 use metadata::{MemoryStore, MetadataStore};
 use policies::{Defaults, Policies, RetentionPolicies};
 use pulsar_proto::TopicName;
-use rand::Rng;
 use rand::seq::IndexedRandom;
+use rand::{Rng, RngExt};
 use tenancy::{Failover, NamespaceEphemeralData, OwnershipDriver};
 use tokio::sync::{mpsc, oneshot};
 use topics::{

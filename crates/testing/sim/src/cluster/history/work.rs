@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use ledger::{Quorums, WriterEvent};
-use rand::Rng;
+use rand::RngExt;
 
 use super::super::operations::ClientOperation;
 use super::super::plan::Work;
@@ -110,8 +110,8 @@ impl History<'_> {
     pub(super) fn repair(&mut self, client: usize, ledger: LedgerId, may_recover: bool, must_succeed: bool) {
         let operation = self.operation(client, must_succeed);
         let store = self.clients[client].store.clone();
-        let (connections, rng) = self.clients[client].bookie_connections();
-        self.spawn(client, operation.repair(ledger, may_recover, store, connections, rng));
+        let (connections, seed) = self.clients[client].bookie_connections();
+        self.spawn(client, operation.repair(ledger, may_recover, store, connections, seed));
     }
 
     pub(super) fn operation(&self, client: usize, must_succeed: bool) -> ClientOperation {

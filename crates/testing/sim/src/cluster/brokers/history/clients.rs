@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use managed_ledger::Position;
-use rand::Rng;
+use rand::RngExt;
 use topics::Outgoing;
 
 use super::super::links::{Role, State};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, EffectivePolicies, SharedLimits};
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
-use rand::Rng;
+use rand::RngExt;
 use tenancy::Owner;
 use tokio::sync::oneshot;
 use topics::{
