@@ -25,6 +25,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::run::Failed;
+#[cfg(test)]
+use unified_features as _;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
