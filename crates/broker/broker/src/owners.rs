@@ -21,6 +21,7 @@ use pulsar_proto::{NamespaceName, TopicName};
 use runtime::{HashMap, TaskKind};
 use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, UNRESPONSIVE_GRACE};
 use tokio::time::{sleep, timeout};
+use topics::GrantIssuer;
 
 use self::pauses::Pauses;
 use self::polling::Polled;
@@ -179,18 +180,20 @@ impl Owners {
     pub async fn prove_ownership(&self, topic: &TopicName) -> Result<(), BrokerError> {
         // The bundles of a broker that does not answer may be taken this soon after its registration has been deleted.
         let proven = timeout(PROOF_TIMEOUT, self.lifecycle.proof.wait_for_younger(UNRESPONSIVE_GRACE)).await;
-        if !proven.map_err(|_| Proof::refusal())?.has_returned {
+        if !proven.map_err(|_| Proof::refusal())?.has_returned || self.has_owner_node(topic).await {
             return Ok(());
         }
-        let reading = async {
-            let bundle =
-                self.catalog.namespace_of(topic).await.ok()?.bundles.of(topic.namespace_str(), topic.bundle_hash());
-            self.storage.metadata.get(&bundle.owner_path()).await.ok()?
-        };
-        match timeout(PROOF_TIMEOUT, Box::pin(reading)).await {
-            Ok(Some(node)) if node.stat.mine => Ok(()),
-            Ok(_) | Err(_) => Err(not_ready(format!("this broker was cut off, and may no longer own {topic}"))),
-        }
+        Err(not_ready(format!("this broker was cut off, and may no longer own {topic}")))
+    }
+
+    /// Asks the store whether this broker owns the topic's bundle. No answer counts as no.
+    async fn has_owner_node(&self, topic: &TopicName) -> bool {
+        let reading = async { self.storage.metadata.get(&self.bundle_of(topic).await?.owner_path()).await.ok()? };
+        matches!(timeout(PROOF_TIMEOUT, Box::pin(reading)).await, Ok(Some(node)) if node.stat.mine)
+    }
+
+    async fn bundle_of(&self, topic: &TopicName) -> Option<Bundle> {
+        Some(self.catalog.namespace_of(topic).await.ok()?.bundles.of(topic.namespace_str(), topic.bundle_hash()))
     }
 
     fn is_leaving(&self) -> bool {
@@ -458,6 +461,20 @@ pub(crate) async fn with_metadata_timeout<T>(
     read: impl Future<Output = Result<T, BrokerError>>,
 ) -> Result<T, BrokerError> {
     timeout(PLACEMENT_TIMEOUT, read).await.map_err(|_| not_ready("the metadata store does not answer".to_owned()))?
+}
+
+impl GrantIssuer for Owners {
+    fn still_owns<'a>(&'a self, topic: &'a TopicName) -> BoxFuture<'a, bool> {
+        Box::pin(async {
+            // The bundle may be lost, but it may also be unloading, which waits for its topics to open.
+            if let Some(bundle) = self.bundle_of(topic).await
+                && !matches!(self.ownership.local_ownership(&bundle), Ok(Some(_)))
+            {
+                return self.has_owner_node(topic).await;
+            }
+            !self.lifecycle.proof.is_ownership_in_doubt() || self.prove_ownership(topic).await.is_ok()
+        })
+    }
 }
 
 pub(crate) fn not_ready(message: String) -> BrokerError {

@@ -246,6 +246,7 @@ impl TopicRouter {
             partitions,
             incarnation: None,
             pin: self.shards.pin(topic),
+            issuer: Some(self.owners.clone()),
         })
     }
 }

@@ -15,9 +15,9 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use ledger::ErrorChain;
 use managed_ledger::{
-    Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, Guard, InitialPosition, ManagedLedger,
-    ManagedLedgerConfig, NewCursor, NewEntry, Now, OpenError, OpenOptions, Position, Read, ReadError, ReadLimit,
-    Retention, Revision, TaskResult, stored_list,
+    Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, FirstLedger, Guard, InitialPosition,
+    ManagedLedger, ManagedLedgerConfig, NewCursor, NewEntry, Now, OpenError, OpenOptions, Position, Read, ReadError,
+    ReadLimit, Retention, Revision, TaskResult, stored_list,
 };
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::encode_form;
@@ -28,6 +28,7 @@ use transactions::pending_acks::Record;
 use crate::backoff::Backoff;
 use crate::formats::properties::ACK_LOG_TOPIC;
 use crate::mailbox::Reply;
+use crate::ownership::{GrantIssuer, open_log};
 use crate::stats::LogStats;
 use crate::topic::log_stats;
 
@@ -152,12 +153,17 @@ enum ExitAction {
 }
 
 impl AckLog {
-    pub(crate) async fn run(mut self, context: Context, notify: impl Fn(AckLogEvent)) {
+    pub(crate) async fn run(
+        mut self,
+        context: Context,
+        issuer: Option<Arc<dyn GrantIssuer>>,
+        notify: impl Fn(AckLogEvent),
+    ) {
         // Written entries are not read back, so caching them is useless.
         let context = Context { cache: Arc::new(CacheBudget::new(0)), ..context };
         let mut backoff = Backoff::default();
         let exit_action = loop {
-            let error = match self.open(&context, &notify).await {
+            let error = match self.open(&context, issuer.as_deref(), &notify).await {
                 Ok((log, cursor)) => break self.serve(log, cursor, &notify).await,
                 Err(error) => error,
             };
@@ -181,6 +187,7 @@ impl AckLog {
     async fn open(
         &self,
         context: &Context,
+        issuer: Option<&dyn GrantIssuer>,
         notify: &impl Fn(AckLogEvent),
     ) -> Result<(LogDriver, CursorId), BrokerError> {
         let name = name_of(&self.topic, &self.subscription);
@@ -204,7 +211,8 @@ impl AckLog {
             properties: vec![(ACK_LOG_TOPIC.to_owned(), self.topic.to_string())],
             now: self.now,
         };
-        let ledger = ManagedLedger::open(context, &name, options).await.map_err(|error| failed(&name, &error))?;
+        let opened = open_log(context, &name, options, FirstLedger::AtFirstAdd, &self.topic, issuer).await;
+        let ledger = opened.map_err(|error| failed(&name, &error))?;
         if !self.exists {
             let revision = ManagedLedger::stored_revision(&*context.metadata, &self.topic.managed_ledger_name()).await;
             notify(AckLogEvent::Created { topic_revision: revision.map_err(|error| failed(&name, &error))? });

@@ -80,6 +80,7 @@ pub mod formats;
 pub mod fuzz;
 pub mod mailbox;
 pub mod options;
+mod ownership;
 pub mod stats;
 pub mod symptoms;
 pub mod time_index;
@@ -130,6 +131,7 @@ pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
 pub use self::outbound::{
     AckReceipt, ClientId, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
 };
+pub use self::ownership::GrantIssuer;
 pub use self::placement::{ShardPin, ShardPlacement};
 pub use self::producing::{
     AccessMode, DroppedPublish, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,

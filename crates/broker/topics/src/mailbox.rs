@@ -30,6 +30,7 @@ use crate::deleting::ClosedTopic;
 use crate::fetching::{LogCommand, OpenedLog};
 use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::{AckReceipt, Outbox};
+use crate::ownership::GrantIssuer;
 use crate::placement::ShardPin;
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::signal::Signal;
@@ -67,6 +68,8 @@ pub struct OwnershipGrant {
     pub incarnation: Option<Incarnation>,
     /// The only shard on which the grant may be used.
     pub pin: ShardPin,
+    /// Who is asked again while the topic opens, which an outage can delay until after the bundle has moved.
+    pub issuer: Option<Arc<dyn GrantIssuer>>,
 }
 
 /// A message to a shard. Numeric `topic`, `producer` and `consumer` fields are keys within that shard.

@@ -474,8 +474,8 @@ impl<G: ShardRuntime> Shard<G> {
                 completions.push(Completion::AckLog { topic: key, subscription: subscription.clone(), event })
             };
             // The task ends with the topic's close, which waits for it.
-            self.runtime
-                .spawn(TaskKind::Critical("pending acknowledgement log"), log.run(self.context.clone(), notify));
+            let running = log.run(self.context.clone(), topic.issuer.clone(), notify);
+            self.runtime.spawn(TaskKind::Critical("pending acknowledgement log"), running);
         }
         if let Some(at_ms) = topic.timer_request_ms.take() {
             let completions = self.completions.clone();

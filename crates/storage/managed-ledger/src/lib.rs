@@ -109,8 +109,8 @@ pub use managed_ledger::info::{LAST_LEDGER, NEXT_INDEX, is_settled, last_ledger}
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::upkeep::after;
 pub use managed_ledger::{
-    LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
-    StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
+    FirstLedger, LedgerStats, ManagedLedger, OpenError, OpenOptions, OwnershipCheck, RELEASED_BEFORE, Read, ReadCounts,
+    ReadLimit, Stats, StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{LostTails, WriteCacheStats};
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};

@@ -60,7 +60,7 @@ pub use creation::node_created_ms;
 pub(crate) use info::InfoWork;
 pub use offloading::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub(crate) use opening::stored_ledgers;
-pub use opening::{OpenError, OpenOptions, StoredCursor, StoredManagedLedger};
+pub use opening::{FirstLedger, OpenError, OpenOptions, OwnershipCheck, StoredCursor, StoredManagedLedger};
 pub use reading::{Read, ReadCounts, ReadLimit};
 pub use trimming::{RELEASED_BEFORE, TrimKeeps};
 pub use writer::write_cache::{LostTails, WriteCacheStats};

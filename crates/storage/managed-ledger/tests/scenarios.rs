@@ -497,7 +497,13 @@ fn an_opening_gives_way_to_another_owner_but_not_to_the_creation_of_its_node() {
         let fixture = Fixture::new(1, small());
         let options =
             OpenOptions { owner: 7, create_if_missing: true, config: None, properties: vec![], now: fixture.now };
-        let mut opening = Box::pin(ManagedLedger::open_for_adds(&fixture.context, NAME, options));
+        let mut opening = Box::pin(ManagedLedger::open_as_owner(
+            &fixture.context,
+            NAME,
+            options,
+            managed_ledger::FirstLedger::AtOnce,
+            None,
+        ));
         // The second poll finds that there is no node.
         *fixture.store.yields.lock() = true;
         (0..2).for_each(|_| assert!(opening.as_mut().now_or_never().is_none()));
@@ -825,7 +831,14 @@ fn new_ledgers_use_the_ensemble_size_of_the_policy() {
     let options =
         |config| OpenOptions { owner: 7, create_if_missing: true, config, properties: vec![], now: fixture.now };
     let options = options(Some(config(quorums(5, 2, 2))));
-    let ml = block_on(ManagedLedger::open_for_adds(&fixture.context, NAME, options)).unwrap();
+    let ml = block_on(ManagedLedger::open_as_owner(
+        &fixture.context,
+        NAME,
+        options,
+        managed_ledger::FirstLedger::AtOnce,
+        None,
+    ))
+    .unwrap();
     let error = ml.write_failure().unwrap();
     assert!(ledger::ErrorChain(error).to_string().contains("5 bookies are needed, but only 4 are writable"), "{error}");
 }

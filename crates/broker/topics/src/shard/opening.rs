@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system, layout_path, partitioned_path, topic_not_found};
 use ledger::ErrorChain;
-use managed_ledger::{Context, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Revision};
+use managed_ledger::{Context, FirstLedger, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Revision};
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::{Domain, TopicName};
 use runtime::TaskKind;
@@ -16,6 +16,7 @@ use crate::backoff::Backoff;
 use crate::deleting::check_incarnation;
 use crate::formats::cleaning::initial_properties;
 use crate::mailbox::{OwnershipGrant, TopicRequest};
+use crate::ownership::open_log;
 use crate::placement::ShardPin;
 use crate::topic::{ShardContext, Topic, TopicLog};
 
@@ -113,10 +114,9 @@ impl<G: ShardRuntime> Shard<G> {
             self.runtime.spawn(TaskKind::Critical("opening a topic"), async move {
                 let opened = async {
                     let log_name = name.managed_ledger_name();
-                    let ledger = Box::new(match expects_adds {
-                        true => ManagedLedger::open_for_adds(&context, &log_name, options).await?,
-                        false => ManagedLedger::open(&context, &log_name, options).await?,
-                    });
+                    let first = if expects_adds { FirstLedger::AtOnce } else { FirstLedger::AtFirstAdd };
+                    let opening = open_log(&context, &log_name, options, first, &name, grant.issuer.as_deref());
+                    let ledger = Box::new(opening.await?);
                     let revision = ledger.revision();
                     if revision.version == 0 {
                         Box::pin(yield_to_scalable(&context, &name, revision)).await?;
@@ -208,8 +208,9 @@ impl<G: ShardRuntime> Shard<G> {
             }
             Err(error) => {
                 tracing::warn!(topic = %name, error = %ErrorChain(&error), "cannot open topic");
+                let is_of_storage = !matches!(error, OpenError::NotOwner { .. });
                 let kind = match &error {
-                    OpenError::Contended { .. } => BrokerErrorKind::ServiceNotReady,
+                    OpenError::Contended { .. } | OpenError::NotOwner { .. } => BrokerErrorKind::ServiceNotReady,
                     OpenError::Ledger { .. } => BrokerErrorKind::Persistence,
                     _ => BrokerErrorKind::Metadata,
                 };
@@ -217,7 +218,9 @@ impl<G: ShardRuntime> Shard<G> {
                 waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
                 // A survey may have passed the topic because it was loading.
                 self.env.memory.evicted.note_changed(&name);
-                self.opening_failed(name, grant.pin, error, now);
+                if is_of_storage {
+                    self.opening_failed(name, grant.pin, error, now);
+                }
             }
         }
     }

@@ -94,6 +94,7 @@ use crate::mailbox::{Mailbox, OwnershipGrant, Reply, TopicRequest};
 use crate::memory::{Charge, TopicMemory};
 use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
+use crate::ownership::GrantIssuer;
 use crate::placement::{ShardPin, ShardPlacement};
 
 pub(crate) use self::backlog_quota::bytes_after;
@@ -191,6 +192,8 @@ pub(crate) struct Topic {
     /// The tenure of its bundle.
     pub tenure: u64,
     pub pin: ShardPin,
+    /// That of its grant, for the pending-ack logs that it opens later.
+    pub issuer: Option<Arc<dyn GrantIssuer>>,
     policies: Arc<Effective>,
     /// The partition index parsed from the name, or -1.
     partition: i32,
@@ -304,6 +307,7 @@ impl Topic {
             term: grant.term,
             tenure: grant.tenure,
             pin: grant.pin.clone(),
+            issuer: grant.issuer.clone(),
             policies,
             partition,
             state: failure.map_or(State::Open, |cause| State::Interrupted(Box::new(cause))),

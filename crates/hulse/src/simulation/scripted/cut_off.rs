@@ -14,6 +14,7 @@ use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::protocols::rocketmq::{MAX_OFFSET, ROUTE, of_queue};
 use crate::simulation::protocols::web_socket;
 use crate::simulation::script::*;
+use crate::simulation::steps::{self, Decision, Step};
 use crate::simulation::store::delay_watches;
 
 const PROTOCOLS: &str = "--kafka --amqp mqttListeners=mqtt://HOST:1883 rocketmqListeners=rocketmq://HOST:9876";
@@ -178,6 +179,35 @@ fn kafka_gets_no_offsets_from_an_owner_that_has_just_been_thawed() {
         };
         let (fetched, ()) = tokio::join!(consumer.try_fetch("t", 3), thawing);
         assert_eq!(fetched, Err(ResponseError::NotLeaderOrFollower));
+    });
+}
+
+#[test]
+fn a_delayed_opening_does_not_take_a_topic_from_its_next_owner() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        all[0].kafka().await.create("t", "").await;
+        all[0].publish("t", ["old"]).await;
+        let (owner, other) = owner_and_other(&all, "public/default/t-partition-0").await;
+        owner.put(&topic("t-partition-0/unload"), ()).await;
+        let mut consumer = owner.kafka().await;
+        let mut is_first = true;
+        steps::watch(&owner.node(), move |step| {
+            let is_log = matches!(&step, Step::Read { operation: "get", path } if path.ends_with("/t-partition-0"));
+            if is_log && std::mem::take(&mut is_first) { Decision::Freeze } else { Decision::Perform }
+        });
+        let moving = async {
+            wait(SECOND / 10).await;
+            owner.freeze();
+            wait(5 * SECOND).await;
+            other.publish("t", ["new"]).await;
+            owner.resume();
+            wait(SECOND).await;
+        };
+        let (fetched, ()) = tokio::join!(consumer.try_fetch("t", 0), moving);
+        assert_eq!(fetched, Err(ResponseError::NotLeaderOrFollower));
+        other.publish("t", ["newer"]).await;
+        assert!(is_logged("may have another owner by now") && !is_logged("topic fenced"));
     });
 }
 

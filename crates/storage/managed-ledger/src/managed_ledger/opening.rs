@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use bookkeeper_proto::{BookieError, LedgersRoot};
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use ledger::LedgerError;
 use metadata::{Expected, Guard, MetadataError, MetadataStore, Revision, Stat};
 use prost::Message;
@@ -68,6 +68,9 @@ pub enum OpenError {
     /// Another broker opened or changed the managed ledger concurrently.
     #[error("managed ledger `{name}` was changed by another client while it was being opened")]
     Contended { name: String },
+    /// The [`OwnershipCheck`] has failed.
+    #[error("managed ledger `{name}` may have another owner by now")]
+    NotOwner { name: String },
     #[error("cannot use metadata node `{path}`")]
     Metadata {
         path: String,
@@ -105,10 +108,15 @@ impl OpenError {
 
 /// When a managed ledger that is being opened gets an open ledger.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FirstLedger {
+pub enum FirstLedger {
     AtFirstAdd,
+    /// With the same write of the node. If none can be created, the managed ledger opens with a
+    /// [`ManagedLedger::write_failure`].
     AtOnce,
 }
+
+/// Tells whether the broker that opens a managed ledger still owns its topic.
+pub type OwnershipCheck<'a> = &'a (dyn Fn() -> BoxFuture<'a, bool> + Sync);
 
 /// The content of the metadata nodes of a managed ledger and its cursors; see [`ManagedLedger::stored`].
 #[derive(Clone, Debug)]
@@ -173,20 +181,34 @@ impl ManagedLedger {
     /// # Errors
     /// After an error the managed ledger is not open, and it is safe to try again.
     pub async fn open(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
-        open_with(context, name, options, FirstLedger::AtFirstAdd).await
+        Self::open_as_owner(context, name, options, FirstLedger::AtFirstAdd, None).await
     }
 
-    /// Works like [`ManagedLedger::open`], and lists a new ledger with the same write of the node. If none can be
-    /// created, the managed ledger opens with a [`ManagedLedger::write_failure`].
+    /// Works like [`ManagedLedger::open`] for a broker that can lose the topic meanwhile.
+    ///
+    /// `is_owner` is asked after the node has been read, and before anything is fenced. A read that was held up may
+    /// return the node of a later owner, and the compare-and-set protects only the owners after that read.
     ///
     /// # Errors
     /// Those of [`ManagedLedger::open`].
-    pub async fn open_for_adds(
+    pub async fn open_as_owner(
         context: &Context,
         name: &str,
         options: OpenOptions,
+        first: FirstLedger,
+        is_owner: Option<OwnershipCheck<'_>>,
     ) -> Result<ManagedLedger, OpenError> {
-        open_with(context, name, options, FirstLedger::AtOnce).await
+        let error = match open_once(context, name, options.clone(), first, is_owner).await {
+            Err(error @ OpenError::Contended { .. }) => error,
+            opened => return opened,
+        };
+        match stored_list::read(&*context.metadata, name).await {
+            // The creation of the topic has written its empty node meanwhile, so there is no other owner.
+            Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() && !is_settled(&node.info) => {
+                open_once(context, name, options, first, is_owner).await
+            }
+            Ok(_) | Err(_) => Err(error),
+        }
     }
 
     /// Reads the stored metadata of a managed ledger and its cursors, whether it is open or not. Returns `None` if it
@@ -232,36 +254,23 @@ impl ManagedLedger {
     }
 }
 
-async fn open_with(
-    context: &Context,
-    name: &str,
-    options: OpenOptions,
-    first: FirstLedger,
-) -> Result<ManagedLedger, OpenError> {
-    let error = match open_once(context, name, options.clone(), first).await {
-        Err(error @ OpenError::Contended { .. }) => error,
-        opened => return opened,
-    };
-    match stored_list::read(&*context.metadata, name).await {
-        // The creation of the topic has written its empty node meanwhile, so there is no other owner.
-        Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() && !is_settled(&node.info) => {
-            open_once(context, name, options, first).await
-        }
-        Ok(_) | Err(_) => Err(error),
-    }
-}
-
 async fn open_once(
     context: &Context,
     name: &str,
     options: OpenOptions,
     first: FirstLedger,
+    is_owner: Option<OwnershipCheck<'_>>,
 ) -> Result<ManagedLedger, OpenError> {
     let path = path_of(name);
     let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
     let ledger_error = |source| OpenError::ledger(name, source);
 
     let node = stored_list::read(&*context.metadata, name).await?;
+    if let Some(is_owner) = is_owner
+        && !is_owner().await
+    {
+        return Err(OpenError::NotOwner { name: name.to_owned() });
+    }
     // A node without a value is merely the parent of other nodes.
     let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
     let head = node.as_ref().and_then(|node| node.head.clone());

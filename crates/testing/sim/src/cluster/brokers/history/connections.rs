@@ -144,6 +144,7 @@ impl History<'_> {
                     create: true,
                     partitions: 0,
                     pin,
+                    issuer: None,
                 };
                 let ask = |request| shard.post(Command::Open { topic, grant, request });
                 match open_request {
