@@ -92,6 +92,7 @@ fn check_length(text: &str) -> Result<(), Exception> {
 }
 
 /// In RabbitMQ, `\w`, `\d` and `\s` know only ASCII. The library's own classes would also exceed the memory of a pattern.
+/// `\<` and `\>` are literals there, and not the edges of a word.
 fn with_ascii_classes(text: &str) -> String {
     let mut rewritten = String::new();
     let mut is_escaped = false;
@@ -107,6 +108,8 @@ fn with_ascii_classes(text: &str) -> String {
                 rewritten.pop();
                 rewritten.extend(["[[:", if character.is_ascii_uppercase() { "^" } else { "" }, class, ":]]"]);
             }
+            None if is_escaped && character == '<' => rewritten.push_str("x3C"),
+            None if is_escaped && character == '>' => rewritten.push_str("x3E"),
             None => rewritten.push(character),
         }
         is_escaped = character == '\\' && !is_escaped;
@@ -152,6 +155,7 @@ mod tests {
         for (text, is_linear, matching, others) in [
             (r"^(?!amq\.).*", true, &["q", "my.amq."][..], &["amq.gen"][..]),
             (r"^(?!(sys\.)|(.*_tmp_)).*", false, &["orders", "a.sys.b", "größe"], &["sys.log", "a_tmp_b"]),
+            (r"(?<!x)\<a[\>]", false, &["<a>"], &["a>", "x<a>"]),
             (r"(?<!\.dlq)$", false, &["jobs"], &["jobs.dlq"]),
             (r"^(?=.*\d)[\w.]+\\d?$", false, &[r"a.1\"], &[r"a\", r"ä1\", r"a\1"]),
             (r"^(?!\D)\S+\s\W$", true, &["1a ."], &["a1 .", "1a b"]),
