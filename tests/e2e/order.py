@@ -21,15 +21,15 @@ def crates_of_symbols(binary):
 
     With it comes the symbol that names its section, which is another one if the compiler merged equal functions."""
     found = {}
-    for library in (pathlib.Path(binary).parent / "deps").glob("lib*.rlib"):
+    for library in pathlib.Path(binary).parent.glob("build/*/*/out/lib*.rlib"):
         listed = subprocess.run(["objdump", "--syms", library], capture_output=True, text=True).stdout
-        for section, symbol in re.findall(r" F \.text\.(?:unlikely\.)?(_ZN\S+17h[0-9a-f]{16}E)\s.* (\S+)$", listed, re.MULTILINE):
+        for section, symbol in re.findall(r" F \.text\.(?:unlikely\.)?(_R\w+)\s.* (\S+)$", listed, re.MULTILINE):
             found[symbol] = (library.name[3:].rsplit("-", 1)[0], section)
     return found
 
 
 def calls(binary, folder):
-    """How often each function is called while a server starts and passes messages on, and the hashes of its called instances."""
+    """How often each function is called while a server starts and passes messages on, by its crate and its section."""
     counts = folder / "counts"
     counting = ("valgrind", "--tool=callgrind", "--demangle=no", "--compress-strings=no", f"--callgrind-out-file={counts}")
     server = Server(folder / "data", binary=binary, host=Host(HERE.address, counting)).start(wait=False)
@@ -40,34 +40,20 @@ def calls(binary, folder):
         assert [one.wait(120) for one in both] == [0, 0]
     finally:
         server.stop()
-    found, hashes = collections.Counter(), collections.defaultdict(set)
-    # The crate keeps the other instances of a generic function out.
-    # The standard library's names begin with _R and stay the same until the compiler changes.
-    pattern = r"^cfn=(?:(_ZN\S+17h[0-9a-f]{16}E)|(_R\w+))\S*\ncalls=(\d+)"
-    crates = crates_of_symbols(binary)
-    for symbol, of_std, count in re.findall(pattern, counts.read_text(), re.MULTILINE):
-        crate, section = crates.get(symbol, ("hulse", symbol))
-        name = of_std or f"{crate} {section[3:-20]}"
-        found[name] += int(count)
-        if symbol:
-            hashes[name].add(section[-17:-1])
-    return found, hashes
+    found, crates = collections.Counter(), crates_of_symbols(binary)
+    assert crates, f"no library of {binary} has a function"
+    for symbol, count in re.findall(r"^cfn=(_R\w+)\S*\ncalls=(\d+)", counts.read_text(), re.MULTILINE):
+        # The standard library and the binary's own crate have no library here.
+        found[crates.get(symbol, ("", symbol))] += int(count)
+    return found
 
 
-def linker_script(names, hashes):
-    """Places the functions in the order of `names`. Each is `CRATE NAME`, or a whole symbol of the standard library."""
-    exact, by_name = [], []
-    for name in names:
-        crate, _, symbol = name.rpartition(" ")
-        files, prefix = (f"*.{crate}.*.o", f"_ZN{symbol}17h") if crate else ("*", symbol)
-        exact += [(files, f"{prefix}{one}E") for one in sorted(hashes[name])]
-        by_name.append((files, f"{prefix}*"))
-    # A name matches all instances of a generic function, and most of those never run. So the instances that have run come first.
+def linker_script(names):
+    """Places the functions in the order of `names`, which are pairs of a crate and a symbol."""
     # The linker goes through all sections once for each rule, so the functions of a crate share one.
     rules = [
-        f"{files}({' '.join(f'.text.{symbol} .text.unlikely.{symbol}' for _, symbol in group)})\n"
-        for symbols in (exact, by_name)
-        for files, group in itertools.groupby(symbols, key=lambda pair: pair[0])
+        f"{f'*.{crate}.*.o' if crate else '*'}({' '.join(f'.text.{symbol} .text.unlikely.{symbol}' for _, symbol in group)})\n"
+        for crate, group in itertools.groupby(names, key=lambda pair: pair[0])
     ]
     return f"SECTIONS {{ .text.used : {{\n{''.join(rules)}}} }} INSERT BEFORE .text;\n"
 
@@ -76,9 +62,9 @@ def main():
     if missing := [program for program in ("valgrind", "objdump") if not shutil.which(program)]:
         sys.exit(f"cannot order the functions: install {' and '.join(missing)}")
     with tempfile.TemporaryDirectory() as folder:
-        found, hashes = calls(BINARY, pathlib.Path(folder))
+        found = calls(BINARY, pathlib.Path(folder))
     names = sorted(found, key=lambda name: (found[name] < MESSAGES // 4, name))
-    pathlib.Path(sys.argv[1]).write_text(linker_script(names, hashes))
+    pathlib.Path(sys.argv[1]).write_text(linker_script(names))
     print(f"{len(found)} functions are ordered")
 
 
