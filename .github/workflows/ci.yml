@@ -38,9 +38,6 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 26
-      - uses: actions/setup-python@v5
-        with:
-          python-version-file: .python-version
       - uses: actions/setup-java@v4
         with:
           distribution: temurin
@@ -55,6 +52,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # The builds of actions/setup-python need a newer C library than this container has.
+      - name: Install Python
+        run: |
+          micromamba create -y -q -p /opt/python -c conda-forge "python=$(cat .python-version)"
+          echo /opt/python/bin >> "$GITHUB_PATH"
       # The build directory is of use only together with the copy of the sources beside it.
       - uses: actions/cache@v4
         with:
