@@ -43,7 +43,7 @@ pub(super) struct Stores {
 #[derive(Debug, Error)]
 pub(super) enum StoresError {
     #[error("cannot connect to the metadata store `{address}`")]
-    Connect { address: Address, source: ConnectError },
+    Connect { address: Box<Address>, source: ConnectError },
     #[error(transparent)]
     Continuity(#[from] ContinuityError),
     #[error("cannot check whether the cluster is initialized")]
@@ -98,7 +98,7 @@ impl Stores {
             if open.iter().all(|(known, _)| known != address) {
                 let options =
                     ConnectOptions { config_path: (!file.is_empty()).then(|| file.into()), ..options.clone() };
-                let failed = |source| StoresError::Connect { address: address.clone(), source };
+                let failed = |source| StoresError::Connect { address: Box::new(address.clone()), source };
                 if !is_node || *address != cluster_settings.bookkeeper.store {
                     forecasts.push(EtcdForecast::start(address, &options, keys.etcd_compaction.0).map_err(failed)?);
                 }
