@@ -1,7 +1,7 @@
 //! Decodes requests in bounded memory.
 //!
-//! `kafka-protocol` reserves memory for as many elements as an array claims to have, so twelve bytes could ask it for
-//! hundreds of gigabytes, which aborts the process. It therefore reads through [`Guarded`], a buffer that never shows it
+//! `kafka-protocol` reserves memory by the number of elements that an array claims to have, which can be many times
+//! the size of the request. It therefore reads through [`Guarded`], a buffer that never shows it
 //! a number above [`MAX_FIELDS`] unless the number is known not to be the length of an array:
 //!
 //! | The library reads | It may be | What it is shown instead of a large value |
