@@ -230,7 +230,8 @@ impl Redis {
     async fn find_nodes(&mut self, seed: Address) -> Result<Vec<Node>, Error> {
         let mut connection = self.open(&seed).await?;
         if !self.is_cluster {
-            return Ok(vec![Node { address: seed, slots: Vec::from([0..=SLOTS - 1]), connection }]);
+            let all_slots = 0..=SLOTS - 1;
+            return Ok(vec![Node { address: seed, slots: vec![all_slots], connection }]);
         }
         let ranges = redis::cmd("CLUSTER").arg("SLOTS").query_async::<Value>(&mut connection).await;
         let ranges = ranges.map_err(|error| Error::unavailable("cannot read the slots of Redis Cluster", &error))?;

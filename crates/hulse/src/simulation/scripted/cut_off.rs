@@ -204,8 +204,8 @@ fn a_delayed_opening_does_not_take_a_topic_from_its_next_owner() {
             owner.resume();
             wait(SECOND).await;
         };
-        let (fetched, ()) = tokio::join!(consumer.try_fetch("t", 0), moving);
-        assert_eq!(fetched, Err(ResponseError::NotLeaderOrFollower));
+        // The fetch begins the opening, and is answered without records when its wait ends.
+        assert_eq!(tokio::join!(consumer.try_fetch("t", 0), moving).0, Ok(()));
         other.publish("t", ["newer"]).await;
         assert!(is_logged("may have another owner by now") && !is_logged("topic fenced"));
     });
