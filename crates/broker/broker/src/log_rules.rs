@@ -98,7 +98,9 @@ impl LogRulesStore {
                 return Ok(copied.map(drop)?);
             }
             // The change is in effect, so it must not be reported as failed. `reconcile` repairs the copy.
-            if let Err(error) = copied {
+            if let Err(error) = copied
+                && !error.is_stopping()
+            {
                 tracing::warn!(%topic, %error, "cannot copy the changed configs of a topic to its policies");
             }
             self.open_partitions(topic.clone());
