@@ -39,7 +39,11 @@ const LAUNCHER: [(&str, &str); 11] = sources!(
     "log4j2.properties"
 );
 
-const OPTIONS: [&str; 12] = [
+/// Otherwise the Byte Buddy of Pulsar 4.0 refuses to read classes that are compiled for Java 23 or newer.
+const NEWER_CLASSES: &str = "-Dnet.bytebuddy.experimental=true";
+
+const OPTIONS: [&str; 13] = [
+    NEWER_CLASSES,
     // The rest of the instance's memory is for direct buffers, classes, compiled code and stacks.
     "-XX:MaxRAMPercentage=50",
     "-XX:+ExitOnOutOfMemoryError",
@@ -97,7 +101,8 @@ pub(crate) async fn config_fields(settings: &Settings, archive: &Path, class: &s
     let for_removal = directory.clone();
     blocking(move || drop(fs::remove_dir_all(for_removal))).await;
     let mut command = Command::new(&installation.java);
-    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path, "hulse.function.ConfigFields"]);
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", NEWER_CLASSES]);
+    command.args(["-cp", &class_path, "hulse.function.ConfigFields"]);
     let output = run_tool(command.arg(archive).arg(class).arg(&directory).stdin(Stdio::null())).await?;
     let written = blocking(move || (fs::read(directory.join("fields.json")), fs::remove_dir_all(directory)).0).await;
     let fields = written.ok().and_then(|text| serde_json::from_slice::<Value>(&text).ok()).ok_or_else(|| {
