@@ -185,7 +185,8 @@ def test_a_bad_record_is_a_dead_letter_and_an_impossible_schema_pauses_the_table
 
     bench, schema = bench(Catalog), record(n="int", uid=lake.TYPES["uid"])
     instance, good = bench.start(inputs=["in", "other"]), {"n": 1, "uid": "0" * 32}
-    bench.send(plain(b"\x02", {"n": 9, "uid": "none"}, good), schema=Unchecked(None, schema))
+    no_uuid = AvroSchema(None, record(n="int", uid="string")).encode({"n": 9, "uid": "none"})
+    bench.send(plain(b"\x02", no_uuid, good), schema=Unchecked(None, schema))
     bench.settle()
     assert [reason.split(":")[0] for reason in reasons(bench)] == ["cannot decode the record", "field `uid`"]
     send(bench, [2.5], record(n="double"), "other")
