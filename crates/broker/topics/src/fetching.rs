@@ -108,6 +108,9 @@ pub enum FetchError {
          offset, or delete the messages before that offset"
     )]
     Unindexed(Position),
+    /// No replica has an intact copy of the entry. Those after it can be read from their offsets.
+    #[error("{0}")]
+    Corrupt(String),
     /// A later attempt may succeed.
     #[error("{0}")]
     Storage(String),

@@ -100,7 +100,9 @@ async fn offsets(
 fn unreadable(error: FetchError) -> Refusal {
     let status = match error {
         FetchError::Unindexed(_) => StatusCode::PRECONDITION_FAILED,
-        FetchError::Moved | FetchError::OutOfRange(_) | FetchError::Storage(_) => StatusCode::SERVICE_UNAVAILABLE,
+        FetchError::Moved | FetchError::OutOfRange(_) | FetchError::Corrupt(_) | FetchError::Storage(_) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
     };
     Refusal::new(status, error.to_string())
 }

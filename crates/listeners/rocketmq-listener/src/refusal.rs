@@ -62,7 +62,9 @@ impl From<Malformed> for Refusal {
 impl From<FetchError> for Refusal {
     fn from(error: FetchError) -> Refusal {
         match error {
-            FetchError::Moved | FetchError::Storage(_) => Refusal::unavailable(error.to_string()),
+            FetchError::Moved | FetchError::Corrupt(_) | FetchError::Storage(_) => {
+                Refusal::unavailable(error.to_string())
+            }
             FetchError::OutOfRange(_) | FetchError::Unindexed(_) => Refusal::invalid(error.to_string()),
         }
     }

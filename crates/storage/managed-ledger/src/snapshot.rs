@@ -37,6 +37,8 @@ pub struct FirstIndex {
     pub index: u64,
     /// The first of the entries before it that were stored without an index, if there are any.
     pub unindexed: Option<Position>,
+    /// Whether an entry before it is corrupt.
+    pub follows_corruption: bool,
 }
 
 /// The first entry with a readable index at or after a place in the log.
@@ -47,13 +49,23 @@ struct Probe {
     stored_ms: u64,
     /// The first entry without an index that was passed.
     unindexed: Option<Position>,
+    /// Whether a corrupt entry was passed.
+    follows_corruption: bool,
+}
+
+impl FirstIndex {
+    /// The index before which messages are known to be trimmed. A corrupt entry may hold any of the earlier ones.
+    #[must_use]
+    pub fn trimmed_before(self) -> u64 {
+        if self.follows_corruption { 0 } else { self.index }
+    }
 }
 
 impl LogSnapshot {
     /// Reads where the index begins.
     pub async fn first_index(&self, context: &Context) -> Result<FirstIndex, ReadError> {
-        let probe = self.probe(context, 0).await?;
-        Ok(FirstIndex { index: before_skipped(&self.skipped, probe.indexes.start), unindexed: probe.unindexed })
+        let Probe { indexes, unindexed, follows_corruption, .. } = self.probe(context, 0).await?;
+        Ok(FirstIndex { index: before_skipped(&self.skipped, indexes.start), unindexed, follows_corruption })
     }
 
     /// Returns the position of the entry that holds the message with this index, or else of the next entry.
@@ -134,25 +146,31 @@ impl LogSnapshot {
 
     async fn probe(&self, context: &Context, mut number: u64) -> Result<Probe, ReadError> {
         let mut unindexed = None;
+        let mut follows_corruption = false;
         while number < self.span.len() {
             let at = self.span.at(number);
             number = match self.entry(context, number).await {
                 Ok(entry) => {
                     if let Some(indexes) = entry.indexes() {
                         let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
-                        return Ok(Probe { number, indexes, stored_ms: stored_ms.unwrap_or(0), unindexed });
+                        let stored_ms = stored_ms.unwrap_or(0);
+                        return Ok(Probe { number, indexes, stored_ms, unindexed, follows_corruption });
                     }
                     unindexed.get_or_insert(at);
                     // A ledger has one writer, which gives an index to all of its entries or to none.
                     self.span.after_ledger_of(number)
                 }
                 Err(error) => match error.lost() {
-                    Some(Lost::Entry) => number + 1,
+                    Some(Lost::Entry) => {
+                        follows_corruption |= error.is_corruption();
+                        number + 1
+                    }
                     Some(Lost::Ledger) => self.span.after_ledger_of(number),
                     None => return Err(error),
                 },
             };
         }
-        Ok(Probe { number, indexes: self.next_index..self.next_index, stored_ms: u64::MAX, unindexed })
+        let indexes = self.next_index..self.next_index;
+        Ok(Probe { number, indexes, stored_ms: u64::MAX, unindexed, follows_corruption })
     }
 }

@@ -276,19 +276,21 @@ impl LogHandle {
         Some(Fetched { entries, next_offset: next.offset, offsets })
     }
 
-    /// Returns the exact log start.
+    /// Returns the exact log start, or the first offset after the corrupt entries with which the log begins.
     ///
     /// # Errors
     /// [`FetchError::Unindexed`] if the log begins with entries that have no offsets, unless a log start is stored.
     pub async fn earliest(&mut self) -> Result<u64, FetchError> {
         let view = self.view().await?;
-        if view.compacted.is_none() {
-            let first = self.first_index(&view.log).await?;
-            if let (Some(position), None) = (first.unindexed, self.log.shared.status()?.stored_start) {
-                return Err(FetchError::Unindexed(position));
-            }
+        if view.compacted.is_some() {
+            return Ok(self.offsets()?.start);
         }
-        Ok(self.offsets()?.start)
+        let first = self.first_index(&view.log).await?;
+        if let (Some(position), None) = (first.unindexed, self.log.shared.status()?.stored_start) {
+            return Err(FetchError::Unindexed(position));
+        }
+        let LogOffsets { start, end, .. } = self.offsets()?;
+        Ok(if first.follows_corruption { first.index.clamp(start, end) } else { start })
     }
 
     /// Returns the first offset of the first entry that the broker stored at or after `unix_ms`, or the log start if
@@ -371,13 +373,13 @@ impl LogHandle {
         // The topic has published its status with the view, and may have got log configs or a head just before.
         let status = self.log.shared.status()?;
         let prefers_compacted = status.head.is_some() || prefers_compacted && !status.prefers_log;
-        let is_in_log = first.index <= offset;
         let Some(ledger) = view.compacted else {
-            if !is_in_log {
+            if offset < first.trimmed_before() {
                 return Err(FetchError::OutOfRange(LogOffsets { start: first.index, ..self.offsets()? }));
             }
             return self.search_log(&view.log, offset).await.map(Located::Log);
         };
+        let is_in_log = first.index <= offset;
         let has_finished =
             !status.log_replaces_compacted() && finished.as_ref().is_some_and(|place| place.ledger == ledger);
         if !has_finished && (!is_in_log || prefers_compacted) {

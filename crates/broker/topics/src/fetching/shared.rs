@@ -68,7 +68,7 @@ impl LogOffsets {
 impl State {
     fn offsets(&self) -> Result<LogOffsets, FetchError> {
         let status = self.status.ok_or(FetchError::Moved)?;
-        let trimmed = self.first_index.filter(|_| !status.is_compacted).map_or(0, |(_, first)| first.index);
+        let trimmed = self.first_index.filter(|_| !status.is_compacted).map_or(0, |(_, first)| first.trimmed_before());
         let start = LogOffsets::start_of(trimmed, status.stored_start, status.end);
         Ok(LogOffsets { start, stable: status.stable.max(start), end: status.end })
     }

@@ -367,7 +367,8 @@ impl Fetching {
             }
             Err(error) => {
                 let message = format!("cannot read entry {from} of topic {}: {}", topic.name, ErrorChain(&error));
-                return drop(read.reply.send(Err(FetchError::Storage(message))));
+                let kind = if error.is_corruption() { FetchError::Corrupt } else { FetchError::Storage };
+                return drop(read.reply.send(Err(kind(message))));
             }
         }
         self.read_log(reader, read, topic, ctx);

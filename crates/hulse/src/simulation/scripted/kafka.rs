@@ -1,5 +1,6 @@
 //! What a topic of Kafka clients keeps: retention and compaction, also through crashes and without clients.
 
+mod corruption;
 mod fetch_sessions;
 mod old_records;
 mod replicas;

@@ -220,7 +220,7 @@ impl OpenLog {
         let code = match error {
             FetchError::Moved | FetchError::Storage(_) => Code::NotLeaderOrFollower,
             FetchError::OutOfRange(_) => Code::OffsetOutOfRange,
-            FetchError::Unindexed(_) => {
+            FetchError::Unindexed(_) | FetchError::Corrupt(_) => {
                 // The answers have no room for a message.
                 if !self.partition.has_warned.swap(true, Relaxed) {
                     warn!(topic = %self.partition.name, %error, "cannot serve a Kafka consumer");

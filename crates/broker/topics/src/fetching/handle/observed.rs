@@ -49,7 +49,7 @@ impl LogHandle {
         let attempt = Attempt::fetch(&self.log.name, offset);
         match error {
             _ if !self.is_counted => {}
-            Some(error @ (FetchError::Storage(_) | FetchError::Unindexed(_))) => {
+            Some(error @ (FetchError::Storage(_) | FetchError::Corrupt(_) | FetchError::Unindexed(_))) => {
                 let obstacle = Obstacle::Unreadable { message: error.to_string(), skipping: None };
                 self.log.symptoms.failed(attempt, obstacle, since_start());
             }
