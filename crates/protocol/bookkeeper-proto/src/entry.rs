@@ -230,6 +230,7 @@ impl EntryView {
     ///
     /// # Errors
     /// [`EntryError::TooShort`] if the bytes are too short for a header and a digest.
+    #[inline]
     pub fn parse(bytes: Bytes, digest: DigestType) -> Result<EntryView, EntryError> {
         let header = EntryHeader::decode(&bytes)?;
         let needed = ENTRY_HEADER_LEN + digest.len_bytes();
@@ -243,6 +244,7 @@ impl EntryView {
     ///
     /// # Errors
     /// [`EntryError::WrongEntry`]
+    #[inline]
     pub fn check_identity(&self, ledger: LedgerId, entry: EntryId) -> Result<(), EntryError> {
         let found = (self.header.ledger, self.header.entry);
         if found == (ledger, entry) {
@@ -269,6 +271,14 @@ impl EntryView {
     /// The bytes after the digest, as a slice without a copy.
     pub fn payload(&self) -> Bytes {
         self.bytes.slice(self.payload_at()..)
+    }
+
+    /// Like [`Self::payload`], without a further reference to the buffer.
+    #[inline]
+    pub fn into_payload(mut self) -> Bytes {
+        let at = self.payload_at();
+        bytes::Buf::advance(&mut self.bytes, at);
+        self.bytes
     }
 
     /// The whole entry, header and digest included.

@@ -35,27 +35,26 @@ impl Entry {
     #[must_use]
     #[inline]
     pub fn indexes(&self) -> Option<Range<u64>> {
-        let end = self.last_index()?.checked_add(1)?;
+        let end = self.broker_metadata()?.index?.checked_add(1)?;
         Some(end.saturating_sub(u64::from(self.facts.messages))..end)
     }
 
+    /// Returns the broker entry metadata, or `None` if it is absent or cannot be decoded.
+    ///
     /// This runs for every delivery, so it first tries the layout of all known writers: a timestamp of six bytes, and
     /// then the index as the last field.
-    #[inline]
-    fn last_index(&self) -> Option<u64> {
+    #[must_use]
+    #[inline(always)]
+    pub fn broker_metadata(&self) -> Option<BrokerEntryMetadata> {
         let prefix = self.data.get(..self.facts.block_at as usize)?;
-        if let [_, _, _, _, _, _, 0x08, a, b, c, d, e, 0..0x80, 0x10, index @ ..] = prefix
+        if let [_, _, _, _, _, _, 0x08, a, b, c, d, e, f @ 0..0x80, 0x10, index @ ..] = prefix
             && a & b & c & d & e >= 0x80
             && index.iter().position(|byte| *byte < 0x80).is_some_and(|last| last + 1 == index.len())
         {
-            return Some(index.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)));
+            let varint = |bytes: &[u8]| bytes.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f));
+            let broker_timestamp = Some(varint(&[*a, *b, *c, *d, *e, *f]));
+            return Some(BrokerEntryMetadata { broker_timestamp, index: Some(varint(index)) });
         }
-        self.broker_metadata()?.index
-    }
-
-    /// Returns the broker entry metadata, or `None` if it is absent or cannot be decoded.
-    #[must_use]
-    pub fn broker_metadata(&self) -> Option<BrokerEntryMetadata> {
         entry_metadata::peek(&self.data).ok().flatten()
     }
 }
@@ -69,10 +68,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_index_is_read_as_it_was_written(time: u64, time_shift in 0..40u32, index: u64, shift in 1..64u32) {
+        fn the_index_and_the_time_are_read_as_they_were_written(time: u64, time_shift in 0..40u32, index: u64, shift in 1..64u32) {
             let index = index >> shift;
             let data = [EntryPrefix::new(time >> time_shift, index).as_bytes(), b"block"].concat();
-            prop_assert_eq!(Entry::new(Position::EARLIEST, data.into()).indexes(), Some(index..index + 1));
+            let entry = Entry::new(Position::EARLIEST, data.into());
+            prop_assert_eq!(entry.indexes(), Some(index..index + 1));
+            prop_assert_eq!(entry.broker_metadata().unwrap().broker_timestamp, Some(time >> time_shift));
         }
     }
 }

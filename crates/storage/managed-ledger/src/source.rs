@@ -44,7 +44,7 @@ impl LedgerSource for Ledgers {
     ) -> Result<Vec<Entry>, ReadError> {
         let read = self.read(ledger, first, last, max_bytes).await;
         let views = read.map_err(|source| ReadError::Ledger { ledger, source })?;
-        let entry = |view: EntryView| Entry::new(Position { ledger, entry: view.header.entry }, view.payload());
+        let entry = |view: EntryView| Entry::new(Position { ledger, entry: view.header.entry }, view.into_payload());
         Ok(views.into_iter().map(entry).collect())
     }
 }
