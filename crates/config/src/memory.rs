@@ -173,6 +173,11 @@ impl Budget {
         self.reads - self.shared_reads()
     }
 
+    /// Returns the most memory that is kept for the buffers of backlogs, which is that of the shares that they count for.
+    pub fn pooled_buffers(&self) -> usize {
+        self.reads + self.read_cache
+    }
+
     /// Returns the bytes that all WebSocket sessions share for large messages. They come from the remainder, so that a
     /// server without WebSockets gives up nothing for them.
     pub fn web_sockets(&self) -> usize {

@@ -44,9 +44,11 @@ impl MemoryLimit {
         self.memory_limit.unwrap_or_else(|| memory::default_limit(machine.memory()))
     }
 
-    /// Fits the allocator to the limit. Call this before the first thread is spawned.
+    /// Fits the allocator and the pool of buffers to the limit. Call this before the first thread is spawned.
     pub(crate) fn limit_heaps(&self) {
-        allocator::limit_heaps(self.size(&RealMachine).0);
+        let limit = self.size(&RealMachine);
+        allocator::limit_heaps(limit.0);
+        buffer_pool::set_limit(Budget::divide(limit).pooled_buffers());
     }
 
     /// The limit by which storage is sized; see [`Budget::with_storage_of`].
@@ -119,6 +121,7 @@ async fn release_memory_when_idle() {
     let (mut checked_at, mut released_at) = (Duration::ZERO, Duration::ZERO);
     while let Some(used) = platform::process::cpu_time() {
         if used - checked_at < IDLE_CPU_TIME && used - released_at > MIN_CPU_TIME_BETWEEN_RELEASES {
+            buffer_pool::release();
             allocator::release_free_pages();
             released_at = used;
         }

@@ -1,23 +1,27 @@
 //! Converts consecutive entries into one buffer, so that a backlog costs no allocation for each of them.
 
+use buffer_pool::Buffer;
 use bytes::Bytes;
 
 use crate::stored::{self, Metadata};
 use crate::to_batch::{is_plain, write_plain};
-use crate::{HEADER_BYTES, OffsetRange, ReadOptions, buffers};
+use crate::{HEADER_BYTES, OffsetRange, ReadOptions};
 
 /// The batches of consecutive entries, one after the other. Each is what [`to_batch`](crate::to_batch) returns.
 pub struct BatchRun {
     /// It is allocated for the first batch.
-    out: Vec<u8>,
-    expected_bytes: usize,
+    out: Option<Buffer>,
+    /// The length of the batches in `out`.
+    len: usize,
+    /// Each batch is built here, where it stays in the processor's cache for its checksum.
+    batch: Vec<u8>,
     max_bytes: usize,
 }
 
 impl BatchRun {
-    /// Begins a run for this many entries of `entry_bytes` together. It takes a batch beyond `max_bytes` only as its first.
-    pub fn new(entries: usize, entry_bytes: usize, max_bytes: usize) -> BatchRun {
-        BatchRun { out: Vec::new(), expected_bytes: entry_bytes + entries * HEADER_BYTES, max_bytes }
+    /// Begins a run, which allocates `max_bytes`. It takes a batch beyond them only as its first.
+    pub fn new(max_bytes: usize) -> BatchRun {
+        BatchRun { out: None, len: 0, batch: Vec::new(), max_bytes }
     }
 
     /// Appends the batch of an entry. Returns `false` and appends nothing if it does not fit, or if the entry needs more
@@ -27,20 +31,20 @@ impl BatchRun {
         let Some(metadata) = Metadata::parse(metadata).filter(|metadata| is_plain(metadata, options)) else {
             return false;
         };
-        if self.out.capacity() == 0 {
-            self.out = buffers::take(self.expected_bytes);
+        self.batch.clear();
+        self.batch.reserve(HEADER_BYTES + entry.len());
+        if !write_plain(&metadata, payload, offsets, options, &mut self.batch) {
+            return false;
         }
-        let start = self.out.len();
-        let is_taken = write_plain(&metadata, payload, offsets, options, &mut self.out)
-            && (start == 0 || self.out.len() <= self.max_bytes);
-        if !is_taken {
-            self.out.truncate(start);
-        }
-        is_taken
+        let out = self.out.get_or_insert_with(|| Buffer::new(self.max_bytes.max(self.batch.len())));
+        let Some(room) = out.get_mut(self.len..self.len + self.batch.len()) else { return false };
+        room.copy_from_slice(&self.batch);
+        self.len += self.batch.len();
+        true
     }
 
     /// Returns the batches, if there are any.
     pub fn finish(self) -> Option<Bytes> {
-        Some(buffers::freeze(self.out)).filter(|batches| !batches.is_empty())
+        self.out.map(|out| out.freeze(self.len))
     }
 }

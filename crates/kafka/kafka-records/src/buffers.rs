@@ -1,7 +1,8 @@
 //! Reuses the buffers of large batches.
 //!
 //! The allocator maps a large block afresh each time, and the page faults that follow cost more than the conversion.
-//! Producers under full load send such batches all the time.
+//! Producers under full load send such batches all the time. These buffers grow as they are filled, which those of
+//! `buffer_pool` cannot.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;

@@ -35,7 +35,7 @@ pub fn kafka_records(input: &[u8]) {
     to_pulsar(entry.clone());
     let offsets = OffsetRange { first: 7, count: 3 };
     let converted = to_batch(&entry, offsets, &READ);
-    let mut run = BatchRun::new(1, entry.len(), 0);
+    let mut run = BatchRun::new(0);
     assert_eq!(run.push(&entry, offsets, &READ).then_some(&converted), run.finish().map(Converted::Batch).as_ref());
     let batches = match converted {
         Converted::Batch(batches) => Some(batches),

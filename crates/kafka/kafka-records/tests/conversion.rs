@@ -284,7 +284,7 @@ proptest! {
         let entry = |records: &Vec<Owned>| (store(&write(Codec::None, records), &options()).unwrap(), records.len() as u32);
         let entries = Vec::from_iter(batches.iter().map(entry));
         let fitting = Vec::from_iter(entries[1..].iter().map(|(entry, count)| fetch(entry, *count))).concat();
-        let mut run = BatchRun::new(0, 0, fitting.len());
+        let mut run = BatchRun::new(fitting.len());
         let mut push = |(entry, count): &(PayloadBlock, u32)| {
             run.push(entry.bytes(), OffsetRange { first: 100, count: *count }, &READ)
         };
@@ -300,7 +300,7 @@ fn a_run_leaves_out_what_needs_more_than_a_copy() {
     let single = |metadata| PayloadBlock::build(&metadata, b"v");
     let plain = single(metadata());
     let offsets = OffsetRange { first: 100, count: 1 };
-    let mut run = BatchRun::new(0, 0, LIMIT);
+    let mut run = BatchRun::new(LIMIT);
     assert!(run.push(plain.bytes(), offsets, &READ));
     assert!(!run.push(plain.bytes(), offsets, &ReadOptions { codec: Some(Codec::Lz4), ..READ }));
     for (why, entry) in [

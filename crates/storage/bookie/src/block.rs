@@ -1,4 +1,4 @@
-//! Pooled, aligned buffers for the log's writes (commits) and for reads with direct I/O. A buffer is reused once no
+//! Pooled, aligned buffers for the log's writes (commits) and for compaction. A buffer is reused once no
 //! slice refers to it.
 //!
 //! A [`Block`] is one such buffer, of any length. The constant [`BLOCK`] is the alignment that direct I/O requires.
@@ -12,58 +12,39 @@ use parking_lot::Mutex;
 
 /// Keeps the memory of dropped blocks for reuse. Fresh memory from the system costs one page fault per 4 KiB, which is
 /// a fifth of the cost of a commit and a third of the cost of a read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BlockPool {
     spare: Mutex<Vec<Vec<u8>>>,
-    /// The smallest size that is pooled.
-    min_bytes: usize,
     /// More than [`MAX_SPARE`] blocks are kept as long as they are no larger than this together.
     spare_bytes: AtomicUsize,
 }
 
-/// The smallest size that a pool for reads keeps.
-pub(crate) const MIN_POOLED_READ_BYTES: usize = 64 << 10;
+/// The smallest size that is pooled. The allocator provides smaller blocks without page faults.
+const MIN_POOLED_BYTES: usize = 128 << 10;
 /// The largest size that is pooled. Larger blocks are rare.
 const MAX_POOLED_BYTES: usize = 2 << 20;
 /// Capacities are multiples of this, so that blocks of about the same size fit into each other's memory.
 const CAPACITY_STEP_BYTES: usize = 128 << 10;
-/// The step for blocks that are smaller than [`CAPACITY_STEP_BYTES`].
-const SMALL_STEP_BYTES: usize = 16 << 10;
 /// The maximum number of large pooled blocks, a few MiB in total.
 const MAX_SPARE: usize = 8;
 
-impl Default for BlockPool {
-    fn default() -> BlockPool {
-        // The allocator provides smaller blocks without page faults.
-        BlockPool { spare: Mutex::default(), min_bytes: 128 << 10, spare_bytes: AtomicUsize::new(0) }
-    }
-}
-
 impl BlockPool {
-    /// A pool for reads, which keeps `spare_bytes` or 6 MB. It also keeps smaller blocks, because a new one has to be
-    /// zeroed, and more of them, because a read of an interleaved ledger takes one for each long entry.
-    pub(crate) fn for_reads(spare_bytes: usize) -> BlockPool {
-        let spare_bytes = AtomicUsize::new(spare_bytes.max(6 << 20));
-        BlockPool { spare: Mutex::default(), min_bytes: MIN_POOLED_READ_BYTES, spare_bytes }
-    }
-
     /// Returns a vector with a capacity of at least `bytes` and at most about half as much again. Its content is
     /// arbitrary.
     fn take(&self, bytes: usize) -> Vec<u8> {
-        if !(self.min_bytes..=MAX_POOLED_BYTES).contains(&bytes) {
+        if !(MIN_POOLED_BYTES..=MAX_POOLED_BYTES).contains(&bytes) {
             return Vec::with_capacity(bytes);
         }
         let mut spare = self.spare.lock();
-        let step = if bytes < CAPACITY_STEP_BYTES { SMALL_STEP_BYTES } else { CAPACITY_STEP_BYTES };
-        let fits = |vec: &Vec<u8>| (bytes..=bytes + bytes / 2 + step).contains(&vec.capacity());
+        let fits = |vec: &Vec<u8>| (bytes..=bytes + bytes / 2 + CAPACITY_STEP_BYTES).contains(&vec.capacity());
         match spare.iter().rposition(fits) {
             Some(index) => spare.swap_remove(index),
-            None => Vec::with_capacity(bytes.next_multiple_of(step)),
+            None => Vec::with_capacity(bytes.next_multiple_of(CAPACITY_STEP_BYTES)),
         }
     }
 
     fn give_back(&self, bytes: Vec<u8>) {
-        if !(self.min_bytes..=MAX_POOLED_BYTES).contains(&bytes.capacity()) {
+        if !(MIN_POOLED_BYTES..=MAX_POOLED_BYTES).contains(&bytes.capacity()) {
             return;
         }
         let mut spare = self.spare.lock();
@@ -74,11 +55,6 @@ impl BlockPool {
     pub(crate) fn set_spare_bytes(&self, bytes: usize) {
         self.spare_bytes.store(bytes, Relaxed);
         self.trim(&mut self.spare.lock());
-    }
-
-    /// Frees the spare blocks.
-    pub(crate) fn clear(&self) {
-        self.spare.lock().clear();
     }
 
     fn trim(&self, spare: &mut Vec<Vec<u8>>) {
@@ -173,14 +149,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_for_reads_keeps_many_small_blocks_or_a_few_large_ones() {
-        let kept = |pool: BlockPool, kb: usize| {
-            let pool = Arc::new(pool);
+    fn a_pool_keeps_a_few_large_blocks() {
+        let kept = |kb: usize| {
+            let pool = Arc::new(BlockPool::default());
             drop([(); 60].map(|()| Block::with_capacity(kb << 10, &pool)));
             pool.spare.lock().len()
         };
-        assert_eq!([32, 104, 1024].map(|kb| kept(BlockPool::for_reads(0), kb)), [0, 54, 8]);
-        assert_eq!([104, 200].map(|kb| kept(BlockPool::default(), kb)), [0, 8]);
+        assert_eq!([104, 200].map(kept), [0, 8]);
     }
 
     #[test]

@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use self::locating::Wish;
 use crate::BookieConfig;
 use crate::admission::AdmissionGate;
-use crate::block::BlockPool;
 use crate::commit_stats::{CommitCounters, CommitStats};
 use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Garbage};
 use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp};
@@ -64,8 +63,6 @@ pub(crate) struct Shared {
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     pub(crate) on_damaged_entry: std::sync::OnceLock<OnDamagedEntry>,
     pub(crate) open_files: OpenFiles,
-    /// Buffers for large reads.
-    pub(crate) blocks: Arc<BlockPool>,
     tables: Mutex<IndexCache>,
     /// Pages of evicted runs, by segment and first ledger. It may be locked while `state` is.
     pub(crate) run_pages: Mutex<Cache<(), SealedRuns>>,
@@ -475,7 +472,6 @@ impl Shared {
         Shared {
             schedulers: [of_log.clone(), if config.compaction.sort_immediately { Arc::default() } else { of_log }],
             spans: Mutex::new(SpanCache::new(config.read_ahead_bytes)),
-            blocks: Arc::new(BlockPool::for_reads(SpanCache::spare_bytes(config.read_ahead_bytes))),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
             run_pages: Mutex::new(Cache::new(config.half_of_summary_bytes())),
             config,

@@ -72,7 +72,7 @@ pub(crate) struct Plan {
 
 /// The marks and the shared extents of one log.
 pub(crate) struct SpanCache {
-    /// Three quarters of it are for extents, and an eighth each for marks and for [spare buffers](Self::spare_bytes).
+    /// An eighth of it is for marks, and the rest for extents.
     limit_bytes: usize,
     /// The spans, by their segment and their number in it.
     spans: FxHashMap<(SegmentId, u64), Span>,
@@ -113,11 +113,6 @@ impl SpanCache {
             swept_at: 0,
             is_used: false,
         }
-    }
-
-    /// The part of the limit for the buffers that wait for the next extents.
-    pub(crate) fn spare_bytes(limit_bytes: usize) -> usize {
-        limit_bytes / 8
     }
 
     /// How far ahead in the log a reader marks. Readers that are further apart cannot share within the limit.
@@ -162,7 +157,7 @@ impl SpanCache {
                 }
                 let own = Extent::of_own(&asked[index..]);
                 let may_share = if is_single { !ahead.is_empty() } else { !own.is_best_alone() };
-                let lacks_room = self.extent_bytes.load(Relaxed) + SPAN_BYTES as usize > self.limit_bytes / 4 * 3;
+                let lacks_room = self.extent_bytes.load(Relaxed) + SPAN_BYTES as usize > self.limit_bytes / 8 * 7;
                 // The readers behind this one make room, and cannot while it stays ahead of them with reads of its own.
                 let is_ahead = may_share && (allowance == 0 || lacks_room && has_shared);
                 if (is_ahead || has_company && reads >= MAX_READS) && index >= MIN_ENTRIES && at == record.bytes().start

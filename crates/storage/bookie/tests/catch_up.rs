@@ -124,6 +124,39 @@ fn interleaved_ledgers_are_read_in_long_reads_and_within_the_limit() {
     }
 }
 
+/// The usage is counted by class, so each of the two tenants reads in a class of its own.
+#[test]
+fn a_shared_read_is_charged_once_to_the_reader_that_causes_it() {
+    let backlog = Backlog { ledgers: 2, entries: 4000, len: 1000 };
+    let disk = SimDisk::new(1);
+    let log = BookieConfig { read_ahead_bytes: 8 << 20, ..large_segments() };
+    let folder = LogFolder { path: "/log".to_owned(), disk: Ok(Arc::new(disk.clone())) };
+    let (storage, _) = Storage::open(&StorageConfig { log, ..StorageConfig::default() }, vec![folder]).unwrap();
+    let (sender, results) = mpsc::channel();
+    let sink: Arc<dyn AddSink> = Arc::new(Results(sender));
+    storage.add_all(Vec::from_iter((0..8000).map(|at| plain_op(at % 2, at / 2, backlog.len))), &sink);
+    assert!(results.iter().take(8000).all(|done| done.result.is_ok()));
+    let charged = || {
+        let [_, (_, bytes), _] = storage.disk_usage().counters();
+        let of_readers = bytes.filter(|(class, _)| ["read", "recovery"].contains(class));
+        Vec::from_iter(of_readers.map(|(_, bytes)| bytes as u64))
+    };
+    let mut next = [0; 2];
+    while next.iter().any(|next| *next < backlog.entries) {
+        for (tenant, class) in [IoClass::Read, IoClass::Recovery].into_iter().enumerate() {
+            let reader = storage.reader_of(LedgerId(tenant as i64)).unwrap();
+            let others = charged()[1 - tenant];
+            if next[tenant] < backlog.entries {
+                let reader = reader.on_behalf_of(Account { class, tenant: tenant as u64 });
+                assert_eq!(backlog.read(&reader, tenant as i64, &mut next[tenant]), None);
+            }
+            assert_eq!(charged()[1 - tenant], others);
+        }
+    }
+    let total: u64 = charged().iter().sum();
+    assert!((8_000_000..10_000_000).contains(&total), "{:?} for 8 MB", charged());
+}
+
 #[test]
 fn threads_that_share_a_scan_each_get_their_own_entries() {
     let backlog = Backlog { ledgers: 8, entries: 1000, len: 1500 };

@@ -1,5 +1,5 @@
-//! Tunes the C library's allocator: how it handles large blocks, how many heaps it has, and when it returns free memory
-//! to the operating system.
+//! Tunes the C library's allocator: how it handles large blocks, how many heaps it has, which memory gets huge
+//! pages, and when it returns free memory to the operating system.
 //!
 //! This crate contains only the calls to the C library, which are the only `unsafe` code in the product. It must not
 //! depend on any other Hulse crate. Besides its unit tests and `tests/large_blocks.rs`, the repository's
@@ -54,6 +54,19 @@ pub fn limit_heaps(memory_limit_bytes: u64) {
         // decides whether a thread gets a new heap or an existing one.
         let taken = unsafe { libc::mallopt(libc::M_ARENA_MAX, heaps) };
         debug_assert!(taken == 1, "any positive number is allowed");
+    }
+}
+
+/// Asks Linux to back this memory with transparent huge pages, which many distributions give only on request. It must
+/// begin on a page. The system may ignore the request, and other C libraries do not make it.
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "other C libraries do not make the request"))]
+pub fn prefer_huge_pages(memory: &mut [u8]) {
+    #[cfg(target_env = "gnu")]
+    {
+        #[expect(unsafe_code, reason = "huge pages can only be requested through this C function")]
+        // SAFETY: The range is that of a live slice. This advice changes neither the content of the pages nor the access
+        // to them, and a kernel without huge pages returns an error and does nothing.
+        let _ = unsafe { libc::madvise(memory.as_mut_ptr().cast(), memory.len(), libc::MADV_HUGEPAGE) };
     }
 }
 

@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use broker::api::{Broker, Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
 use bytes::Bytes;
 use kafka_records::{
-    BatchRun, ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks, to_batch,
+    BatchRun, ChunkedMessage, Converted, HEADER_BYTES, OffsetRange, ReadOptions, cover, is_as_produced, join_chunks,
+    to_batch,
 };
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
@@ -272,13 +273,14 @@ impl Conversion {
     /// Converts the leading entries of a backlog that need no codec into one buffer. That costs less than keeping each
     /// batch for other consumers, which would have to be at the same offset.
     fn convert_plain(&mut self, partition: &Partition) {
-        let entry_bytes = self.entries.iter().map(|entry| entry.payload.len()).sum();
+        let entry_bytes: usize = self.entries.iter().map(|entry| entry.payload.len()).sum();
         // The batches that producers have left are the cheapest, and wait until they are taken.
         if self.entries.len() < 2 || entry_bytes < MIN_RUN_BYTES || partition.cache.lock().has_originals() {
             return;
         }
         let started = since_start();
-        let mut run = BatchRun::new(self.entries.len(), entry_bytes, self.max_bytes);
+        // A record is about as long as its message. Those that do not fit are converted one by one.
+        let mut run = BatchRun::new(self.max_bytes.min(entry_bytes + self.entries.len() * HEADER_BYTES));
         let is_taken = |entry: &&FetchedEntry| {
             !entry.is_aborted
                 && run.push(&entry.payload, offsets_of(entry), &self.prefixes.options(entry, &self.options))

@@ -2,15 +2,16 @@
 //! those of other ledgers into one buffer.
 
 use std::io;
+use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, EntryId};
+use buffer_pool::Buffer;
 use bytes::Bytes;
 use disk::{BLOCK, DiskFile, OpenMode};
 
 use super::{BookieReader, is_record_of};
-use crate::block::{Block, BlockPool, MIN_POOLED_READ_BYTES};
 use crate::format::{RECORD_HEAD_LEN, SegmentId};
 use crate::segment_file::SegmentHandle;
 use crate::span_cache::{Extent, Plan, Record, Stretch};
@@ -18,14 +19,15 @@ use crate::stats::Counters;
 
 /// The verified entries of a stretch.
 struct Gathered<'a> {
+    stretch: Stretch<'a>,
+    segments: &'a [SegmentHandle],
     entries: &'a mut Vec<Bytes>,
-    pool: &'a Arc<BlockPool>,
-    /// The records that are copied. It is allocated for the first of them.
-    block: Option<Block>,
-    /// The length of the records that have not been taken yet.
-    left_bytes: usize,
-    /// The bodies in `block`, which follow each other after a record head.
-    bodies: Vec<Range<usize>>,
+    /// How many entries of the stretch have been appended to `entries`.
+    taken: usize,
+    /// The records after those that have been copied and not yet verified. It is allocated for the first of them.
+    copies: Option<Buffer>,
+    /// The length of the complete records in `copies`.
+    copied_bytes: usize,
 }
 
 /// Why an entry was not taken from its extents.
@@ -55,30 +57,21 @@ impl BookieReader {
         }
         let records = &stretch.asked[..plan.entries];
         entries.reserve(records.len());
-        let left_bytes = records.iter().map(|record| record.len() as usize).sum();
-        let mut gathered = Gathered { entries, pool: &self.shared.blocks, block: None, left_bytes, bodies: Vec::new() };
-        let mut extents = plan.extents.into_iter().peekable();
-        for (index, record) in records.iter().enumerate() {
-            let entry = EntryId(stretch.first.0 + index as i64);
-            let segment = handle_of(segments, record.segment);
-            let is_intact = |bytes: &[u8]| is_record_of(bytes, &segment.stamp, record.location, stretch.ledger, entry);
-            let load = |extent: &Extent| self.read_extent(segment, extent);
-            let failed = |error: &io::Error| self.failed(stretch.ledger, segment, error);
-            let Err(miss) = gathered.take(record, &mut extents, load, is_intact, failed) else { continue };
-            gathered.flush();
-            if let Miss::Failed(error) = miss {
-                return Err(error);
-            }
-            // The page cache may be older than a direct write, so only a direct read proves corruption.
-            let bytes = self.read_directly(segment, record.bytes()).map_err(|error| failed(&error))?;
-            if !is_intact(&bytes) {
-                return Err(self.report_corrupt_entry(stretch.ledger, entry, segment, record.location));
-            }
-            gathered.entries.push(Bytes::copy_from_slice(&bytes[RECORD_HEAD_LEN..]));
-            return Ok(false);
+        let mut gathered = Gathered::new(Stretch { asked: records, ..stretch }, segments, entries);
+        let Err(miss) = gathered.take_all(plan.extents, self) else { return Ok(records.len() == stretch.asked.len()) };
+        if let Miss::Failed(error) = miss {
+            return Err(error);
         }
-        gathered.flush();
-        Ok(records.len() == stretch.asked.len())
+        let (record, entry) = gathered.next();
+        let segment = handle_of(segments, record.segment);
+        // The page cache may be older than a direct write, so only a direct read proves corruption.
+        let read = self.read_directly(segment, record.bytes());
+        let bytes = read.map_err(|error| self.failed(stretch.ledger, segment, &error))?;
+        if !gathered.is_next(&bytes) {
+            return Err(self.report_corrupt_entry(stretch.ledger, entry, segment, record.location));
+        }
+        entries.push(bytes.slice(RECORD_HEAD_LEN..));
+        Ok(false)
     }
 
     /// Like [`Self::read_stretch`] for a plan of one entry whose extents are loaded. It never reads from the disk.
@@ -101,8 +94,8 @@ impl BookieReader {
         }
         let file = self.file(segment, OpenMode::Read)?;
         let len = (extent.range.end - extent.range.start) as usize;
-        if len >= MIN_POOLED_READ_BYTES {
-            return self.read_block(&file, extent.range.start, len);
+        if buffer_pool::POOLED_BYTES.contains(&len) {
+            return read_buffer(&file, extent.range.start, len);
         }
         let mut bytes = vec![0; len];
         let read = file.read_at(&mut bytes, extent.range.start)?;
@@ -114,77 +107,103 @@ impl BookieReader {
     fn read_directly(&self, segment: &SegmentHandle, range: Range<u64>) -> io::Result<Bytes> {
         let from = range.start / BLOCK as u64 * BLOCK as u64;
         let len = (range.end - from) as usize;
-        let block = self.read_block(&self.file(segment, OpenMode::Direct)?, from, len.next_multiple_of(BLOCK))?;
+        let block = read_buffer(&self.file(segment, OpenMode::Direct)?, from, len.next_multiple_of(BLOCK))?;
         Ok(block.slice(((range.start - from) as usize).min(block.len())..len.min(block.len())))
-    }
-
-    fn read_block(&self, file: &impl DiskFile, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut block = Block::to_fill(len, &self.shared.blocks);
-        let read = file.read_at(block.as_mut(), offset)?;
-        block.resize(read);
-        Ok(Bytes::from_owner(block))
     }
 }
 
-impl Gathered<'_> {
-    /// Takes a record from the extents that hold it, and drops those before them.
+impl<'a> Gathered<'a> {
+    fn new(stretch: Stretch<'a>, segments: &'a [SegmentHandle], entries: &'a mut Vec<Bytes>) -> Gathered<'a> {
+        Gathered { stretch, segments, entries, taken: 0, copies: None, copied_bytes: 0 }
+    }
+
+    /// Takes the records of the stretch from the extents of its plan. A miss concerns the [next](Self::next) one.
+    fn take_all(&mut self, extents: Vec<Arc<Extent>>, reader: &BookieReader) -> Result<(), Miss> {
+        let mut extents = extents.into_iter().peekable();
+        let taken = (0..self.stretch.asked.len()).try_for_each(|index| self.take(index, &mut extents, reader));
+        // A damaged copy comes before the record that was missed.
+        self.verify_copies().and(taken)
+    }
+
+    /// Slices or copies a record from the extents that hold it, and drops those before them.
     #[inline]
     fn take(
         &mut self,
-        record: &Record,
-        extents: &mut std::iter::Peekable<impl Iterator<Item = Arc<Extent>>>,
-        load: impl Fn(&Extent) -> io::Result<Bytes>,
-        is_intact: impl Fn(&[u8]) -> bool,
-        failed: impl Fn(&io::Error) -> BookieError,
+        index: usize,
+        extents: &mut Peekable<impl Iterator<Item = Arc<Extent>>>,
+        reader: &BookieReader,
     ) -> Result<(), Miss> {
+        let record = self.stretch.asked[index];
+        let segments = self.segments;
         let Range { start, end } = record.bytes();
         let mut at = start;
-        loop {
+        while at < end {
             extents.next_if(|extent| !extent.holds(record.segment, at));
             let extent = extents.peek().expect("the plan has an extent for each byte");
-            let content = match extent.load(|| load(extent)) {
+            let segment = || handle_of(segments, record.segment);
+            let content = match extent.load(|| reader.read_extent(segment(), extent)) {
                 Ok(content) => content,
                 Err(_) if extent.is_shared() => return Err(Miss::Doubtful),
-                Err(error) => return Err(Miss::Failed(failed(error))),
+                Err(error) => return Err(Miss::Failed(reader.failed(self.stretch.ledger, segment(), error))),
             };
             let part = part_of(extent, at..end);
             let bytes = content.get(part.clone()).ok_or(Miss::Doubtful)?;
             if extent.is_zero_copy() && bytes.len() as u64 == end - start {
-                if !is_intact(bytes) {
-                    return Err(Miss::Doubtful);
-                }
-                self.flush();
-                self.entries.push(content.slice(part.start + RECORD_HEAD_LEN..part.end));
-                self.left_bytes -= bytes.len();
-                return Ok(());
+                self.verify_copies()?;
+                return self.verify(content, part);
             }
-            let record_at = self.bodies.last().map_or(0, |body| body.end);
-            let block = self.block.get_or_insert_with(|| Block::to_fill(self.left_bytes, self.pool)).as_mut();
-            let copy = &mut block[record_at..record_at + (end - start) as usize];
-            copy[(at - start) as usize..][..bytes.len()].copy_from_slice(bytes);
+            let left_bytes = || self.stretch.asked[index..].iter().map(|record| record.len() as usize).sum();
+            let copies = self.copies.get_or_insert_with(|| Buffer::new(left_bytes()));
+            copies[self.copied_bytes + (at - start) as usize..][..bytes.len()].copy_from_slice(bytes);
             at += bytes.len() as u64;
-            if at == end {
-                // The copy is verified, because that is what the reader gets, and it is in the processor's cache.
-                if !is_intact(copy) {
-                    return Err(Miss::Doubtful);
-                }
-                self.bodies.push(record_at + RECORD_HEAD_LEN..record_at + copy.len());
-                self.left_bytes -= copy.len();
-                return Ok(());
-            }
         }
+        self.copied_bytes += record.len() as usize;
+        Ok(())
     }
 
-    /// Appends the copied records to the entries.
+    /// Appends the copied records to the entries, up to the first that is damaged. The copy is verified, because that is
+    /// what the reader gets. Doing so after all copies lets the processor fetch several scattered records at once.
     #[inline]
-    fn flush(&mut self) {
-        let Some(block) = self.block.take() else { return };
-        let used = self.bodies.last().map_or(0, |body| body.end);
-        // The entries must not keep much more memory than they count for.
-        let is_full = used >= MIN_POOLED_READ_BYTES && used >= block.len() / 4 * 3;
-        let bytes = if is_full { Bytes::from_owner(block) } else { Bytes::copy_from_slice(&block.as_ref()[..used]) };
-        self.entries.extend(self.bodies.drain(..).map(|body| bytes.slice(body)));
+    fn verify_copies(&mut self) -> Result<(), Miss> {
+        let Some(copies) = self.copies.take() else { return Ok(()) };
+        let copies = copies.freeze(std::mem::take(&mut self.copied_bytes));
+        let mut at = 0;
+        while at < copies.len() {
+            let end = at + self.next().0.len() as usize;
+            self.verify(&copies, at..end)?;
+            at = end;
+        }
+        Ok(())
     }
+
+    /// Appends the next entry, if this part of `bytes` is its intact record.
+    #[inline]
+    fn verify(&mut self, bytes: &Bytes, record: Range<usize>) -> Result<(), Miss> {
+        if !self.is_next(&bytes[record.clone()]) {
+            return Err(Miss::Doubtful);
+        }
+        self.entries.push(bytes.slice(record.start + RECORD_HEAD_LEN..record.end));
+        self.taken += 1;
+        Ok(())
+    }
+
+    /// The first entry that has not been appended.
+    fn next(&self) -> (Record, EntryId) {
+        (self.stretch.asked[self.taken], EntryId(self.stretch.first.0 + self.taken as i64))
+    }
+
+    fn is_next(&self, bytes: &[u8]) -> bool {
+        let (record, entry) = self.next();
+        let stamp = &handle_of(self.segments, record.segment).stamp;
+        is_record_of(bytes, stamp, record.location, self.stretch.ledger, entry)
+    }
+}
+
+fn read_buffer(file: &impl DiskFile, offset: u64, len: usize) -> io::Result<Bytes> {
+    const _: () = assert!(buffer_pool::ALIGNMENT.is_multiple_of(BLOCK));
+    let mut buffer = Buffer::new(len);
+    let read = file.read_at(&mut buffer, offset)?;
+    Ok(buffer.freeze(read))
 }
 
 /// Returns where the beginning of these offsets is in the extent's content.

@@ -88,7 +88,7 @@ fn readers_of_interleaved_ledgers_share_one_scan_within_the_limit() {
         let case = format!("{record_bytes} in {limit_mb} MB: {reads_per_mb:.1} reads for each MB, {amplification:.2}");
         println!("{case}");
         assert!(reads_per_mb <= max_reads_per_mb && amplification <= 1.2, "{case}");
-        assert!(model.peak_bytes <= limit_mb * MB - SpanCache::spare_bytes(limit_mb * MB), "{case}");
+        assert!(model.peak_bytes <= limit_mb * MB, "{case}");
         assert_eq!(model.cache.bytes(), 0, "{case}");
     }
 }

@@ -562,7 +562,7 @@ impl BookieStateMachine {
         self.apply_commit_limit();
         self.shared.state.write().recent.release_idle_memory();
         self.shared.spans.lock().release_if_unused();
-        self.shared.blocks.clear();
+        buffer_pool::release();
         self.shared.measure_spare_bytes();
         if self.is_read_only() {
             return;

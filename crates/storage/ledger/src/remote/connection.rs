@@ -9,6 +9,7 @@ use ::tls::tokio_rustls::client::TlsStream;
 use bookkeeper_proto::wire::{
     FRAME_LENGTH_LEN, FrameSplitter, Output, Response, ResponseFrame, WireError, decode_response,
 };
+use buffer_pool::{Buffer, POOLED_BYTES};
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -17,7 +18,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::channel::{Activity, Shared};
-use super::frame_pool::{POOLED_BYTES, PooledFrame};
 use super::handshake::identify;
 use super::pending::Key;
 use super::{AddressSource, RemoteConfig};
@@ -164,12 +164,13 @@ async fn receive_large(
     buffer: &mut BytesMut,
     read: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<(Key, Response)>> {
-    let mut frame = PooledFrame::new(frame_bytes);
-    let (received, missing) = frame.as_mut().split_at_mut(buffer.len());
+    let mut frame = Buffer::new(frame_bytes);
+    let (received, missing) = frame.split_at_mut(buffer.len());
     received.copy_from_slice(buffer);
     buffer.clear();
     read.read_exact(missing).await?;
-    decode(frame.freeze().slice(FRAME_LENGTH_LEN..)).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    decode(frame.freeze(frame_bytes).slice(FRAME_LENGTH_LEN..))
+        .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
 /// Returns `None` for a kind of response that this client never requests.

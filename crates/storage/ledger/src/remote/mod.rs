@@ -20,7 +20,6 @@ mod answers;
 mod channel;
 mod config;
 mod connection;
-mod frame_pool;
 mod handshake;
 mod health;
 mod pending;
