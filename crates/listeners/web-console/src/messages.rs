@@ -121,7 +121,7 @@ fn preview(entry: &FetchedEntry, index: u32, message: &Message, schema: Option<&
 }
 
 fn read_error(error: FetchError) -> BrokerError {
-    let is_lasting = matches!(error, FetchError::Unindexed(_));
+    let is_lasting = matches!(error, FetchError::Unindexed(_) | FetchError::Corrupt(_));
     let kind = if is_lasting { BrokerErrorKind::PreconditionFailed } else { BrokerErrorKind::ServiceNotReady };
     BrokerError::new(kind, format!("cannot read the topic: {error}"))
 }

@@ -94,6 +94,15 @@ impl LedgerError {
         }
     }
 
+    /// Whether the entry is damaged. Unlike a missing entry, that cannot be the result of trimming, or of a disk that has
+    /// yet to be compared with the others. A read returns it only if all replicas have answered.
+    pub fn is_corruption(&self) -> bool {
+        match self {
+            LedgerError::Bookie { source, .. } => source.is_loss(),
+            other => matches!(other, LedgerError::BadEntry { .. }),
+        }
+    }
+
     /// Whether a bookie reported with certainty that it does not hold the requested data.
     pub fn proves_absence(&self) -> bool {
         matches!(self, LedgerError::Bookie { source, .. } if source.proves_absence())

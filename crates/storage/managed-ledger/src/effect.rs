@@ -244,15 +244,10 @@ impl ReadError {
         matches!(self, ReadError::Ledger { source, .. } if is_given_up(source))
     }
 
-    /// Whether all replicas have answered, and the first entry of the read is damaged on those that have it. Unlike a
-    /// missing entry, that cannot be the result of trimming, or of a disk that has yet to be compared with the others.
+    /// Whether the first entry of the read [is damaged](LedgerError::is_corruption) on all replicas that have it.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
-        match self {
-            ReadError::Ledger { source: LedgerError::Bookie { source, .. }, .. } => source.is_loss(),
-            ReadError::Ledger { source, .. } => matches!(source, LedgerError::BadEntry { .. }),
-            ReadError::Nothing { .. } | ReadError::Offloaded { .. } => false,
-        }
+        matches!(self, ReadError::Ledger { source, .. } if source.is_corruption())
     }
 
     /// Returns what is permanently lost, or `None` if a later read may succeed.

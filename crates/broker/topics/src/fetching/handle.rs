@@ -21,7 +21,7 @@ use super::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogOffsets, LogRead, LogRequest, LogView,
     Place, ReadOutcome, SharedLog, Traffic,
 };
-use crate::background_tasks::compacted::{self, CompactedLedger};
+use crate::background_tasks::compacted::{self, CompactedError, CompactedLedger};
 use crate::idempotence::ProducerState;
 use crate::mailbox::{Command, Mailbox};
 use crate::symptoms::Symptoms;
@@ -303,7 +303,7 @@ impl LogHandle {
         if let Some(ledger) = view.compacted {
             let stored_ms = |entry: &Entry| entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
             let id = self.search(&ledger, |entry| stored_ms(entry).is_none_or(|stored| stored < unix_ms)).await?;
-            let entry = self.read_compacted(&ledger, id, id, 0).await?.pop();
+            let entry = self.first_intact(&ledger, id).await?.map(|(_, entry)| entry);
             found = found.into_iter().chain(entry.and_then(|entry| entry.indexes()).map(|all| all.start)).min();
         }
         let offsets = self.offsets()?;
@@ -384,10 +384,13 @@ impl LogHandle {
             !status.log_replaces_compacted() && finished.as_ref().is_some_and(|place| place.ledger == ledger);
         if !has_finished && (!is_in_log || prefers_compacted) {
             let id = self.search(&ledger, |entry| entry.indexes().is_none_or(|indexes| indexes.end <= offset)).await?;
+            let holds_offset = |entry: &Entry| entry.indexes().is_some_and(|indexes| indexes.start <= offset);
+            let (id, before) = match self.first_intact(&ledger, id).await? {
+                Some((exact, entry)) if holds_offset(&entry) => (exact, None),
+                Some(_) | None => (id, self.first_intact(&ledger, id.previous().max(EntryId(0))).await?),
+            };
             // Entries without an index come first. They may hold the offset, unless they have been deleted.
-            let around = self.read_compacted(&ledger, id.previous().max(EntryId(0)), id, usize::MAX).await?;
-            let is_exact = around.last().and_then(Entry::indexes).is_some_and(|indexes| indexes.start <= offset);
-            match around.first().filter(|entry| entry.indexes().is_none() && !is_exact) {
+            match before.map(|(_, entry)| entry).filter(|entry| entry.indexes().is_none()) {
                 Some(_) if is_in_log && first.unindexed.is_none() => {
                     return self.search_log(&view.log, offset).await.map(Located::Log);
                 }
@@ -456,16 +459,36 @@ impl LogHandle {
         max_bytes: usize,
     ) -> Result<Vec<Entry>, FetchError> {
         let read = compacted::read(&self.storage.ledgers, ledger, first, last.min(ledger.last_stored()), max_bytes);
-        read.await.map_err(storage_error)
+        read.await.map_err(|error| match &error {
+            CompactedError::Ledger(source) if source.is_corruption() => {
+                FetchError::Corrupt(ErrorChain(&error).to_string())
+            }
+            _ => storage_error(error),
+        })
     }
 
-    /// Returns the id of the first entry of a compacted ledger that is not `earlier`.
+    /// Returns the first entry of a compacted ledger from `first` on that is not corrupt, with its id.
+    async fn first_intact(
+        &self,
+        ledger: &CompactedLedger,
+        first: EntryId,
+    ) -> Result<Option<(EntryId, Entry)>, FetchError> {
+        for id in (first.0..=ledger.last_stored().0).map(EntryId) {
+            match self.read_compacted(ledger, id, id, 0).await {
+                Err(FetchError::Corrupt(_)) => {}
+                read => return Ok(read?.pop().map(|entry| (id, entry))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the id of the first entry of a compacted ledger that is not `earlier`. A corrupt one counts like the next.
     async fn search(&self, ledger: &CompactedLedger, earlier: impl Fn(&Entry) -> bool) -> Result<EntryId, FetchError> {
         let (mut first, mut end) = (0, ledger.last_stored().0 + 1);
         while first < end {
             // Most searches are for the beginning.
             let middle = EntryId(if first == 0 { 0 } else { first + (end - first) / 2 });
-            if self.read_compacted(ledger, middle, middle, 0).await?.first().is_some_and(&earlier) {
+            if self.first_intact(ledger, middle).await?.is_some_and(|(_, entry)| earlier(&entry)) {
                 first = middle.0 + 1;
             } else {
                 end = middle.0;

@@ -189,7 +189,7 @@ impl OpenLog {
         for _ in 0..4 * shared.fetch_limit_bytes() / shared.broker.config().max_message_bytes {
             let Some(before) = end.checked_sub(1) else { break };
             let entry = match search_from(&mut self.log, before).await {
-                Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => break,
+                Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_) | FetchError::Corrupt(_)) => break,
                 fetched => fetched?.entries.into_iter().next(),
             };
             let block = entry.as_ref().and_then(|entry| PayloadBlock::parse(entry.payload.clone()).ok());
