@@ -35,7 +35,9 @@ func unloads(w *world) error {
 			consumers[index], failures[index] = subscribeInTheEnd(w, name.String(), fmt.Sprint("s", index))
 		}(index)
 	}
-	for round := 0; round < 20; round++ {
+	for round := range 20 {
+		// Without a pause, the topic would often stay closed until the last unload.
+		time.Sleep(time.Duration(2*round) * time.Millisecond)
 		if err := w.admin.Topics().Unload(*name); err != nil {
 			return err
 		}

@@ -60,9 +60,25 @@ impl Peer {
         self.library() != Library::Cpp && !self.is_go()
     }
 
-    /// Whether the client is the Go library, which has spelled its name in two ways.
+    /// Whether the client misses a CLOSE_CONSUMER that closely follows the success of its SUBSCRIBE. Before 0.20, the Go
+    /// client listens for a close only after that success, and ignores one that it has had before.
+    ///
+    /// No other client may be told twice. It would take the second close for that of its next SUBSCRIBE, and later drop
+    /// the messages that it has received in order to connect once more.
+    #[cold]
+    pub(super) fn misses_early_close(&self) -> bool {
+        let minor = || self.go_version()?.strip_prefix("0.")?.split('.').next()?.parse::<u32>().ok();
+        minor().is_some_and(|minor| minor < 20)
+    }
+
     pub(super) fn is_go(&self) -> bool {
-        ["Pulsar-Go", "Pulsar Go"].iter().any(|name| self.client_version.starts_with(name))
+        self.go_version().is_some()
+    }
+
+    /// Returns what follows the name of the Go library, which has spelled it in two ways.
+    fn go_version(&self) -> Option<&str> {
+        let rest = ["Pulsar-Go", "Pulsar Go"].iter().find_map(|name| self.client_version.strip_prefix(name))?;
+        Some(rest.trim_start_matches([' ', '-', 'v']))
     }
 
     pub(super) fn is_java(&self) -> bool {

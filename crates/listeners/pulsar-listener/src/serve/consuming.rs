@@ -172,9 +172,8 @@ impl Connection {
                 return Err(CloseReason::NoPermits(flow.consumer_id));
             }
             Some(ConsumerSlot::Open(consumer)) => consumer.flow(flow.message_permits),
-            // The Go client listens for a close only some time after the success of its request, and then sends its
-            // permits. It ignores a close that it has had before. Other clients could take that for a new consumer's.
-            None if self.session.peer().is_some_and(Peer::is_go) => {
+            // Such a client listens for a close by the time that it sends its permits.
+            None if self.session.peer().is_some_and(Peer::misses_early_close) => {
                 self.answer(replies::close_consumer(flow.consumer_id, None));
             }
             Some(ConsumerSlot::Opening { .. }) | None => {}

@@ -131,9 +131,17 @@ fn a_producer_or_consumer_that_is_closed_before_its_client_knows_it_is_refused()
 }
 
 #[test]
-fn only_the_go_client_is_told_again_that_the_consumer_of_its_permits_is_closed() {
+fn only_an_old_go_client_is_told_again_that_the_consumer_of_its_permits_is_closed() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
-        for (library, is_told_again) in [("Pulsar Go 0.19.0", true), ("Pulsar-CPP-v4.0.1", false)] {
+        for (library, is_told_again) in [
+            ("Pulsar Go v0.9.0", true),
+            ("Pulsar Go 0.19.0", true),
+            ("Pulsar-Go-v0.19.0-orders", true),
+            ("Pulsar-Go-v0.20.0", false),
+            ("Pulsar-Go-v1.0.0", false),
+            ("Pulsar-Go-version-unknown", false),
+            ("Pulsar-CPP-v4.0.1", false),
+        ] {
             let mut client = Client::connect(fixture.address).await;
             client.send_command(CommandConnect { client_version: library.into(), ..connect_command(21) }).await;
             assert_eq!(client.next_type().await, Some(Type::Connected));
