@@ -171,7 +171,7 @@ struct ReadOnlyDisabledError {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let serve = configure(&args, &RealMachine)?;
-    args.limit.limit_heaps();
+    args.limit.fit_allocators();
     args.log.start();
     process::start_and_serve(serve)
 }

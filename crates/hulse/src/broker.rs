@@ -172,7 +172,7 @@ impl Config {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let serve = configure(&args, &RealMachine)?;
-    args.limit.limit_heaps();
+    args.limit.fit_allocators();
     args.log.start_with(Console::Served);
     process::start_and_serve(serve)
 }

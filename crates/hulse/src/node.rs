@@ -183,7 +183,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
         return process::block_on(administer(command));
     }
     let serve = configure(&args, &RealMachine)?;
-    args.limit.limit_heaps();
+    args.limit.fit_allocators();
     args.log.start_with(Console::Served);
     process::start_and_serve(serve)
 }

@@ -45,7 +45,7 @@ impl MemoryLimit {
     }
 
     /// Fits the allocator and the pool of buffers to the limit. Call this before the first thread is spawned.
-    pub(crate) fn limit_heaps(&self) {
+    pub(crate) fn fit_allocators(&self) {
         let limit = self.size(&RealMachine);
         allocator::limit_heaps(limit.0);
         buffer_pool::set_limit(Budget::divide(limit).pooled_buffers());

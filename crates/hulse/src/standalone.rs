@@ -82,7 +82,7 @@ struct MetadataStopped {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let (config, values) = configure(&args)?;
-    args.limit.limit_heaps();
+    args.limit.fit_allocators();
     args.log.start_with(Console::Served);
     values.warn_about_unused_keys();
     args.original.warn_about_unused_ports();
