@@ -25,6 +25,18 @@ func unloads(w *world) error {
 	}
 	defer producer.Close()
 
+	// The client starts to reconnect a closed consumer before it removes the old handler, and could remove the new one
+	// instead. With the broker's own address, the lookup uses the consumer's connection and so waits for that removal.
+	owner, err := w.admin.Topics().Lookup(*name)
+	if err != nil {
+		return err
+	}
+	client, err := newClient(owner.BrokerURL)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+
 	consumers := make([]pulsar.Consumer, subscribers)
 	failures := make([]error, subscribers)
 	var opening sync.WaitGroup
@@ -32,7 +44,7 @@ func unloads(w *world) error {
 		opening.Add(1)
 		go func(index int) {
 			defer opening.Done()
-			consumers[index], failures[index] = subscribeInTheEnd(w, name.String(), fmt.Sprint("s", index))
+			consumers[index], failures[index] = subscribeInTheEnd(client, name.String(), fmt.Sprint("s", index))
 		}(index)
 	}
 	for round := range 20 {
@@ -68,9 +80,9 @@ func unloads(w *world) error {
 }
 
 // subscribeInTheEnd repeats the request, because the client does not do that for a topic that is being unloaded.
-func subscribeInTheEnd(w *world, topic, subscription string) (consumer pulsar.Consumer, err error) {
+func subscribeInTheEnd(client pulsar.Client, topic, subscription string) (consumer pulsar.Consumer, err error) {
 	for attempt := 0; attempt < 100; attempt++ {
-		consumer, err = w.client.Subscribe(pulsar.ConsumerOptions{Topic: topic, SubscriptionName: subscription})
+		consumer, err = client.Subscribe(pulsar.ConsumerOptions{Topic: topic, SubscriptionName: subscription})
 		if err == nil {
 			break
 		}
