@@ -142,10 +142,10 @@ class Release(engines.Namespace):
             assert f"{count} of {count} nodes are up" in (status := self.node("status", "--wait")), status
         self.verify()
 
-    def verify(self) -> None:
+    def verify(self, options: str = "--replicas") -> None:
         """The consumers have read most messages at once, so they would not notice that a replica is gone."""
         # The exit code 3 stands for orphans, which a crash may leave.
-        found = self.inside(f"demo-{self.server}-0", "sh", "-c", "hulse verify --replicas public/default || [ $? = 3 ]")
+        found = self.inside(f"demo-{self.server}-0", "sh", "-c", f"hulse verify {options} public/default || [ $? = 3 ]")
         assert " 0 damaged, 0 unchecked" in found, found
 
     def retire(self, number: int) -> None:
@@ -302,6 +302,9 @@ class Release(engines.Namespace):
         self.inside(pod, "hulse", "metadata", "restore", conf, "/tmp/backup", "--yes")
         stop_servers()
         self.deploy()
+        self.verify("")
+        # The bookie that stopped first lacks the entries that the other two still confirmed.
+        self.inside(pod, "sh", "-c", "hulse verify --replicas --repair --yes public/default || [ $? = 3 ]")
         self.verify()
 
     def play(self, step: str) -> None:
