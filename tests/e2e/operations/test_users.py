@@ -1,6 +1,7 @@
 """Stored users, their rotation, and the revocation of passwords, tokens and keys, with the clients of each protocol."""
 
 import base64
+import concurrent.futures
 import contextlib
 import copy
 import functools
@@ -113,9 +114,9 @@ class Application(contextlib.ExitStack):
 
     def expect_closed(self):
         for name, sender in self.senders.items():
-            with contextlib.suppress(Exception):
-                sender()
-                pytest.fail(f"{name} has accepted a message")
+            # Python leaves a failed write in OpenSSL's errors of the thread, and reports it again for another socket.
+            with concurrent.futures.ThreadPoolExecutor(1) as thread:
+                assert thread.submit(sender).exception(), f"{name} has accepted a message"
 
 
 @contextlib.contextmanager
