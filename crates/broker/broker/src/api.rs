@@ -97,8 +97,8 @@ pub use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, ClientId, CompactionStatus, ConsumerHandle, ConsumerSnapshot,
     DroppedPublish, Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, Moved,
     NewConsumer, NewProducer, OutboundBudget, Outbox, Outgoing, OutgoingMessage, Peer, ProducerCreated, ProducerHandle,
-    PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
-    TransactionalAck, unpinned,
+    PropertyChanges, Publish, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
+    unpinned,
 };
 pub use topics::{AckReceipt, Traffic, TrafficWatch, claims, time_index, work_queue};
 pub use topics::{Closer, Debt, LONG_WAIT, PUBLISH_OVERHEAD_BYTES, PublishMemory, give_way};

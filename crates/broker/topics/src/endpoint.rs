@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 pub use self::debt::{Debt, LONG_WAIT, give_way};
 pub use self::memory::{PUBLISH_OVERHEAD_BYTES, PublishMemory};
-use crate::outbound::{ClientId, Outbox, Outgoing, ReconnectHint};
+use crate::outbound::{ClientId, Outbox, Outgoing};
 
 /// The owner's end, which is part of its handle. Dropping it tells the topic that no close is wanted.
 pub struct Endpoint(Arc<Shared>);
@@ -105,9 +105,7 @@ impl Drop for Closer {
     fn drop(&mut self) {
         self.close_with(match self.0.client {
             ClientId::Producer(producer_id) => Outgoing::CloseProducer { producer_id, moved: None, is_sealed: false },
-            ClientId::Consumer(consumer_id) => {
-                Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None }
-            }
+            ClientId::Consumer(consumer_id) => Outgoing::CloseConsumer { consumer_id, moved: None },
         });
     }
 }

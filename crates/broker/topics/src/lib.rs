@@ -128,9 +128,7 @@ pub use self::mailbox::{
 };
 pub use self::memory::TopicMemory;
 pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
-pub use self::outbound::{
-    AckReceipt, ClientId, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
-};
+pub use self::outbound::{AckReceipt, ClientId, OutboundBudget, Outbox, Outgoing, OutgoingMessage, unpinned};
 pub use self::ownership::GrantIssuer;
 pub use self::placement::{ShardPin, ShardPlacement};
 pub use self::producing::{

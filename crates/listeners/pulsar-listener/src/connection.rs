@@ -552,8 +552,8 @@ impl Connection {
             Outgoing::CloseProducer { producer_id, moved, is_sealed } => {
                 self.on_producer_closed(producer_id, moved, is_sealed)?;
             }
-            Outgoing::CloseConsumer { consumer_id, reconnect, moved } => {
-                self.on_consumer_closed(consumer_id, moved, reconnect)?;
+            Outgoing::CloseConsumer { consumer_id, moved } => {
+                self.on_consumer_closed(consumer_id, moved)?;
             }
             Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
                 if version >= ACTIVE_CONSUMER {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use broker::api::{
     BrokerError, Consumer, DroppedPublish, Grant, Lookup, Moved, PUBLISH_OVERHEAD_BYTES, Producer, ProducerCreated,
-    PublishMemory, ReconnectHint, TopicListChange, TopicName, TopicWatcher, Translator, ValidPublish, WatcherEnd,
-    source_property,
+    PublishMemory, TopicListChange, TopicName, TopicWatcher, Translator, ValidPublish, WatcherEnd, source_property,
 };
 use network::TenantSlot;
 use pulsar_proto::proto::ServerError;
@@ -397,7 +396,6 @@ impl Connection {
         &mut self,
         consumer_id: u64,
         moved: Option<Box<Moved>>,
-        reconnect: ReconnectHint,
     ) -> Result<(), CloseReason> {
         // As for a producer.
         if !self.consumers.open(consumer_id).is_some_and(|consumer| consumer.endpoint.is_closed()) {
@@ -412,11 +410,9 @@ impl Connection {
             );
             return Ok(());
         }
-        let at_once = reconnect == ReconnectHint::AtOnce
-            && self.session.peer().is_some_and(|peer| peer.may_reconnect_immediately());
-        let config = self.shared.broker.config();
-        let urls = at_once.then(|| (config.service_url.clone(), config.service_url_tls.clone()));
-        self.answer(replies::close_consumer(consumer_id, urls));
+        // With this broker's address, a client would not wait its 100 ms before it reconnects. After a seek, the C++ client
+        // would then often discard the new messages, and the Java client could deliver an old one.
+        self.answer(replies::close_consumer(consumer_id, None));
         Ok(())
     }
 

@@ -43,16 +43,6 @@ impl Peer {
         }
     }
 
-    /// Whether the client's consumers may be told to reconnect immediately after a seek.
-    ///
-    /// A client that reads messages from the socket in one thread and delivers them in another has a race. It may
-    /// deliver a message from before the seek after it has cleared its queue on the seek response. The Java client does
-    /// so in about one of 5,000 seeks, and its own 100 ms reconnect delay hides the race. The C++ client, and the
-    /// clients built on it (Python, Node.js), do both in one thread.
-    pub(super) fn may_reconnect_immediately(&self) -> bool {
-        self.library() == Library::Cpp
-    }
-
     /// Whether the client may be sent REACHED_END_OF_TOPIC. The C++ and Go clients take it for an invalid command, and
     /// close the connection that their other producers and consumers share, again after each reconnection.
     #[cold]

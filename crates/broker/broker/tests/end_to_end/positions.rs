@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bookkeeper_proto::EntryId;
 use broker::api::{
-    Ack, AckId, AckRequest, Broker, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ReconnectHint,
-    ResetTo, SeekTo, SubscriptionStart, SubscriptionType,
+    Ack, AckId, AckRequest, Broker, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ResetTo, SeekTo,
+    SubscriptionStart, SubscriptionType,
 };
 use broker::{BrokerError, BrokerErrorKind};
 
@@ -546,13 +546,13 @@ async fn a_consumer_that_subscribes_during_a_seek_waits_for_it() {
         let (moved, back) = tokio::join!(consumer.seek(to(target)), session.subscribe(request));
         moved.unwrap();
         consumer = back.unwrap();
-        assert!(matches!(client.next().await, Outgoing::CloseConsumer { reconnect: ReconnectHint::AtOnce, .. }));
+        assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
         consumer.flow(100);
         assert_eq!(client.messages(expected.split(' ').count()).await, expected);
     }
     broker.shutdown().await;
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
-    assert!(matches!(client.next().await, Outgoing::CloseConsumer { reconnect: ReconnectHint::LookUp, .. }));
+    assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
 }
 
 #[tokio::test]

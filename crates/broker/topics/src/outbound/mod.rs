@@ -10,5 +10,5 @@ mod tests;
 pub use self::ack_receipt::AckReceipt;
 pub use self::budget::OutboundBudget;
 pub(crate) use self::outbox::Admission;
-pub use self::outbox::{ClientId, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};
+pub use self::outbox::{ClientId, Outbox, Outgoing, OutgoingMessage, unpinned};
 pub(crate) use self::slots::{OutSlot, Outboxes};

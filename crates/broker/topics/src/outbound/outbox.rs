@@ -59,7 +59,6 @@ pub enum Outgoing {
     /// The last item of a consumer.
     CloseConsumer {
         consumer_id: u64,
-        reconnect: ReconnectHint,
         /// Set if the consumer is closed because its topic is being handed over to another broker.
         moved: Option<Box<Moved>>,
     },
@@ -82,15 +81,6 @@ pub enum Outgoing {
 pub enum ClientId {
     Producer(u64),
     Consumer(u64),
-}
-
-/// How the client of a closed consumer should reconnect to its topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReconnectHint {
-    /// The client waits briefly and looks the topic up.
-    LookUp,
-    /// The topic stays on this broker. A client that understands this reconnects immediately (most wait 100 ms).
-    AtOnce,
 }
 
 /// An entry dispatched to a consumer.

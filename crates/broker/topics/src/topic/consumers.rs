@@ -25,7 +25,7 @@ use crate::consuming::{
     Ack, AckId, AckIds, ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType,
 };
 use crate::mailbox::{ConsumerCommand, Reply, SubscriptionRequest};
-use crate::outbound::{Outgoing, ReconnectHint};
+use crate::outbound::Outgoing;
 use crate::subscription::{Consumer, Join};
 
 impl Topic {
@@ -251,7 +251,7 @@ impl Topic {
         subscription.resetting = true;
         subscription.discard_delays();
         let cursor = subscription.cursor;
-        self.close_consumers(&name, ReconnectHint::AtOnce, ctx);
+        self.close_consumers(&name, ctx);
         let token = self.token(PendingOperation::Join { request, reply });
         let mark_delete = last.unwrap_or_else(|| self.ledger.start());
         forget_missed(&mut self.ledger, cursor, ctx);
@@ -349,18 +349,18 @@ impl Topic {
 
     /// Tells the consumers to reconnect. A non-durable subscription is removed with them.
     pub(super) fn disconnect_consumers(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
-        self.close_consumers(name, ReconnectHint::LookUp, ctx);
+        self.close_consumers(name, ctx);
         self.drop_unused(name, ctx);
     }
 
     /// Tells the consumers to reconnect, and keeps even a non-durable subscription for their return.
-    pub(super) fn close_consumers(&mut self, name: &Arc<str>, reconnect: ReconnectHint, ctx: &mut ShardContext<'_>) {
+    pub(super) fn close_consumers(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
         let moved = self.moved().filter(|_| self.is_handed_over);
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         for &Consumer { key, slot, consumer_id, ref closer, .. } in subscription.consumers().iter() {
             ctx.out.flush_slot(slot);
             if let Some(closer) = closer {
-                closer.close_with(Outgoing::CloseConsumer { consumer_id, reconnect, moved: moved.clone() });
+                closer.close_with(Outgoing::CloseConsumer { consumer_id, moved: moved.clone() });
             }
             self.consuming.consumers.remove(&key);
             ctx.out.release(slot);

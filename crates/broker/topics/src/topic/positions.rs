@@ -22,7 +22,7 @@ use crate::claims;
 use crate::cleaning::retention::RetentionEvent;
 use crate::consuming::{Ack, AckId, SeekTo};
 use crate::mailbox::Reply;
-use crate::outbound::{AckReceipt, ReconnectHint};
+use crate::outbound::AckReceipt;
 
 impl Topic {
     pub(super) fn ack(
@@ -214,7 +214,7 @@ impl Topic {
             // A non-durable subscription normally ends with its consumers; keep it for the reader that reconnects.
             subscription.abandoned_ms = Some(ctx.now.monotonic_ms);
         }
-        self.close_consumers(name, ReconnectHint::AtOnce, ctx);
+        self.close_consumers(name, ctx);
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
             subscription.restart_attempts(&mut self.ledger, ctx);
         }

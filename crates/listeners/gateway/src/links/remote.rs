@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use broker::api::{
     Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, KeySharedMode,
-    NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishHeader, PublishRefusal, ReconnectHint,
-    Redeliver, ScopedClient, SubscriptionType, TopicName, wire,
+    NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishHeader, PublishRefusal, Redeliver,
+    ScopedClient, SubscriptionType, TopicName, wire,
 };
 use bytes::BytesMut;
 use client::{RawConsumer, RawConsumerEvent, RawEvent, RequestError};
@@ -181,7 +181,7 @@ impl RemoteConsumer {
         context.inbox.outbox.set_tenant(request.topic.tenant());
         let (inbox, consumer_id) = (Arc::downgrade(&context.inbox), request.consumer_id);
         let gets_indexes = request.options.gets_indexes;
-        let closed = move || Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None };
+        let closed = move || Outgoing::CloseConsumer { consumer_id, moved: None };
         let on_event = move |event| {
             let (message, block) = match event {
                 RawConsumerEvent::Entry(message, block) => (message, block),

@@ -604,11 +604,9 @@ fn active_consumer_changes_are_sent_only_to_clients_that_support_them() {
 }
 
 #[test]
-fn after_a_seek_only_the_cpp_client_is_asked_to_reconnect_immediately() {
+fn after_a_seek_no_client_is_asked_to_reconnect_immediately() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
-        for (client_version, at_once) in
-            [("Pulsar-CPP-v4.2.0", true), ("Pulsar-Java-v4.0.1", false), ("Pulsar Go 0.14.0", false)]
-        {
+        for client_version in ["Pulsar-CPP-v4.2.0", "Pulsar-Java-v4.0.1", "Pulsar Go 0.14.0"] {
             let mut client = Client::connect(fixture.address).await;
             let Command::Connect(mut connect) = connect_command(21).into() else {
                 unreachable!("the command is a CONNECT")
@@ -620,8 +618,7 @@ fn after_a_seek_only_the_cpp_client_is_asked_to_reconnect_immediately() {
             client.send_command(proto::CommandSeek { consumer_id: 5, request_id: 9, ..seek_to_start() }).await;
             let Command::CloseConsumer(close) = client.next_command().await else { panic!("not a close") };
             assert_eq!(close.request_id, NO_REQUEST);
-            let url = at_once.then(|| BrokerConfig::default().service_url);
-            assert_eq!(close.assigned_broker_service_url, url, "{client_version}");
+            assert_eq!(close.assigned_broker_service_url, None, "{client_version}");
             // The consumer resubscribes before the seek is answered. It is accepted after that response and starts at
             // the new position.
             client.send_command(subscribe(5, "t")).await;
