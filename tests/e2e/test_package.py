@@ -16,6 +16,7 @@ from containers import IMAGE_VARIABLES
 from harness import ROOT
 from https_issuer import START_ISSUER
 from hulse import BINARY, Server
+from images import add_libraries
 from pages import blocks, follow, sh
 
 pytestmark = pytest.mark.long
@@ -116,8 +117,7 @@ def test_the_image_keeps_its_data_under_another_command_and_trusts_its_certifica
     config, trusted = unpack_image(packages, root), root / "etc/ssl/certs/ca-certificates.crt"
     assert "BEGIN CERTIFICATE" in trusted.read_text()
     # Unlike a release, the tested binary needs libraries. A container engine would provide the other files.
-    for library in re.findall(r"/\S+", subprocess.run(["ldd", BINARY], capture_output=True, text=True).stdout):
-        subprocess.run(["install", "-D", library, f"{root}{library}"], check=True)
+    add_libraries(BINARY, root)
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     user, group = config["User"].split(":")
     enter = [shutil.which("unshare"), f"--root={root}", f"--wd={config['WorkingDir']}", f"--setuid={user}", f"--setgid={group}"]

@@ -50,8 +50,14 @@ def changing(image: str, result: str) -> Iterator[tuple[str, pathlib.Path]]:
 
 def add_libraries(program: object, root: pathlib.Path) -> None:
     """Copies the libraries of a dynamically linked program from this machine."""
-    for library in re.findall(r"/\S+", subprocess.run(["ldd", str(program)], capture_output=True, text=True).stdout):
-        output("install", "-D", library, f"{root}{library}")
+    listed = subprocess.run(["ldd", str(program)], capture_output=True, text=True).stdout
+    libraries = dict(re.findall(r"(\S+) => (/\S+)", listed))
+    for name, library in libraries.items():
+        # Without this machine's cache, the loader searches only its default directories, such as the C library's.
+        directory = os.path.dirname(libraries["libc.so.6"])
+        output("install", "-D", library, f"{root}{directory}/{os.path.basename(name)}")
+    for loader in re.findall(r"^\s*(/\S+)", listed, re.MULTILINE):
+        output("install", "-D", loader, f"{root}{loader}")
 
 
 def build_base() -> None:
