@@ -81,7 +81,8 @@ fn conditions_name_the_faults() {
 #[test]
 #[ignore = "long"]
 fn conditions_stay_closed_after_the_faults() {
-    script_with_seeds(0..2, async || history(TIME_TO_CLOSE).await);
+    // In the history of seed 576581546, Kafka's client must find its way around a frozen node.
+    script_with_seeds([0, 1, 576_581_546], async || history(TIME_TO_CLOSE).await);
 }
 
 /// Ends when no condition is open, but looks for that only from `idle_time` after the last fault on.
@@ -276,8 +277,11 @@ impl Probe {
 }
 
 /// Tries a call with each of the nodes until it succeeds.
+///
+/// It leaves out frozen nodes, as a real client leaves out brokers that the metadata no longer lists. Otherwise one of
+/// them could use up the time of one attempt after another while the others are ready to serve.
 async fn through_any<T>(nodes: &[Server], mut call: impl AsyncFnMut(IpAddr) -> Result<T, AnyError>) -> Option<T> {
-    for node in nodes.iter().cycle().skip(draw(0..nodes.len())).take(nodes.len()) {
+    for node in nodes.iter().cycle().skip(draw(0..nodes.len())).take(nodes.len()).filter(|node| !node.is_frozen()) {
         match call(node.host()).await {
             Ok(result) => return Some(result),
             Err(error) => tracing::info!(host = %node.host(), %error, "a simulated client has failed"),
