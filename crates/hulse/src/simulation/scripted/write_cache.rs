@@ -319,6 +319,10 @@ fn an_idempotent_producer_goes_on_after_its_last_batches_are_lost() {
         let mut kafka = servers[0].kafka().await;
         for sequence in 0..20 {
             kafka.try_produce_in_sequence("t", sequence).await.unwrap();
+            // After the pause, no earlier write has a deadline that could sync the last batches with it.
+            if sequence == 16 {
+                wait(2 * SECOND).await;
+            }
         }
         black_out(&servers).await;
         Server::close_pulsar_clients().await;
