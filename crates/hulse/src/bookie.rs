@@ -328,7 +328,7 @@ pub(crate) async fn serve(
     let wire_config = WireConfig { greeting, port_key, ..settings::wire(keys, address, &setup.budget)? };
     let has_tls = wire_config.tls.is_some();
     let wire_stats = Arc::new(WireStats::default());
-    let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
+    let space = machine.disk_space(folders.paths());
     let (for_server, stats) = (Arc::clone(&storage), Arc::clone(&wire_stats));
     // `Server::start` blocks until its threads are running.
     let starting =
@@ -507,7 +507,7 @@ pub(crate) async fn serve_without_metadata(
         ..settings::wire(keys, reserved.address, &setup.budget)?
     };
     let served = Arc::clone(&storage);
-    let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
+    let space = machine.disk_space(folders.paths());
     let start = move || Server::start(config, served, &Arc::<WireStats>::default(), space);
     let server = runtime::blocking("starting the bookie port", start).await??;
     cli_tools::print_line(&format!("the bookie at {} is ready for `hulse metadata restore`", reserved.address));

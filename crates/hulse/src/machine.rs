@@ -32,6 +32,10 @@ pub(crate) trait Machine: Sync {
     /// Locks a directory for this process.
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError>;
 
+    /// Returns what measures the space that a bookie with these directories reports to its clients.
+    #[cfg(feature = "cli")]
+    fn disk_space(&self, folders: Vec<std::path::PathBuf>) -> Arc<dyn bookie_server::wire::DiskSpace>;
+
     /// Returns the object store that takes the place of those which the settings name.
     #[cfg(feature = "tiered-storage")]
     fn object_store(&self) -> Option<Arc<dyn tiered_storage::ObjectStore>>;
@@ -83,6 +87,11 @@ impl Machine for RealMachine {
 
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError> {
         data_folder::open(path, false).map(|disk| OpenFolder { supports_direct: disk.supports_direct(), disk })
+    }
+
+    #[cfg(feature = "cli")]
+    fn disk_space(&self, folders: Vec<std::path::PathBuf>) -> Arc<dyn bookie_server::wire::DiskSpace> {
+        Arc::new(bookie_server::wire::Folders(folders))
     }
 
     #[cfg(feature = "tiered-storage")]

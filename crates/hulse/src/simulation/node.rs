@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookie::BookieConfig;
+use bookie_server::wire::{DiskSpace, Space};
 use broker::api::HostSample;
 use clap::Parser as _;
 use disk::simulated::SimDisk;
@@ -70,6 +71,9 @@ pub(super) struct SimulatedMachine {
     pub(super) embedded: Arc<OnceLock<Weak<EmbeddedStore>>>,
     pub(super) objects: Objects,
 }
+
+/// The space that every bookie reports to its clients. The real disk's would change the history of a seed.
+struct FixedSpace;
 
 impl Node {
     pub(super) fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Node {
@@ -231,6 +235,10 @@ impl Machine for SimulatedMachine {
         Ok(OpenFolder { disk: Arc::new(self.disk.clone()), supports_direct: true })
     }
 
+    fn disk_space(&self, _: Vec<PathBuf>) -> Arc<dyn DiskSpace> {
+        Arc::new(FixedSpace)
+    }
+
     fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
         Some(Arc::new(self.objects.clone()))
     }
@@ -245,5 +253,11 @@ impl Machine for SimulatedMachine {
 
     fn has_output(&self) -> bool {
         false
+    }
+}
+
+impl DiskSpace for FixedSpace {
+    fn space(&self) -> std::io::Result<Space> {
+        Ok(Space { total_bytes: 256 << 30, free_bytes: 128 << 30 })
     }
 }

@@ -2,6 +2,9 @@
 
 mod full_nodes;
 
+use bookkeeper_proto::BookieId;
+use ledger::directory::RemoteBookies;
+
 use crate::simulation::script::*;
 
 #[test]
@@ -113,5 +116,17 @@ fn nodes_keep_what_they_confirm_while_one_is_cut_off_and_another_loses_power() {
         second.cut_power();
         wait(10 * SECOND).await;
         assert_eq!(third.subscribe("t", "s").await.take(10).await, numbers(0..10));
+    });
+}
+
+/// An answer of another length would be cut into other pieces by the network, which changes all that follows.
+#[test]
+fn a_simulated_bookie_does_not_report_the_space_of_the_real_disk() {
+    script(async || {
+        let [node] = nodes("").await;
+        let (address, runtime) = (format!("{}:3181", node.host()), tokio::runtime::Handle::current());
+        let bookies = RemoteBookies::new(node.store(), Default::default(), Default::default(), runtime);
+        let info = bookies.find(&BookieId(address)).await.unwrap().info().await.unwrap();
+        assert_eq!((info.total_disk_bytes, info.free_disk_bytes), (Some(256 << 30), Some(128 << 30)));
     });
 }
