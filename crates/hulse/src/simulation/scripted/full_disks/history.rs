@@ -67,7 +67,7 @@ fn an_idempotent_producer_whose_write_has_failed_does_not_keep_the_disks_full() 
 #[test]
 #[ignore = "long"]
 fn full_disks_are_freed_with_the_seeds_that_have_failed() {
-    script_with_seeds([142, 327], history);
+    script_with_seeds([142, 327, 360_922_739], history);
 }
 
 async fn history() {
@@ -126,6 +126,8 @@ async fn history() {
             stream.receive_until(next).await;
         }
     }
+    // The nodes now stop one after the other, and the last may be given a topic whose ledger it cannot recover alone.
+    announce_fault(&["cannot open topic"]);
 }
 
 async fn inject_faults(site: &Site, count: std::ops::Range<u32>) {
