@@ -8,6 +8,9 @@
 //! | The metadata store has answered a read, and the watches have caught up with it. | [`Proof::LEASE`] from when the read was sent |
 //! | The store is silent, and every other broker has vouched for this one (`peers::Standing`). | The same from when they were asked |
 //!
+//! Both rely on the other brokers to wait for a lease before they confirm a change without this one. They do not wait for a
+//! broker that they take for dead, so no read is a proof during an *absence*, in which its registration is missing or may be.
+//!
 //! A standalone needs none. In a cluster, a task of the binary (`broker/outages.rs`) collects the proofs, and decides when
 //! the broker is *left behind*: it is then not ready and closes its clients, until the store answers.
 //!
@@ -45,6 +48,10 @@ pub struct Proven {
     pub has_returned: bool,
 }
 
+/// Ends an absence when it is dropped.
+#[must_use]
+pub(crate) struct Absence<'a>(&'a Proof);
+
 #[derive(Clone, Copy, Default)]
 struct State {
     is_required: bool,
@@ -57,6 +64,12 @@ struct State {
     /// Whether a read has failed or the session has changed since then.
     is_interrupted: bool,
     returned_at: Option<Duration>,
+    /// The number of absences that have not ended.
+    absences: usize,
+    /// When the first of them began.
+    absent_since: Duration,
+    /// From when on all other brokers know that the last absence has ended.
+    awaited_from: Duration,
     store: Store,
     needed_at: Option<Duration>,
 }
@@ -141,6 +154,18 @@ impl Proof {
         self.is_left_behind.send_if_modified(std::mem::take);
     }
 
+    /// Whether the other brokers wait for a lease that begins at this time. They do not in an absence, and shortly after it.
+    pub fn is_awaited_at(&self, time: Duration) -> bool {
+        self.state.borrow().is_awaited_at(time)
+    }
+
+    /// Call this before the registration is given up, or when another broker has deleted it. Keep the result until the
+    /// registration is stored again.
+    pub(crate) fn begin_absence(&self) -> Absence<'_> {
+        self.note_quietly(|state| state.begin_absence(session_time()));
+        Absence(self)
+    }
+
     /// Records that a read has failed or that the session has changed.
     pub fn note_interruption(&self) {
         self.note_quietly(|state| state.is_interrupted = true);
@@ -201,6 +226,12 @@ impl Proof {
     }
 }
 
+impl Drop for Absence<'_> {
+    fn drop(&mut self) {
+        self.0.note_quietly(|state| state.end_absence(session_time()));
+    }
+}
+
 impl State {
     /// Returns the proof for a request that has arrived at `began`.
     fn proven(&self, began: Duration, now: Duration, age: Duration) -> Option<Proven> {
@@ -227,7 +258,28 @@ impl State {
             self.store = Store::AnsweringAgainSince(now);
         }
         self.answered_at = asked_at;
-        self.proven_at = self.proven_at.max(Some(asked_at));
+        if self.is_awaited_at(asked_at) {
+            self.proven_at = self.proven_at.max(Some(asked_at));
+        }
+    }
+
+    fn is_awaited_at(&self, time: Duration) -> bool {
+        self.absences == 0 && time >= self.awaited_from
+    }
+
+    fn begin_absence(&mut self, now: Duration) {
+        if self.absences == 0 {
+            self.absent_since = now;
+        }
+        self.absences += 1;
+    }
+
+    fn end_absence(&mut self, now: Duration) {
+        self.absences -= 1;
+        self.returned_at = Some(now);
+        // The views of the others may be one lease behind. But they wait for a lease after they have seen the registration
+        // go, which covers a short absence.
+        self.awaited_from = self.awaited_from.max(now + now.saturating_sub(self.absent_since).min(Proof::LEASE));
     }
 }
 
@@ -257,6 +309,27 @@ mod tests {
     fn a_time_without_proof_is_remembered_for_a_while() {
         check(&[5, 9], (9, 9), Some((11, true)));
         check(&[5, 9, 11, 13, 15, 17, 19, 21, 23], (24, 24), Some((25, false)));
+    }
+
+    #[test]
+    fn no_answer_is_a_proof_until_a_lease_after_an_absence() {
+        let time = Duration::from_secs;
+        let proof_after_answer = |state: &mut State, second| {
+            state.on_answer(time(second), time(second));
+            state.proven(time(second), time(second), Proof::LEASE).map(|it| (it.until.as_secs(), it.has_returned))
+        };
+        let mut state = State { is_required: true, ..State::default() };
+        assert_eq!(proof_after_answer(&mut state, 1), Some((3, false)));
+        state.begin_absence(time(1));
+        assert_eq!(proof_after_answer(&mut state, 2), Some((3, false)));
+        assert_eq!(proof_after_answer(&mut state, 3), None);
+        state.end_absence(time(4));
+        assert_eq!(proof_after_answer(&mut state, 5), None);
+        assert_eq!(proof_after_answer(&mut state, 6), Some((8, true)));
+
+        state.begin_absence(time(7));
+        state.end_absence(time(7));
+        assert_eq!(proof_after_answer(&mut state, 7), Some((9, true)));
     }
 
     #[test]

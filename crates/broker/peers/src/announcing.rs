@@ -35,7 +35,8 @@ impl Peers {
     /// Calls a service on all brokers that offer it. On return, each has answered, or needs a new proof.
     pub async fn announce(&self, service: &Service, request: &[u8]) -> Result<(), AnnounceError> {
         let (members, now) = (self.members().await?, Instant::now());
-        // One that was taken for dead wrongly registers again as soon as its watch tells it so.
+        // One that was taken for dead wrongly registers again as soon as its watch tells it so. It gets no further
+        // proof until then.
         let lease_end = |member: &Member| member.left_at.filter(|_| self.is_dead(member)).unwrap_or(now) + Proof::LEASE;
         let (members, unconcerned): (Vec<_>, Vec<_>) =
             members.iter().partition(|member| member.offer(service).is_some());

@@ -131,7 +131,11 @@ impl ProofCollector {
             let was_unregistered = events.filter(|event| matches!(event, Event::Deleted { .. })).count() > 0;
             let is_answered = is_answered && !was_unregistered;
             if is_answered {
-                self.store.renew(began);
+                if self.proof().is_awaited_at(asked_at) {
+                    self.store.renew(began);
+                } else {
+                    self.store.note_synced(began);
+                }
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
                 }

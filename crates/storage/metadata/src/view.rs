@@ -133,6 +133,14 @@ impl View {
         }
     }
 
+    /// Takes the place of [`Self::renew`] while the other writers do not wait for a lease. The sync then serves only those who
+    /// were waiting for a parsed copy when it began.
+    pub fn note_synced(&self, sync_began: Instant) {
+        self.shared.memory.lock().lease.synced_at = Some(sync_began);
+        self.shared.are_copies_overdue.store(false, Ordering::Relaxed);
+        self.shared.lease_changed.notify_waiters();
+    }
+
     /// Whether the watches have caught up with the servers within the last [`LEASE`].
     pub fn has_lease(&self) -> bool {
         self.shared.memory.lock().lease.is_current(Trust::Watched, Instant::now())
@@ -247,15 +255,17 @@ impl Shared {
     /// A parsed copy is trusted like the view itself, once its owner has handled the events that the view has had.
     async fn until_copies_are_current(&self, root: &str) {
         let unhandled = |memory: &mut Memory, index: usize| Some(memory.subtrees[index].watchers.unhandled(root));
+        let began = Instant::now();
+        let is_synced = || self.memory.lock().lease.synced_at >= Some(began);
         let mut copies = None;
         loop {
             let changed = self.lease_changed.notified();
             match self.stand_in(root, 1) {
                 StandIn::LastKnown => return,
-                StandIn::Settled => {
+                StandIn::Nothing if !is_synced() => {}
+                StandIn::Settled | StandIn::Nothing => {
                     copies.get_or_insert_with(|| join_all(self.with_memory_of(root, unhandled).unwrap_or_default()));
                 }
-                StandIn::Nothing => {}
             }
             match &mut copies {
                 // Both are cancel-safe. An owner that waits for silent servers is not awaited once the others vouch.

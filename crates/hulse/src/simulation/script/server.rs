@@ -223,6 +223,16 @@ impl Server {
         self.0.node.machine().store.slow_down(delay);
     }
 
+    /// Makes the node's writes to paths with these prefixes wait until the next call.
+    pub(crate) fn stall_writes(&self, prefixes: &'static [&'static str]) {
+        self.0.node.machine().store.stall_writes(prefixes);
+    }
+
+    /// Makes the events of the metadata store arrive this late. Call `delay_watches` before the node starts.
+    pub(crate) fn set_watch_lag(&self, lag: Duration) {
+        self.0.node.machine().store.set_watch_lag(lag);
+    }
+
     /// Ends a freeze, and gives the metadata store back.
     pub(crate) fn resume(&self) {
         let Some((since, expiry)) = self.0.store_outage.take() else { return };

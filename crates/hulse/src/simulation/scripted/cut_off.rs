@@ -93,6 +93,55 @@ fn an_amqp_publish_waits_for_the_bindings_that_its_node_has_missed() {
     }
 }
 
+/// The node withdraws its registration, or cannot restore it. The others take it for dead, and confirm the binding without
+/// waiting for it.
+#[test]
+fn an_isolated_node_that_reaches_the_store_does_not_route_by_outdated_bindings() {
+    // The node withdraws after more than five seconds.
+    for (time, stalled) in [(12 * SECOND, &[][..]), (4700 * MILLISECOND, &[cluster_version::PULSAR_BROKERS])] {
+        script(async move || {
+            announce_fault(warnings::PARTITION);
+            let all: [Server; 3] = cluster().await;
+            let (mut publisher, mut channel) = (all[0].amqp().await, all[1].amqp().await);
+            for queue in ["old", "new"] {
+                channel.declare(queue, Value::Null).await;
+            }
+            channel.bind("old", "amq.fanout", "").await;
+            all[0].stall_writes(stalled);
+            all[1..].iter().for_each(|other| all[0].partition(other));
+            wait(time).await;
+            assert!(is_logged("broker does not answer and is not registered any more"));
+            all[0].set_watch_lag(250 * MILLISECOND);
+            channel.bind("new", "amq.fanout", "").await;
+            let content = Content::new("m");
+            let returning = async {
+                wait(SECOND).await;
+                all[0].stall_writes(&[]);
+                heal();
+            };
+            assert_eq!(tokio::join!(publisher.try_publish("amq.fanout", "", &content), returning).0, Ok(()));
+            assert_eq!([channel.ready("old").await, channel.ready("new").await], [1, 1]);
+        });
+    }
+}
+
+#[test]
+fn an_isolated_node_that_reaches_the_store_logs_clients_in_and_sends_them_to_the_others() {
+    script(async || {
+        WARNINGS.iter().for_each(|text| announce(text));
+        announce_fault(warnings::PARTITION);
+        let all = reference("").await.nodes;
+        all[1..].iter().for_each(|other| all[0].partition(other));
+        wait(12 * SECOND).await;
+        assert!(is_logged("broker does not answer and is not registered any more"));
+        let consumer = all[1].subscribe("t", "s").await;
+        all[0].publish("t", ["m"]).await;
+        assert_eq!(consumer.take(1).await, ["m"]);
+        heal();
+        wait(5 * SECOND).await;
+    });
+}
+
 #[test]
 fn a_dead_letter_follows_the_bindings_that_its_node_has_missed() {
     script(async || {

@@ -90,7 +90,7 @@ fn no_final_answer_contradicts_what_was_confirmed() {
 #[test]
 #[ignore = "long"]
 fn final_answers_hold_with_the_seeds_that_have_failed() {
-    check_seeds(&[0, 3, 5, 7, 127, 211, 1000, 1014, 1019, 1045, 1106, 3116, 3169]);
+    check_seeds(&[0, 3, 5, 7, 127, 211, 1000, 1014, 1019, 1045, 1106, 3116, 3169, 360_922_745]);
 }
 
 fn check_seeds(fixed: &[u64]) {

@@ -17,6 +17,8 @@ pub const LEASE: Duration = Duration::from_secs(2);
 pub(super) struct Lease {
     /// When the last renewal began that has succeeded.
     pub(super) renewed_at: Option<Instant>,
+    /// When the last sync began that has succeeded, but has given no lease.
+    pub(super) synced_at: Option<Instant>,
     /// When the other writers were last asked and had no store either.
     pub(super) vouched_at: Option<Instant>,
     pub(super) do_all_announce: bool,
@@ -66,8 +68,8 @@ mod tests {
     fn check(now: u64, vouched_at: Option<u64>, do_all_announce: bool, expected: &str) {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
-        let (lease, now) =
-            (Lease { renewed_at: Some(began), vouched_at: vouched_at.map(at), do_all_announce }, at(now));
+        let lease = Lease { renewed_at: Some(began), synced_at: None, vouched_at: vouched_at.map(at), do_all_announce };
+        let now = at(now);
         let letter = |trust| match (lease.is_current(trust, now), lease.stand_in(trust, now) != StandIn::Nothing) {
             (true, _) => 'c',
             (false, true) => 's',
