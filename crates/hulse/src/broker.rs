@@ -6,6 +6,7 @@
 
 mod bookies;
 mod outages;
+mod presence;
 mod settings;
 mod stores;
 mod view;

@@ -9,7 +9,7 @@
 //! | The store is silent, and every other broker has vouched for this one (`peers::Standing`). | The same from when they were asked |
 //!
 //! Both rely on the other brokers to wait for a lease before they confirm a change without this one. They do not wait for a
-//! broker that they take for dead, so no read is a proof during an *absence*, in which its registration is missing or may be.
+//! broker that they take for dead or do not know, so a read is a proof only if this broker is *awaited*.
 //!
 //! A standalone needs none. In a cluster, a task of the binary (`broker/outages.rs`) collects the proofs, and decides when
 //! the broker is *left behind*: it is then not ready and closes its clients, until the store answers.
@@ -48,10 +48,6 @@ pub struct Proven {
     pub has_returned: bool,
 }
 
-/// Ends an absence when it is dropped.
-#[must_use]
-pub(crate) struct Absence<'a>(&'a Proof);
-
 #[derive(Clone, Copy, Default)]
 struct State {
     is_required: bool,
@@ -64,12 +60,6 @@ struct State {
     /// Whether a read has failed or the session has changed since then.
     is_interrupted: bool,
     returned_at: Option<Duration>,
-    /// The number of absences that have not ended.
-    absences: usize,
-    /// When the first of them began.
-    absent_since: Duration,
-    /// From when on all other brokers know that the last absence has ended.
-    awaited_from: Duration,
     store: Store,
     needed_at: Option<Duration>,
 }
@@ -148,22 +138,10 @@ impl Proof {
         self.state.send_modify(|state| state.is_required = true);
     }
 
-    /// Records that the store has answered a read which was sent at this time.
-    pub fn note_answer(&self, asked_at: Duration) {
-        self.state.send_modify(|state| state.on_answer(asked_at, session_time()));
+    /// Records that the store has answered a read which was sent at this time, and whether this broker was awaited then.
+    pub fn note_answer(&self, asked_at: Duration, is_awaited: bool) {
+        self.state.send_modify(|state| state.on_answer(asked_at, is_awaited, session_time()));
         self.is_left_behind.send_if_modified(std::mem::take);
-    }
-
-    /// Whether the other brokers wait for a lease that begins at this time. They do not in an absence, and shortly after it.
-    pub fn is_awaited_at(&self, time: Duration) -> bool {
-        self.state.borrow().is_awaited_at(time)
-    }
-
-    /// Call this before the registration is given up, or when another broker has deleted it. Keep the result until the
-    /// registration is stored again.
-    pub(crate) fn begin_absence(&self) -> Absence<'_> {
-        self.note_quietly(|state| state.begin_absence(session_time()));
-        Absence(self)
     }
 
     /// Records that a read has failed or that the session has changed.
@@ -226,12 +204,6 @@ impl Proof {
     }
 }
 
-impl Drop for Absence<'_> {
-    fn drop(&mut self) {
-        self.0.note_quietly(|state| state.end_absence(session_time()));
-    }
-}
-
 impl State {
     /// Returns the proof for a request that has arrived at `began`.
     fn proven(&self, began: Duration, now: Duration, age: Duration) -> Option<Proven> {
@@ -245,7 +217,7 @@ impl State {
         })
     }
 
-    fn on_answer(&mut self, asked_at: Duration, now: Duration) {
+    fn on_answer(&mut self, asked_at: Duration, is_awaited: bool, now: Duration) {
         // A store that is merely slow lets proofs end too, but nobody takes this broker for dead. A whole lease between two answers is more
         // than that: the process or its connection has stood still for as long as other brokers wait for it.
         let has_stood_still = now > self.heard_at + Proof::LEASE;
@@ -258,28 +230,11 @@ impl State {
             self.store = Store::AnsweringAgainSince(now);
         }
         self.answered_at = asked_at;
-        if self.is_awaited_at(asked_at) {
+        if is_awaited {
             self.proven_at = self.proven_at.max(Some(asked_at));
+        } else if self.proven_at.is_some() {
+            self.returned_at = Some(now);
         }
-    }
-
-    fn is_awaited_at(&self, time: Duration) -> bool {
-        self.absences == 0 && time >= self.awaited_from
-    }
-
-    fn begin_absence(&mut self, now: Duration) {
-        if self.absences == 0 {
-            self.absent_since = now;
-        }
-        self.absences += 1;
-    }
-
-    fn end_absence(&mut self, now: Duration) {
-        self.absences -= 1;
-        self.returned_at = Some(now);
-        // The views of the others may be one lease behind. But they wait for a lease after they have seen the registration
-        // go, which covers a short absence.
-        self.awaited_from = self.awaited_from.max(now + now.saturating_sub(self.absent_since).min(Proof::LEASE));
     }
 }
 
@@ -291,7 +246,7 @@ mod tests {
     /// whether it follows a return, for a request that has waited from `began` until `now`.
     fn check(answers: &[u64], (began, now): (u64, u64), expected: Option<(u64, bool)>) {
         let (mut state, time) = (State { is_required: true, ..State::default() }, Duration::from_secs);
-        answers.iter().for_each(|at| state.on_answer(time(*at), time(*at)));
+        answers.iter().for_each(|at| state.on_answer(time(*at), true, time(*at)));
         let proven = state.proven(time(began), time(now), Proof::LEASE);
         assert_eq!(proven.map(|it| (it.until.as_secs(), it.has_returned)), expected);
     }
@@ -312,24 +267,20 @@ mod tests {
     }
 
     #[test]
-    fn no_answer_is_a_proof_until_a_lease_after_an_absence() {
-        let time = Duration::from_secs;
-        let proof_after_answer = |state: &mut State, second| {
-            state.on_answer(time(second), time(second));
-            state.proven(time(second), time(second), Proof::LEASE).map(|it| (it.until.as_secs(), it.has_returned))
-        };
+    fn an_answer_is_no_proof_unless_the_broker_is_awaited() {
         let mut state = State { is_required: true, ..State::default() };
-        assert_eq!(proof_after_answer(&mut state, 1), Some((3, false)));
-        state.begin_absence(time(1));
-        assert_eq!(proof_after_answer(&mut state, 2), Some((3, false)));
-        assert_eq!(proof_after_answer(&mut state, 3), None);
-        state.end_absence(time(4));
-        assert_eq!(proof_after_answer(&mut state, 5), None);
-        assert_eq!(proof_after_answer(&mut state, 6), Some((8, true)));
-
-        state.begin_absence(time(7));
-        state.end_absence(time(7));
-        assert_eq!(proof_after_answer(&mut state, 7), Some((9, true)));
+        for (second, is_awaited, expected) in [
+            (1, false, None),
+            (2, true, Some((4, false))),
+            (3, false, Some((4, true))),
+            (4, false, None),
+            (5, true, Some((7, true))),
+        ] {
+            let now = Duration::from_secs(second);
+            state.on_answer(now, is_awaited, now);
+            let proven = state.proven(now, now, Proof::LEASE);
+            assert_eq!(proven.map(|it| (it.until.as_secs(), it.has_returned)), expected, "{second}");
+        }
     }
 
     #[test]
@@ -338,7 +289,7 @@ mod tests {
         for (answer_ms, is_interrupted, expected) in [(2500, false, false), (2500, true, true), (3500, false, true)] {
             let mut state = State { proven_at: Some(Duration::ZERO), is_interrupted, ..State::default() };
             state.heard_at = time(1000);
-            state.on_answer(time(1100), time(answer_ms));
+            state.on_answer(time(1100), true, time(answer_ms));
             assert_eq!(state.returned_at.is_some(), expected, "{answer_ms} {is_interrupted}");
         }
     }

@@ -173,15 +173,15 @@ impl Registration {
                         && let Some(event) = node.next().await
                     {
                         if matches!(event, Event::Deleted { .. } | Event::Resync) {
-                            return event;
+                            return;
                         }
                     }
                     std::future::pending().await
                 };
                 // Both branches are cancel-safe, and the session is read afterwards in either case.
-                let loss = runtime::select! {
-                    _ = watch.changed() => None,
-                    event = node_lost => Some(event),
+                let may_be_lost = runtime::select! {
+                    _ = watch.changed() => false,
+                    () = node_lost => true,
                 };
                 let session = watch.current();
                 if session.state == SessionState::Alive && session.generation != generation {
@@ -192,11 +192,8 @@ impl Registration {
                         }
                         job.back_off().await;
                     }
-                } else if let Some(event) = loss {
-                    let proof = &self.lifecycle.proof;
-                    proof.note_unregistered();
-                    // After missed events, the node is most likely there.
-                    let _absence = matches!(event, Event::Deleted { .. }).then(|| proof.begin_absence());
+                } else if may_be_lost {
+                    self.lifecycle.proof.note_unregistered();
                     let mut job = BackgroundJob::new(RESTORING);
                     while watch.current().generation == generation && job.record(self.restore().await).is_none() {
                         job.back_off().await;
@@ -209,7 +206,6 @@ impl Registration {
     /// Lets a deleted node stay away until `work` has ended. Brokers that get no heartbeats from this one then take it for
     /// dead. Must not be cancelled while the broker keeps running.
     pub(super) async fn without_restoring(&self, work: impl Future<Output = ()>) {
-        let _absence = self.lifecycle.proof.begin_absence();
         self.absences.fetch_add(1, Ordering::Relaxed);
         work.await;
         self.absences.fetch_sub(1, Ordering::Relaxed);

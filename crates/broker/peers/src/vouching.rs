@@ -12,6 +12,7 @@ use std::time::Duration;
 use broker::Proof;
 use broker::api::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use metadata::REJOIN_TIME;
 use runtime::clock::session_time;
 use tokio::time::{sleep, timeout};
@@ -55,26 +56,34 @@ struct Voucher {
 impl Peers {
     /// Asks another broker about this one. Returns `None` if it does not answer.
     pub async fn ask_standing(&self, member: &Member, proof: &Proof) -> Option<Standing> {
-        let asking = async {
-            if member.offer(&VOUCHING).is_none() {
-                // A broker of 0.7.0 tells only whether this one is registered. It announces its changes for as long as it
-                // is reached, so it can extend a proof, but cannot give one back.
-                self.connect(&PULSAR, member, &[]).await?;
-                return Ok(if proof.holds() { Standing::Vouched } else { Standing::Registered });
-            }
-            let silence_ms = session_time().saturating_sub(proof.answered_at()).as_millis() as u64;
-            let request = [&silence_ms.to_be_bytes(), self.own_name().as_bytes()].concat();
-            let answer = self.call_member(&VOUCHING, member, &request).await?;
-            let known = [Standing::Unregistered, Standing::Registered, Standing::Vouched];
-            known.into_iter().find(|one| answer.first() == Some(&(*one as u8))).ok_or(Problem::Malformed)
-        };
-        match timeout(CONNECT_TIMEOUT, Box::pin(asking)).await.ok()? {
+        match timeout(CONNECT_TIMEOUT, Box::pin(self.request_standing(member, proof))).await.ok()? {
             Ok(standing) => Some(standing),
             Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string() => Some(Standing::Unregistered),
             // A broker that refuses has been reached, and a mismatch of the settings says nothing about the network.
             Err(Problem::Refused(_) | Problem::NeedsTls | Problem::NoTlsPort) => Some(Standing::Registered),
             Err(_) => None,
         }
+    }
+
+    /// Whether all other brokers say that this one is registered. A refusal of the question says nothing.
+    pub async fn is_known_to_all(&self, proof: &Proof) -> bool {
+        let Ok(members) = self.members().await else { return false };
+        let answers = join_all(members.iter().map(|member| self.request_standing(member, proof))).await;
+        answers.iter().all(|answer| matches!(answer, Ok(Standing::Registered | Standing::Vouched)))
+    }
+
+    async fn request_standing(&self, member: &Member, proof: &Proof) -> Result<Standing, Problem> {
+        if member.offer(&VOUCHING).is_none() {
+            // A broker of 0.7.0 tells only whether this one is registered. It announces its changes for as long as it
+            // is reached, so it can extend a proof, but cannot give one back.
+            self.connect(&PULSAR, member, &[]).await?;
+            return Ok(if proof.holds() { Standing::Vouched } else { Standing::Registered });
+        }
+        let silence_ms = session_time().saturating_sub(proof.answered_at()).as_millis() as u64;
+        let request = [&silence_ms.to_be_bytes(), self.own_name().as_bytes()].concat();
+        let answer = self.call_member(&VOUCHING, member, &request).await?;
+        let known = [Standing::Unregistered, Standing::Registered, Standing::Vouched];
+        known.into_iter().find(|one| answer.first() == Some(&(*one as u8))).ok_or(Problem::Malformed)
     }
 
     /// Answers [`Self::ask_standing`].

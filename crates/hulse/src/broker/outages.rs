@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use broker::Proof;
 use broker::api::Broker;
-use cluster_version::PULSAR_BROKERS;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use hulse_config::SessionExpiredPolicy;
 use ledger::Ledgers;
-use metadata::{Event, MetadataStore as _, SessionState, SessionWatch, View};
+use metadata::{MetadataError, MetadataStore as _, SessionState, SessionWatch, View};
 use peers::{Peers, Standing};
 use rate_limit::aligned_pause;
 use runtime::clock::{session_time, since_start};
@@ -20,6 +19,8 @@ use runtime::random;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
+
+use super::presence::Presence;
 
 /// The pause between two reads of the store. The next proof is there before the last one ends.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ const READ_PATIENCE: Duration = Duration::from_millis(300);
 /// A read is repeated after this time, because it may be stuck on a connection that is dead.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a failed read, and between two looks whether a request needs a proof.
+/// The pause after a read that is no proof, and between two looks whether a request needs a proof.
 const SHORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause between two questions to the other brokers.
@@ -111,27 +112,17 @@ impl ProofCollector {
 
     async fn read_store(&self) {
         let mut session = self.store.session();
-        let mut registration = self.store.watch(&format!("{PULSAR_BROKERS}/{}", self.broker.config().broker_id));
+        let mut presence = Presence::new(&self.store, &self.broker.config().broker_id);
         loop {
             let (asked_at, began) = (session_time(), Instant::now());
-            let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, self.store.sync_alone()).await, Ok(Ok(_))) });
-            let in_time = timeout(READ_PATIENCE, &mut read).await;
-            if in_time != Ok(true) {
-                self.proof().note_silence();
-            }
-            let is_answered = match in_time {
-                Ok(is_answered) => is_answered,
-                Err(_) => read.await,
-            };
+            let is_answered =
+                self.is_answered(self.store.sync_alone()).await && self.is_answered(Box::pin(presence.refresh())).await;
             if session.changed().now_or_never().is_some() || !is_answered {
                 self.proof().note_interruption();
             }
-            // The others announce nothing to a broker that they take for dead, so only a read after its return is a proof.
-            let events = std::iter::from_fn(|| registration.try_next());
-            let was_unregistered = events.filter(|event| matches!(event, Event::Deleted { .. })).count() > 0;
-            let is_answered = is_answered && !was_unregistered;
+            let is_awaited = presence.is_awaited_at(asked_at);
             if is_answered {
-                if self.proof().is_awaited_at(asked_at) {
+                if is_awaited {
                     self.store.renew(began);
                 } else {
                     self.store.note_synced(began);
@@ -139,11 +130,30 @@ impl ProofCollector {
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
                 }
-                self.proof().note_answer(asked_at);
+                self.proof().note_answer(asked_at, is_awaited);
+                if presence.take_new_registration()
+                    && timeout(ASKING_INTERVAL, Box::pin(self.peers.is_known_to_all(self.proof()))).await == Ok(true)
+                {
+                    presence.note_known_to_all();
+                    continue;
+                }
             }
-            // A late answer is a proof that ends soon.
-            let is_fresh = is_answered && session_time() - asked_at < READ_PATIENCE;
+            // A late answer is a proof that ends soon, and a broker that has just registered gets its proof soon.
+            let is_fresh = is_answered && session_time() - asked_at < READ_PATIENCE && presence.is_settled_at(asked_at);
             sleep(if is_fresh { aligned_pause(READ_INTERVAL, since_start()) } else { SHORT_PAUSE }).await;
+        }
+    }
+
+    /// Waits for a read of the store, and records it if the answer is late or missing.
+    async fn is_answered(&self, read: impl Future<Output = Result<(), MetadataError>>) -> bool {
+        let mut read = pin!(async { matches!(timeout(READ_TIMEOUT, read).await, Ok(Ok(()))) });
+        let in_time = timeout(READ_PATIENCE, &mut read).await;
+        if in_time != Ok(true) {
+            self.proof().note_silence();
+        }
+        match in_time {
+            Ok(is_answered) => is_answered,
+            Err(_) => read.await,
         }
     }
 

@@ -181,6 +181,11 @@ pub trait MetadataStore: Send + Sync {
         true
     }
 
+    /// Whether the watches have caught up with the servers within the last [`LEASE`]. Only a [`View`] ever denies it.
+    fn has_lease(&self) -> bool {
+        true
+    }
+
     /// Tells within a fraction of a second whether the servers answer. Only a [`View`] ever denies it.
     async fn is_answering(&self) -> bool {
         true

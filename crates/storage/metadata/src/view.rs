@@ -141,11 +141,6 @@ impl View {
         self.shared.lease_changed.notify_waiters();
     }
 
-    /// Whether the watches have caught up with the servers within the last [`LEASE`].
-    pub fn has_lease(&self) -> bool {
-        self.shared.memory.lock().lease.is_current(Trust::Watched, Instant::now())
-    }
-
     /// Records that the other writers had no store either, when they were asked at this time.
     pub fn note_vouched(&self, asked_at: Instant) {
         self.shared.with_memory(None, |memory| memory.lease.vouched_at = memory.lease.vouched_at.max(Some(asked_at)));
@@ -502,6 +497,10 @@ impl MetadataStore for View {
         let are_current = timeout(patience, self.shared.until_copies_are_current(root)).await.is_ok();
         overdue.store(!are_current, Ordering::Relaxed);
         are_current
+    }
+
+    fn has_lease(&self) -> bool {
+        self.shared.memory.lock().lease.is_current(Trust::Watched, Instant::now())
     }
 
     async fn is_answering(&self) -> bool {

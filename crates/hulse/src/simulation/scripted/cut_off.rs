@@ -1,5 +1,6 @@
 //! A node that its clients reach, but neither the metadata store nor the other nodes.
 
+use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
@@ -9,7 +10,7 @@ use kafka_protocol::messages::{
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use crate::simulation::protocols::amqp::{Content, EXCLUSIVE};
+use crate::simulation::protocols::amqp::{Channel, Content, EXCLUSIVE};
 use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::protocols::rocketmq::{MAX_OFFSET, ROUTE, of_queue};
 use crate::simulation::protocols::web_socket;
@@ -93,34 +94,76 @@ fn an_amqp_publish_waits_for_the_bindings_that_its_node_has_missed() {
     }
 }
 
-/// The node withdraws its registration, or cannot restore it. The others take it for dead, and confirm the binding without
-/// waiting for it.
+/// Runs `fault`, after which the second node confirms a binding without waiting for the first, whose watch is late.
+/// A message that the first node then confirms must reach the new queue.
+fn check_routing_after(fault: impl AsyncFn(&[Server; 3]) -> Channel + Send + 'static) {
+    script(async move || {
+        announce_fault(warnings::PARTITION);
+        let all: [Server; 3] = cluster().await;
+        let mut channel = all[1].amqp().await;
+        for queue in ["old", "new"] {
+            channel.declare(queue, Value::Null).await;
+        }
+        channel.bind("old", "amq.fanout", "").await;
+        let mut publisher = fault(&all).await;
+        all[0].set_watch_lag(250 * MILLISECOND);
+        channel.bind("new", "amq.fanout", "").await;
+        let content = Content::new("m");
+        let returning = async {
+            wait(SECOND).await;
+            all[0].stall_writes(&[]);
+            heal();
+        };
+        assert_eq!(tokio::join!(publisher.try_publish("amq.fanout", "", &content), returning).0, Ok(()));
+        assert_eq!([channel.ready("old").await, channel.ready("new").await], [1, 1]);
+    });
+}
+
+/// The node withdraws its registration, or cannot restore it, so the others take it for dead.
 #[test]
 fn an_isolated_node_that_reaches_the_store_does_not_route_by_outdated_bindings() {
     // The node withdraws after more than five seconds.
-    for (time, stalled) in [(12 * SECOND, &[][..]), (4700 * MILLISECOND, &[cluster_version::PULSAR_BROKERS])] {
-        script(async move || {
-            announce_fault(warnings::PARTITION);
-            let all: [Server; 3] = cluster().await;
-            let (mut publisher, mut channel) = (all[0].amqp().await, all[1].amqp().await);
-            for queue in ["old", "new"] {
-                channel.declare(queue, Value::Null).await;
-            }
-            channel.bind("old", "amq.fanout", "").await;
+    for (time, stalled) in [(12 * SECOND, &[][..]), (4700 * MILLISECOND, &[PULSAR_BROKERS])] {
+        check_routing_after(async move |all| {
+            let publisher = all[0].amqp().await;
             all[0].stall_writes(stalled);
             all[1..].iter().for_each(|other| all[0].partition(other));
             wait(time).await;
             assert!(is_logged("broker does not answer and is not registered any more"));
-            all[0].set_watch_lag(250 * MILLISECOND);
-            channel.bind("new", "amq.fanout", "").await;
-            let content = Content::new("m");
-            let returning = async {
-                wait(SECOND).await;
-                all[0].stall_writes(&[]);
-                heal();
-            };
-            assert_eq!(tokio::join!(publisher.try_publish("amq.fanout", "", &content), returning).0, Ok(()));
-            assert_eq!([channel.ready("old").await, channel.ready("new").await], [1, 1]);
+            publisher
+        });
+    }
+}
+
+/// The node cannot register again, or the others have not heard of that yet.
+#[test]
+fn a_node_with_a_new_session_does_not_route_by_outdated_bindings() {
+    for (stalled, lag) in [(&[PULSAR_BROKERS, HULSE_BROKERS][..], Duration::ZERO), (&[], 1900 * MILLISECOND)] {
+        check_routing_after(async move |all| {
+            let publisher = all[0].amqp().await;
+            cut_off(&all[0], all).await;
+            all[0].stall_writes(stalled);
+            all[1].set_watch_lag(lag);
+            all[0].resume();
+            wait(1500 * MILLISECOND).await;
+            publisher
+        });
+    }
+}
+
+#[test]
+fn a_node_of_whose_start_another_has_not_heard_does_not_route_by_outdated_bindings() {
+    // The second lag is longer than the node waits for the others to hear of it.
+    for (lag, time) in [(1900 * MILLISECOND, Duration::ZERO), (5 * SECOND, 2700 * MILLISECOND)] {
+        check_routing_after(async move |all| {
+            all[0].stop().await;
+            wait(3 * SECOND).await;
+            all[0].partition(&all[1]);
+            all[1].set_watch_lag(lag);
+            all[0].start().await;
+            let publisher = all[0].amqp().await;
+            wait(time).await;
+            publisher
         });
     }
 }
