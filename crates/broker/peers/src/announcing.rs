@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use metadata::MetadataError;
 use runtime::Backoff;
 use thiserror::Error;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{Member, Owner, PULSAR, PeerError, Peers, Problem, Service};
 
@@ -34,6 +34,11 @@ pub enum AnnounceError {
 impl Peers {
     /// Calls a service on all brokers that offer it. On return, each has answered, or needs a new proof.
     pub async fn announce(&self, service: &Service, request: &[u8]) -> Result<(), AnnounceError> {
+        // Without a lease, this broker may not know of one that has just registered.
+        let (store, leases_end) = (self.0.registry.store(), Instant::now() + Proof::LEASE);
+        if !store.has_lease() && !matches!(timeout_at(leases_end, store.sync_watches()).await, Ok(Ok(()))) {
+            sleep_until(leases_end).await;
+        }
         let (members, now) = (self.members().await?, Instant::now());
         // One that was taken for dead wrongly registers again as soon as its watch tells it so. It gets no further
         // proof until then.

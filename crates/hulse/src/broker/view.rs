@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::{LEASE, MetadataStore as _, Remember, Trust, Unannounced, View, WatchScope};
+use metadata::{LEASE, Remember, Trust, Unannounced, View, WatchScope};
 use peers::{CHANGES, Peers};
 use rate_limit::aligned_pause;
 use runtime::TaskKind;
@@ -79,7 +79,7 @@ pub(super) async fn announce_changes(view: Arc<View>, peers: Peers) {
     let announce = async {
         let mut round = Vec::new();
         while writes.recv_many(&mut round, WRITES_IN_A_ROUND).await > 0 {
-            let announcing = announce_round(view.clone(), peers.clone(), std::mem::take(&mut round));
+            let announcing = announce_round(peers.clone(), std::mem::take(&mut round));
             let _ = timeout(ROUND_PATIENCE, runtime::spawn(TaskKind::Job("announcing changes"), announcing)).await;
         }
     };
@@ -96,17 +96,13 @@ pub(super) async fn announce_changes(view: Arc<View>, peers: Peers) {
     tokio::join!(announce, look);
 }
 
-async fn announce_round(view: Arc<View>, peers: Peers, writes: Vec<Unannounced>) {
+async fn announce_round(peers: Peers, writes: Vec<Unannounced>) {
     // The others refuse a broker that has withdrawn, and it serves no clients.
     if !peers.is_registered() {
         return;
     }
     let paths = Vec::from_iter(writes.iter().map(|write| &*write.path)).join("\0");
     let leases_end = Instant::now() + LEASE;
-    // Without a lease, this broker may not know of one that has just joined.
-    if !view.has_lease() && !matches!(timeout_at(leases_end, view.sync_watches()).await, Ok(Ok(()))) {
-        sleep_until(leases_end).await;
-    }
     // The second lease is for the vouchers that this broker has given meanwhile.
     match timeout_at(leases_end + LEASE, Box::pin(peers.announce(&CHANGES, paths.as_bytes()))).await {
         Ok(Ok(())) | Err(_) => {}
