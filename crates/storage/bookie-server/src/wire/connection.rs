@@ -197,7 +197,11 @@ impl Connection {
         })
         .await;
         let cause = std::error::Error::source(&end).map(ToString::to_string);
-        match end {
+        match &end {
+            // A broker that stops does not finish its handshakes.
+            CloseReason::Handshake(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                tracing::info!(cnx = self.id, reason = %end, cause, "connection closed");
+            }
             CloseReason::Broken(_)
             | CloseReason::PlaintextAfterStartTls
             | CloseReason::Stalled
