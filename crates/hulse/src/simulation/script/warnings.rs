@@ -32,6 +32,7 @@ pub(crate) const TAKEOVER: &[&str] = &[
     "process paused for longer than the metadata session may have lasted",
     "ownership node of the bundle was deleted or taken over",
     "bundle was taken over while this broker had no metadata session",
+    "may have another owner by now",
     "managed ledger fenced",
     "topic fenced: closing it",
     "topic closed without storing its final state",
