@@ -127,10 +127,11 @@ impl Streaks {
         }
         self.count += 1;
         let streaks = self.by_tenant.entry(attempt.tenant.to_owned()).or_default();
+        let first = streaks.iter().find(|streak| streak.leads_to(attempt)).map_or(now, |streak| streak.first.min(now));
         streaks.push(Streak {
             operation: attempt.operation,
             subject: attempt.subject.map(str::to_owned),
-            first: now,
+            first,
             last: now,
             until: now,
             progress: None,
@@ -153,6 +154,14 @@ impl Streaks {
 impl Streak {
     fn is_of(&self, attempt: Attempt<'_>) -> bool {
         self.operation == attempt.operation && self.subject.map(|text| text) == attempt.subject
+    }
+
+    /// Whether `attempt` goes on with this wait: a writer whose publish has failed must open its topic again.
+    fn leads_to(&self, attempt: Attempt<'_>) -> bool {
+        matches!(attempt.operation, Operation::OpenProducer | Operation::StartCoordinator)
+            && self.is_of(Attempt { operation: Operation::Publish, ..attempt })
+            // One slow opening would otherwise blame the cluster for all the time that a quota has refused publishes.
+            && !matches!(self.obstacle, Some(Obstacle::Limit { .. }))
     }
 
     /// Whether this is the streak of a topic, and `whole` that of the same operation in its namespace.
@@ -235,6 +244,26 @@ mod tests {
                 }
             }
             assert_eq!(answers.join(" "), expected, "{steps}");
+        }
+    }
+
+    #[test]
+    fn only_a_writers_opening_goes_on_with_the_wait_of_a_publish() {
+        use Operation::*;
+        for (obstacle, operation, path, expected) in [
+            (None, OpenProducer, "t/n/x", Some(40)),
+            (None, StartCoordinator, "t/n/x", Some(40)),
+            (None, OpenProducer, "t/n/y", None),
+            (None, OpenReader, "t/n/x", None),
+            (limit("full"), OpenProducer, "t/n/x", None),
+        ] {
+            let (written, opened, mut streaks) = (topic("t/n/x"), topic(path), Streaks::default());
+            for time in [0, 28].map(Duration::from_secs) {
+                streaks.extend(Attempt::on_topic(Publish, &written), Evidence::Request, obstacle.clone(), time);
+            }
+            fail(&mut streaks, Attempt::on_topic(operation, &opened), 40);
+            let found = streaks.lasting(PATIENCE, Duration::from_secs(40)).pop();
+            assert_eq!(found.map(|symptom| symptom.duration.as_secs()), expected, "{operation:?} {path}");
         }
     }
 

@@ -82,7 +82,8 @@ fn conditions_name_the_faults() {
 #[ignore = "long"]
 fn conditions_stay_closed_after_the_faults() {
     // In the history of seed 576581546, Kafka's client must find its way around a frozen node.
-    script_with_seeds([0, 1, 576_581_546], async || history(TIME_TO_CLOSE).await);
+    // In that of 670319632, its commit waits for half a minute, and then its coordinator cannot start.
+    script_with_seeds([0, 1, 576_581_546, 670_319_632], async || history(TIME_TO_CLOSE).await);
 }
 
 /// Ends when no condition is open, but looks for that only from `idle_time` after the last fault on.
