@@ -34,9 +34,11 @@ pub(crate) const REGISTRY_PATIENCE: Duration = Duration::from_secs(1);
 pub enum Standing {
     /// It is no longer registered, so its bundles are given to others.
     Unregistered = 0,
-    /// It is not known to be unregistered, but may have missed changes.
+    /// It is registered, but may have missed changes.
     Registered = 1,
     Vouched = 2,
+    /// The other broker cannot read the registry, or has refused the question.
+    Unknown = 3,
 }
 
 /// What this broker has promised to the others, and what they have missed. The times are those of [`session_time`].
@@ -60,12 +62,12 @@ impl Peers {
             Ok(standing) => Some(standing),
             Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string() => Some(Standing::Unregistered),
             // A broker that refuses has been reached, and a mismatch of the settings says nothing about the network.
-            Err(Problem::Refused(_) | Problem::NeedsTls | Problem::NoTlsPort) => Some(Standing::Registered),
+            Err(Problem::Refused(_) | Problem::NeedsTls | Problem::NoTlsPort) => Some(Standing::Unknown),
             Err(_) => None,
         }
     }
 
-    /// Whether all other brokers say that this one is registered. A refusal of the question says nothing.
+    /// Whether all other brokers say that this one is registered.
     pub async fn is_known_to_all(&self, proof: &Proof) -> bool {
         let Ok(members) = self.members().await else { return false };
         let answers = join_all(members.iter().map(|member| self.request_standing(member, proof))).await;
@@ -82,7 +84,7 @@ impl Peers {
         let silence_ms = session_time().saturating_sub(proof.answered_at()).as_millis() as u64;
         let request = [&silence_ms.to_be_bytes(), self.own_name().as_bytes()].concat();
         let answer = self.call_member(&VOUCHING, member, &request).await?;
-        let known = [Standing::Unregistered, Standing::Registered, Standing::Vouched];
+        let known = [Standing::Unregistered, Standing::Registered, Standing::Vouched, Standing::Unknown];
         known.into_iter().find(|one| answer.first() == Some(&(*one as u8))).ok_or(Problem::Malformed)
     }
 
@@ -95,7 +97,7 @@ impl Peers {
         let is_away = proof.was_store_silent_within(RETURN_TIME) || !self.0.registry.store().is_answering().await;
         let Ok(Ok(members)) = timeout(REGISTRY_PATIENCE, self.members()).await else {
             // The change that cannot be read may be the caller's removal or its return, so outdated members decide nothing.
-            return Ok(Bytes::copy_from_slice(&[Standing::Registered as u8]));
+            return Ok(Bytes::copy_from_slice(&[Standing::Unknown as u8]));
         };
         let standing = match members.iter().any(|member| member.is_serving && member.name() == caller) {
             false => Standing::Unregistered,

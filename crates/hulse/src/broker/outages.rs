@@ -31,7 +31,8 @@ const READ_PATIENCE: Duration = Duration::from_millis(300);
 /// A read is repeated after this time, because it may be stuck on a connection that is dead.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a read that is no proof, and between two looks whether a request needs a proof.
+/// The pause after a read that has failed, was late or has followed a change of the registration, and between two looks
+/// whether a request needs a proof.
 const SHORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause between two questions to the other brokers.
@@ -262,9 +263,10 @@ impl Finding {
 mod tests {
     use super::*;
 
-    /// One letter for each other broker: `v`ouched, `r`egistered, `u`nregistered, or `-` for no answer.
+    /// One letter for each other broker: `v`ouched, `r`egistered, `u`nregistered, `?` for unknown, `-` for silence.
     fn check(answers: &str, expected: Finding) {
-        let known = [('v', Standing::Vouched), ('r', Standing::Registered), ('u', Standing::Unregistered)];
+        use Standing::*;
+        let known = [('v', Vouched), ('r', Registered), ('u', Unregistered), ('?', Unknown)];
         let standing = |letter| known.iter().find(|(one, _)| *one == letter).map(|(_, standing)| *standing);
         assert_eq!(Finding::of(&Vec::from_iter(answers.chars().map(standing))), expected, "{answers}");
     }
@@ -275,6 +277,7 @@ mod tests {
             ("", Finding::Proven),
             ("vv", Finding::Proven),
             ("vr", Finding::Undecided),
+            ("??", Finding::Undecided),
             ("v-", Finding::Likely),
             ("vv--", Finding::Likely),
             ("vr--", Finding::Undecided),
