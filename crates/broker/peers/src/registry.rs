@@ -205,7 +205,7 @@ impl Drop for Registration {
     }
 }
 
-/// Creates the node again whenever it is lost.
+/// Creates the node again whenever it is lost, and in each new session.
 async fn keep_registered(
     store: Arc<dyn MetadataStore>,
     path: String,
@@ -217,8 +217,16 @@ async fn keep_registered(
     if is_settled && causes.next().await.is_none() {
         return;
     }
-    // The node of an expired session is left alone: the watch reports when it disappears.
     let create = || async {
+        if let Some(found) = store.get(&path).await? {
+            // The node of another run is left alone, or two brokers with one id would replace each other's without end.
+            if found.stat.mine || found.value != value {
+                return Ok(());
+            }
+            // The store may keep an earlier session for a while, and would then delete the node without warning.
+            let deleted = store.delete(&path, found.stat.unchanged()).await;
+            deleted.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })?;
+        }
         match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
             Ok(_) | Err(MetadataError::BadVersion { .. }) => Ok(()),
             Err(error) => Err(error),

@@ -22,9 +22,9 @@ pub(super) struct Presence<'a> {
 struct OwnNode {
     path: String,
     watch: Watch,
-    /// `None` while the node is missing.
+    /// `None` while the node is missing, or belongs to an earlier session, with which it can expire at any time.
     incarnation: Option<Incarnation>,
-    /// Whether the node may have been created or deleted since it was read.
+    /// Whether the node may have been created or deleted, or the session may have changed, since it was read.
     is_outdated: bool,
 }
 
@@ -44,7 +44,8 @@ impl<'a> Presence<'a> {
                 node.is_outdated |= !matches!(event, Event::Modified { .. });
             }
             if node.is_outdated {
-                let found = self.store.get(&node.path).await?.map(|found| found.stat.incarnation);
+                let own = self.store.get(&node.path).await?.filter(|found| found.stat.mine);
+                let found = own.map(|found| found.stat.incarnation);
                 if found != node.incarnation {
                     // The views of the others may be one lease behind.
                     (self.known_from, self.is_new) = (session_time() + LEASE, true);

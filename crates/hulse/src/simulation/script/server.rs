@@ -218,6 +218,11 @@ impl Server {
         assert!(self.0.store_outage.replace(Some((Instant::now(), expiry))).is_none(), "the store is away already");
     }
 
+    /// Begins a new session while the store keeps the nodes of the old one, as ZooKeeper does after a long outage.
+    pub(crate) fn abandon_session(&self) {
+        self.0.node.machine().store.0.regain_session();
+    }
+
     /// Makes the metadata store answer this node so much later, until the next call.
     pub(crate) fn slow_down_store(&self, delay: Duration) {
         self.0.node.machine().store.slow_down(delay);

@@ -7,6 +7,7 @@ use kafka_protocol::messages::{
     FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, TopicName,
     metadata_request::MetadataRequestTopic,
 };
+use metadata::Expected;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
@@ -146,6 +147,27 @@ fn a_node_with_a_new_session_does_not_route_by_outdated_bindings() {
             all[1].set_watch_lag(lag);
             all[0].resume();
             wait(1500 * MILLISECOND).await;
+            publisher
+        });
+    }
+}
+
+/// In the second case, the node cannot replace its registration before that expires.
+#[test]
+fn a_node_whose_old_session_expires_late_does_not_route_by_outdated_bindings() {
+    for stalled in [&[][..], &[HULSE_BROKERS]] {
+        check_routing_after(async move |all| {
+            let publisher = all[0].amqp().await;
+            all[0].stall_writes(stalled);
+            all[0].abandon_session();
+            wait(5 * SECOND).await;
+            all[0].set_watch_lag(250 * MILLISECOND);
+            let path = format!("{HULSE_BROKERS}/{}:8080", all[0].host());
+            let is_replaced = all[0].record(&path).await.unwrap().stat.mine;
+            assert_eq!(is_replaced, stalled.is_empty());
+            if !is_replaced {
+                all[0].store().delete(&path, Expected::Any).await.unwrap();
+            }
             publisher
         });
     }
