@@ -61,9 +61,12 @@ record Clients(String nameServer, boolean tls, String accessKey, String secretKe
         return started(producer);
     }
 
+    @SuppressWarnings("deprecation")
     private <T extends DefaultMQProducer> T started(T producer) throws Exception {
         configured(producer).setSendMsgTimeout(PATIENCE_MS);
         producer.start();
+        // `fetchPublishMessageQueues` has a timeout of its own, six seconds, which no public setting changes.
+        producer.getDefaultMQProducerImpl().getMqClientFactory().getMQAdminImpl().setTimeoutMillis(PATIENCE_MS);
         return producer;
     }
 
