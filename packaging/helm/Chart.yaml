@@ -2,5 +2,5 @@ apiVersion: v2
 name: hulse
 description: Pulsar and BookKeeper in one binary, as one standalone server or as a cluster
 type: application
-version: 0.8.0
-appVersion: 0.8.0
+version: 0.9.0
+appVersion: 0.9.0

@@ -11,7 +11,7 @@ import languages
 from harness import ROOT
 
 # The commit of the previous release, and the cluster version of its data.
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "8faf1020e4724cf03ea2d0815d2b90785ecd6314", "0.7"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "fb0920724d02b706b92cd8c0e5e9d8bdcd5c9e99", "0.8"
 
 CACHE = languages.BUILD / "releases"
 

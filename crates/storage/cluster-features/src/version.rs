@@ -14,6 +14,7 @@ pub enum ClusterVersion {
     V0_6,
     V0_7,
     V0_8,
+    V0_9,
 }
 
 /// The refusal of a feature that needs a later cluster version.
@@ -34,7 +35,7 @@ impl ClusterVersion {
     pub const UNRECORDED: Self = Self::V0_6;
 
     /// In the order of their declaration.
-    pub const ALL: [Self; 5] = [Self::V0_4, Self::V0_5, Self::V0_6, Self::V0_7, Self::V0_8];
+    pub const ALL: [Self; 6] = [Self::V0_4, Self::V0_5, Self::V0_6, Self::V0_7, Self::V0_8, Self::V0_9];
 
     /// Whether this version switches the feature on.
     #[inline]
@@ -65,6 +66,7 @@ impl ClusterVersion {
             Self::V0_6 => (0, 6),
             Self::V0_7 => (0, 7),
             Self::V0_8 => (0, 8),
+            Self::V0_9 => (0, 9),
         }
     }
 }
