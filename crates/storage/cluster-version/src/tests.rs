@@ -6,7 +6,7 @@ use bookkeeper_proto::{LedgersRoot, ServiceInfo};
 use metadata::{Expected, MemoryStore, MetadataStore};
 use tokio::time::{sleep, timeout};
 
-use crate::ClusterVersion::{V0_4, V0_5, V0_6, V0_7, V0_8};
+use crate::ClusterVersion::{V0_4, V0_5, V0_6, V0_7, V0_8, V0_9};
 use crate::*;
 
 /// What the brokers of these releases have in their registrations.
@@ -16,6 +16,8 @@ const OF_0_7: &str =
     r#"{"formats":["pages-1","amqp-records-2","remainders-1","amqp-policies-1"],"clusterVersion":"0.7"}"#;
 const OF_0_8: &str =
     r#"{"formats":["pages-1","amqp-records-2","remainders-1","amqp-policies-1"],"clusterVersion":"0.8"}"#;
+const OF_0_9: &str =
+    r#"{"formats":["pages-1","amqp-records-2","remainders-1","amqp-policies-1"],"clusterVersion":"0.9"}"#;
 
 async fn put(store: &MemoryStore, path: &str, value: impl AsRef<[u8]>) {
     store.put(path, value.as_ref().to_vec().into(), Expected::Any).await.unwrap();
@@ -23,7 +25,7 @@ async fn put(store: &MemoryStore, path: &str, value: impl AsRef<[u8]>) {
 
 #[test]
 fn a_broker_announces_the_newest_version_and_the_released_flags() {
-    assert_eq!(serde_json::to_string(&Announcement::of_this_release()).unwrap(), OF_0_8);
+    assert_eq!(serde_json::to_string(&Announcement::of_this_release()).unwrap(), OF_0_9);
 }
 
 #[test]
@@ -46,11 +48,11 @@ fn a_stored_version_is_known_or_refused() {
 
 #[tokio::test]
 async fn only_a_new_cluster_starts_at_the_newest_version() {
-    for (present, expected) in [("/ledgers/LAYOUT", V0_8), ("/admin/clusters/a", V0_6), ("/managed-ledgers", V0_6)] {
+    for (present, expected) in [("/ledgers/LAYOUT", V0_9), ("/admin/clusters/a", V0_6), ("/managed-ledgers", V0_6)] {
         let store = MemoryStore::new();
         put(&store, present, "").await;
         assert_eq!([initialize(&store).await.unwrap(), stored(&store).await.unwrap()], [expected; 2], "{present}");
-        assert_eq!(store.get(NODE).await.unwrap().map(|node| node.value), (expected == V0_8).then(|| "0.8".into()));
+        assert_eq!(store.get(NODE).await.unwrap().map(|node| node.value), (expected == V0_9).then(|| "0.9".into()));
     }
 }
 
@@ -131,22 +133,22 @@ async fn finalizing_waits_for_every_server_of_hulse_and_for_no_java_server() {
     assert_eq!(servers, ["broker starting", "broker old", "bookie hulse:1 (stopped)"]);
     assert_eq!([stored(&store).await.unwrap(), stored(&bookkeeper).await.unwrap()], [V0_6; 2]);
 
-    put(&store, "/hulse/brokers/starting", OF_0_7).await;
-    put(&store, "/hulse/brokers/old", OF_0_7).await;
-    put(&bookkeeper, &Claim::path(&root, &"hulse:1".into()), b"\x10\x02\x2a\x030.7").await;
-    let Err(FinalizeError::TooOld(servers)) = finalize().await else { panic!("the previous release is too old") };
-    assert_eq!(servers, ["broker old", "broker starting", "bookie hulse:1 (stopped)"]);
-
     put(&store, "/hulse/brokers/starting", OF_0_8).await;
     put(&store, "/hulse/brokers/old", OF_0_8).await;
     put(&bookkeeper, &Claim::path(&root, &"hulse:1".into()), b"\x10\x02\x2a\x030.8").await;
-    assert_eq!([finalize().await.unwrap().version, finalize().await.unwrap().version], [V0_8; 2]);
-    assert_eq!([stored(&store).await.unwrap(), stored(&bookkeeper).await.unwrap()], [V0_8; 2]);
+    let Err(FinalizeError::TooOld(servers)) = finalize().await else { panic!("the previous release is too old") };
+    assert_eq!(servers, ["broker old", "broker starting", "bookie hulse:1 (stopped)"]);
+
+    put(&store, "/hulse/brokers/starting", OF_0_9).await;
+    put(&store, "/hulse/brokers/old", OF_0_9).await;
+    put(&bookkeeper, &Claim::path(&root, &"hulse:1".into()), b"\x10\x02\x2a\x030.9").await;
+    assert_eq!([finalize().await.unwrap().version, finalize().await.unwrap().version], [V0_9; 2]);
+    assert_eq!([stored(&store).await.unwrap(), stored(&bookkeeper).await.unwrap()], [V0_9; 2]);
 }
 
 #[tokio::test]
 async fn the_preview_has_the_features_of_all_later_versions() {
-    for version in [V0_6, V0_7, V0_8] {
+    for version in [V0_6, V0_7, V0_8, V0_9] {
         let store = MemoryStore::new();
         put(&store, NODE, version.to_string()).await;
         let upgrade = Upgrade::of_standalone(&store).await.unwrap();
@@ -155,6 +157,6 @@ async fn the_preview_has_the_features_of_all_later_versions() {
         assert_eq!(upgrade.changes.contains(&"A role can have a home namespace."), version == V0_6);
 
         assert!(upgrade.finalize(&store, &store).await.unwrap().changes.is_empty());
-        assert_eq!(stored(&store).await.unwrap(), V0_8);
+        assert_eq!(stored(&store).await.unwrap(), V0_9);
     }
 }

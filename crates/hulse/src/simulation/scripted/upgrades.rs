@@ -13,7 +13,7 @@ fn the_reference_deployment_loses_nothing_in_restarts_and_in_finalizing() {
     script(async || {
         let reference = reference("").await;
         let [first, .., last] = &reference.nodes;
-        assert_eq!(first.get(VERSION).await["version"], "0.8");
+        assert_eq!(first.get(VERSION).await["version"], "0.9");
         // The nodes notice this at their next start.
         first.store().delete(cluster_version::NODE, Expected::Any).await.unwrap();
         let steps = async {
@@ -36,7 +36,7 @@ fn the_reference_deployment_loses_nothing_in_restarts_and_in_finalizing() {
         };
         reference.under_load(steps).await;
         for node in &reference.nodes {
-            assert_eq!(node.metric(NOT_FINALIZED, &[r#"cluster_version="0.8""#]).await, 0.0);
+            assert_eq!(node.metric(NOT_FINALIZED, &[r#"cluster_version="0.9""#]).await, 0.0);
         }
         assert!(last.get("alerts").await["alerts"]["HulseUpgradeNotFinalized"].is_null());
     });
