@@ -51,7 +51,7 @@ pub use address::{ServiceUrl, UrlError};
 pub use client::{Client, ClientOptions};
 pub use conf::{ClientConf, ConfError};
 pub use consumer::{
-    Acknowledged, Consumer, ConsumerOptions, Durability, InitialPosition, OnEncrypted, PatternError, SeekTarget,
+    Acknowledged, Consumer, ConsumerOptions, Durability, InitialPosition, OnEncrypted, PatternError, SeekTarget, Share,
     SubscriptionType, TopicPattern, Topics,
 };
 pub use credentials::{Credentials, CredentialsError, PluginError};

@@ -159,6 +159,7 @@ impl Discovery {
         for name in &self.named {
             wanted.remove(name.as_str());
         }
+        wanted.retain(|_, (name, _)| self.opener.takes(name));
         Ok(wanted)
     }
 }

@@ -31,6 +31,7 @@ use crate::message::{Message, MessageId};
 use crate::time::now;
 
 pub use self::discovery::{PatternError, TopicPattern, Topics};
+pub use self::opening::Share;
 pub(crate) use self::state_machine::Start;
 
 /// The subscription type, which determines how messages are distributed among consumers.
@@ -133,6 +134,8 @@ pub struct ConsumerOptions {
     pub schema: Option<Schema>,
     /// Metadata that the topic's statistics show for the consumer.
     pub properties: Vec<(String, String)>,
+    /// If set, the consumer subscribes only to this part of its topics and partitions, which may be empty.
+    pub share: Option<Share>,
 }
 
 impl Default for ConsumerOptions {
@@ -154,6 +157,7 @@ impl Default for ConsumerOptions {
             on_encrypted: OnEncrypted::default(),
             schema: None,
             properties: Vec::new(),
+            share: None,
         }
     }
 }
@@ -237,6 +241,7 @@ impl Consumer {
         }
         let is_shared = options.subscription_type.is_shared();
         let mut opener = Opener::new(client, subscription, options, start);
+        names.retain(|name| opener.takes(name));
         // From here on, a failure drops `consumer`, which closes the partitions that are already open.
         let mut consumer = Consumer {
             partitions: Vec::new(),

@@ -1,7 +1,9 @@
 //! Opens the partitions of one consumer with its options.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use pulsar_proto::hash::murmur3;
 use pulsar_proto::{MessageId as Id, TopicName};
 use tokio::sync::Notify;
 
@@ -17,6 +19,13 @@ use crate::message::key_values;
 
 /// The maximum size of a decompressed payload. A limit is needed because the size comes from an untrusted producer.
 const LARGEST_PAYLOAD_BYTES: usize = 128 << 20;
+
+/// One of `count` disjoint parts of all topics and partitions. Only its name decides to which part a partition belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Share {
+    pub index: u32,
+    pub count: NonZeroU32,
+}
 
 /// How a consumer came to have a partition.
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,6 +62,14 @@ impl Opener {
             creates_topic: true,
         };
         Opener { client: client.clone(), arrived: Arc::new(Notify::new()), options, params, start, next_part: 0 }
+    }
+
+    /// Returns whether a topic or partition is in the consumer's share. The partitions of a topic are dealt in turn.
+    pub(super) fn takes(&self, topic: &TopicName) -> bool {
+        self.options.share.is_none_or(|Share { index, count }| {
+            let first = murmur3(topic.partitioned_topic().as_str().as_bytes());
+            first.wrapping_add(topic.partition_index().unwrap_or(0)) % count == index
+        })
     }
 
     /// Subscribes to one of the consumer's `count` topics and partitions.
