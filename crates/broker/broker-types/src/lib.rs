@@ -17,7 +17,8 @@ mod scalable;
 mod schema;
 mod system_topics;
 mod tenant_limits;
-mod time_text;
+
+pub use iso_time::iso;
 
 pub use self::bundle_host::{BackgroundFuture, BundleHost};
 pub use self::bundles::{Bundle, Bundles, InvalidBundles};
@@ -44,7 +45,6 @@ pub use self::system_topics::{
 pub use self::tenant_limits::{
     Fullness, LimitedResource, LiveSize, TenantLimiter, TenantLimiters, TenantLimits, counts_for_tenant,
 };
-pub use self::time_text::{iso, iso_opt, parse_iso};
 
 /// The subscription with which a restore of the metadata keeps a topic's messages. The policies may be outdated, so
 /// none of them removes anything until the operator accepts the restore by deleting this subscription.
@@ -78,4 +78,9 @@ pub const REST_PRODUCER: &str = "__rest-";
 pub fn partitioned_path(topic: &pulsar_proto::TopicName) -> String {
     let domain = topic.domain().as_str();
     format!("/admin/partitioned-topics/{}/{domain}/{}", topic.namespace_str(), topic.encoded_local_name())
+}
+
+/// Like [`iso`], for an optional time.
+pub fn iso_opt(unix_ms: Option<u64>) -> Option<String> {
+    unix_ms.map(iso)
 }

@@ -2,8 +2,6 @@
 
 use std::fmt::{Display, Write as _};
 
-use broker_types::iso;
-
 /// The text so far. Each method adds the comma that it needs, and returns `None` beyond the limit.
 pub(crate) struct JsonText {
     text: String,
@@ -47,16 +45,4 @@ impl JsonText {
     pub(crate) fn finish(self) -> String {
         self.text
     }
-}
-
-/// Formats a time of the years from 0 on as ISO 8601 without a zone.
-pub(crate) fn timestamp(unix_nanos: i128) -> Option<String> {
-    // The calendar repeats after 400 years, and `iso` starts in 1970.
-    const SHIFT_YEARS: u64 = 2000;
-    const SHIFT_SECONDS: i128 = 5 * 146_097 * 86_400;
-    let shifted = iso(((unix_nanos.div_euclid(1_000_000_000) + SHIFT_SECONDS) * 1000).try_into().ok()?);
-    let (year, rest) = shifted.trim_end_matches('Z').split_once('-')?;
-    let year = year.parse::<u64>().ok()?.checked_sub(SHIFT_YEARS)?;
-    let text = format!("{year:04}-{rest}.{:09}", unix_nanos.rem_euclid(1_000_000_000));
-    Some(text.trim_end_matches('0').trim_end_matches('.').to_owned())
 }

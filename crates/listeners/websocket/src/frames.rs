@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker_types::{iso, parse_iso};
+use broker_types::iso;
 use bytes::Bytes;
 use client::{CompressionType, Encryption, OutgoingMessage};
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Optio
         return Err(refuse("encryptionParam is not supported yet".to_owned()));
     }
     let event_time_ms = match request.event_time.as_deref() {
-        Some(text) => Some(parse_iso(text).ok_or_else(|| refuse(format!("Text '{text}' could not be parsed")))?),
+        Some(text) => Some(event_time(text).ok_or_else(|| refuse(format!("Text '{text}' could not be parsed")))?),
         None => None,
     };
     let at = u64::try_from(request.deliver_at).ok().filter(|at| *at > 0);
@@ -68,6 +68,11 @@ pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Optio
         ..Default::default()
     };
     Ok((message, request.context))
+}
+
+/// Parses a time from 1970 on into Unix milliseconds. As in Pulsar, a space cannot stand for the `T`.
+pub(crate) fn event_time(text: &str) -> Option<u64> {
+    iso_time::parse(text).filter(|_| !text.contains(' '))?.try_into().ok()
 }
 
 /// The response that a producer receives for each message.
@@ -265,6 +270,9 @@ mod tests {
             (r#"{"context":"7"}"#, 7, Some("7")),
             (r#"{"payload":"?","context":"7"}"#, 7, Some("7")),
             (r#"{"payload":"","eventTime":"now"}"#, 7, None),
+            (r#"{"payload":"","eventTime":"2026-02-31T00:00:00Z"}"#, 7, None),
+            (r#"{"payload":"","eventTime":"2026-11-30 01:53:19Z"}"#, 7, None),
+            (r#"{"payload":"","eventTime":"1970-01-01T00:00:00+01:00"}"#, 7, None),
             (r#"{"payload":"","encryptionParam":"x"}"#, 7, None),
         ];
         for (text, code, context) in cases {

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker_types::{iso, parse_iso};
+use broker_types::iso;
 use bytes::BytesMut;
 use serde_json::json;
 
@@ -33,7 +33,7 @@ pub fn websocket_message(input: &[u8]) {
         "replicationClusters": message.replicate_to,
     });
     if let Some(time) = message.event_time_ms.filter(|time| *time < YEAR_10000_MS) {
-        assert_eq!(parse_iso(&iso(time)), Some(time));
+        assert_eq!(frames::event_time(&iso(time)), Some(time));
     }
     let without_times = client::OutgoingMessage { event_time_ms: None, deliver_at_ms: None, ..message };
     assert_eq!(frames::message(&frame.to_string(), 1000), Ok((without_times, context)));

@@ -7,7 +7,7 @@ use broker_types::{Schema, SchemaType};
 use super::rewriting::take_size;
 use super::{Avro, Primitive, Shape, Type, take_long};
 use crate::json::Json;
-use crate::json_text::{JsonText, timestamp};
+use crate::json_text::JsonText;
 use crate::limits::MAX_DEPTH;
 
 impl Avro<'_> {
@@ -92,7 +92,7 @@ fn primitive(of: Primitive, definition: &Json, input: &mut &[u8], out: &mut Json
 fn time(logical_type: &str, count: i128) -> Option<String> {
     let (kind, unit) = logical_type.rsplit_once('-').unwrap_or((logical_type, "days"));
     let units = [("days", 86_400_000_000_000), ("millis", 1_000_000), ("micros", 1000), ("nanos", 1)];
-    let text = timestamp(count * units.iter().find(|(name, _)| *name == unit)?.1)?;
+    let text = iso_time::without_zone(count * units.iter().find(|(name, _)| *name == unit)?.1)?;
     match kind {
         "date" => Some(text.split_once('T')?.0.to_owned()),
         "time" => text.strip_prefix("1970-01-01T").map(String::from),

@@ -5,7 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use protox::prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
 
 use super::Protobuf;
-use crate::json_text::{JsonText, timestamp};
+use crate::json_text::JsonText;
 
 impl Protobuf {
     /// Returns `None` unless the bytes are a message of the type at `indexes`.
@@ -53,7 +53,7 @@ fn print(value: &Value, of: &Kind, out: &mut JsonText) -> Option<()> {
         }
         Value::Message(time) if time.descriptor().full_name() == "google.protobuf.Timestamp" => {
             let (seconds, nanos) = (time.get_field_by_number(1)?.as_i64()?, time.get_field_by_number(2)?.as_i32()?);
-            out.string(&(timestamp(i128::from(seconds) * 1_000_000_000 + i128::from(nanos))? + "Z"))
+            out.string(&(iso_time::without_zone(i128::from(seconds) * 1_000_000_000 + i128::from(nanos))? + "Z"))
         }
         Value::Message(message) => {
             out.raw("{")?;
