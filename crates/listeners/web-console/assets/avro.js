@@ -44,6 +44,15 @@ export class Reader {
 /** A number if that is exact, and otherwise its digits. @param {bigint} value */
 export const exact = (value) => (Number.isSafeInteger(Number(value)) ? Number(value) : String(value));
 
+/** JSON has no numbers for NaN and the infinities, so they become text. @param {number} value */
+export const double = (value) => (Number.isFinite(value) ? value : String(value));
+
+/** A float with the fewest digits that identify it: 0.1, not 0.10000000149011612. @param {number} value */
+export function float(value) {
+  const rounded = Array.from({ length: 9 }, (_, index) => Number(value.toPrecision(index + 1)));
+  return double(rounded.find((one) => Math.fround(one) === value) ?? value);
+}
+
 /** @param {Uint8Array} bytes */
 export const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
 
@@ -75,8 +84,8 @@ export function readAvro(schema, payload) {
       case "null": return null;
       case "boolean": return reader.take(1)[0] !== 0;
       case "int": case "long": return exact(long());
-      case "float": return reader.view(4).getFloat32(0, true);
-      case "double": return reader.view(8).getFloat64(0, true);
+      case "float": return float(reader.view(4).getFloat32(0, true));
+      case "double": return double(reader.view(8).getFloat64(0, true));
       case "string": return string();
       case "bytes": return hex(sized());
       case "fixed": return hex(reader.take(type.size));

@@ -1,6 +1,6 @@
 // Turns a stored entry, as the REST API returns it, into its messages, and a payload into text.
 
-import { Reader, hex, readAvro } from "./avro.js";
+import { Reader, float, hex, readAvro } from "./avro.js";
 import { MASK, hasMasks, isJson, maskText } from "./mask.js";
 import { protobufFields, readProtobuf, utf8 } from "./protobuf.js";
 
@@ -61,7 +61,7 @@ const PRIMITIVES = {
   INT16: (reader) => reader.view(2).getInt16(0),
   INT32: (reader) => reader.view(4).getInt32(0),
   INT64: (reader) => reader.view(8).getBigInt64(0),
-  FLOAT: (reader) => reader.view(4).getFloat32(0),
+  FLOAT: (reader) => float(reader.view(4).getFloat32(0)),
   DOUBLE: (reader) => reader.view(8).getFloat64(0),
   TIMESTAMP: (reader) => new Date(Number(reader.view(8).getBigInt64(0))).toISOString(),
 };

@@ -37,7 +37,8 @@ export const dateTime = (when, timeZone) => new Date(when).toLocaleString("sv", 
 export function instantOf(local, timeZone) {
   const offsetAt = (/** @type {number} */ unixMs) => Date.parse(`${dateTime(unixMs, timeZone).replace(" ", "T")}Z`) - Math.floor(unixMs / 1000) * 1000;
   const asUtc = Date.parse(`${local}Z`);
-  if (Number.isNaN(asUtc)) throw new Error(`"${local}" is not a time such as 2030-12-31T23:59:00.`);
+  // Browsers take 31 February for a day in March.
+  if (Number.isNaN(asUtc) || !new Date(asUtc).toISOString().startsWith(local.slice(0, 10))) throw new Error(`"${local}" is not a time such as 2030-12-31T23:59:00.`);
   // The second step corrects the first near a change of daylight saving time.
   return asUtc - offsetAt(asUtc - offsetAt(asUtc));
 }

@@ -1,6 +1,6 @@
 // Reads Protobuf messages into plain values, with the descriptors of a `PROTOBUF_NATIVE` schema.
 
-import { Reader, exact, hex } from "./avro.js";
+import { Reader, double, exact, float, hex } from "./avro.js";
 
 /** @typedef {import("./api.js").Json} Json */
 /** @typedef {Map<number, Json[]>} Fields */
@@ -39,8 +39,8 @@ const [MESSAGE, ENUM, REPEATED] = [11, 14, 3n];
 
 /** The wire type and the conversion for each number of `FieldDescriptorProto.Type`. @type {Record<number, [number, (raw: Json) => Json]>} */
 const TYPES = {
-  1: [1, (raw) => view(raw).getFloat64(0, true)],
-  2: [5, (raw) => view(raw).getFloat32(0, true)],
+  1: [1, (raw) => double(view(raw).getFloat64(0, true))],
+  2: [5, (raw) => float(view(raw).getFloat32(0, true))],
   3: [0, signed],
   4: [0, exact],
   5: [0, signed],
