@@ -41,8 +41,6 @@ struct State {
     is_provisional: bool,
     /// The namespace's policies have changed and cannot be read.
     is_namespace_stale: bool,
-    /// New events of topic-level policies cannot be read.
-    are_topics_stale: bool,
     /// The rate limits of the namespace's resource group.
     group: SharedLimits,
 }
@@ -59,7 +57,6 @@ impl EffectivePolicies {
             is_loaded: false,
             is_provisional: false,
             is_namespace_stale: false,
-            are_topics_stale: false,
             group,
             log_records: HashMap::default(),
             default_retention: RetentionPolicies::default(),
@@ -97,6 +94,11 @@ impl EffectivePolicies {
             Arc::make_mut(&mut all).is_in_doubt = true;
         }
         all
+    }
+
+    /// The policies of the topics that have none of their own.
+    pub fn of_namespace(&self) -> Arc<Effective> {
+        self.state.read().namespace.clone()
     }
 
     /// The policies that an open topic enforces. It discards nothing while they are in doubt.
@@ -174,11 +176,6 @@ impl EffectivePolicies {
         self.state.write().is_namespace_stale = true;
     }
 
-    /// Puts the policies of all topics [in doubt](Effective::is_in_doubt) until [`Self::set_topics`].
-    pub fn set_topics_stale(&self) {
-        self.state.write().are_topics_stale = true;
-    }
-
     /// See [`TopicPoliciesTable::is_unreadable`].
     pub fn is_unreadable(&self, topic: &TopicName, scope: Scope) -> bool {
         self.state.read().topic_policies.is_unreadable(topic, scope)
@@ -190,8 +187,7 @@ impl EffectivePolicies {
         let mut state = self.state.write();
         let old = std::mem::replace(&mut state.topic_policies, own);
         state.is_loaded = true;
-        let was_stale = std::mem::take(&mut state.are_topics_stale);
-        std::mem::take(&mut state.is_provisional) || was_stale || has_some || old.topics().next().is_some()
+        std::mem::take(&mut state.is_provisional) || has_some || old.topics().next().is_some()
     }
 
     /// Applies one topic policy event; see [`TopicPoliciesTable::apply`].
@@ -228,7 +224,6 @@ impl State {
 
     fn is_in_doubt(&self, topic: &TopicName) -> bool {
         self.is_namespace_stale
-            || self.are_topics_stale
             || [Scope::Local, Scope::Global].iter().any(|scope| self.topic_policies.is_unreadable(topic, *scope))
             || self.known_record(topic) == Some(&KnownRecord::Unreadable)
     }

@@ -56,19 +56,31 @@ impl Settings {
     pub(crate) fn current(&self) -> Arc<BrokerConfig> {
         self.0.read().config.clone()
     }
+
+    /// Whether these are the stored overrides that were last read.
+    pub(crate) fn are_read_from(&self, stored: &SettingOverrides) -> bool {
+        self.0.read().stored == *stored
+    }
 }
 
 struct CurrentSettings {
     config: Arc<BrokerConfig>,
     /// The overrides from which `config` was built.
     overrides: SettingOverrides,
+    /// All that were stored, also those that this broker ignores.
+    stored: SettingOverrides,
     /// The broker-wide publish and dispatch rate limiters.
     limits: SharedLimits,
 }
 
 impl CurrentSettings {
     fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
-        Self { config: Arc::new(config.clone()), overrides: SettingOverrides::new(), limits }
+        Self {
+            config: Arc::new(config.clone()),
+            overrides: SettingOverrides::new(),
+            stored: SettingOverrides::new(),
+            limits,
+        }
     }
 
     /// Applies a new configuration. A rate limiter whose rates did not change is kept, so traffic that it has already
@@ -139,9 +151,11 @@ impl Broker {
         let _reload_guard = self.inner().settings_reload_lock.lock().await;
         let stored = self.changed_settings().await?;
         let Some(dynamic) = self.inner().dynamic_settings.get() else { return Ok(()) };
-        let (config, changes) = dynamic.apply(&stored)?;
+        let applied = dynamic.apply(&stored);
         {
             let mut current = self.inner().settings.0.write();
+            current.stored = stored;
+            let (config, changes) = applied?;
             if current.overrides == changes {
                 return Ok(());
             }
@@ -155,7 +169,7 @@ impl Broker {
                 .iter()
                 .for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
         }
-        self.inner().tenancy.set_limits(limits(&config));
+        self.inner().tenancy.set_limits(limits(&self.settings()));
         self.inner().permission_changes.send_replace(());
         // The settings apply wherever no policy overrides them, so the effective policies may have changed.
         self.inner().followed.refresh_all().await;

@@ -65,7 +65,7 @@ use crate::stats_collection::StatsCollector;
 use crate::streams::Streams;
 use crate::system_events::EventPublisher;
 use crate::tiered_storage::TieredStorage;
-use crate::topic_policies::{FollowedNamespaces, PolicyRequests, TopicPolicyStore};
+use crate::topic_policies::{FollowedNamespaces, PolicyRequests, PolicySources, TopicPolicyStore};
 use crate::transactions::Transactions;
 use crate::upgrades::Upgrades;
 use crate::upkeep::Upkeep;
@@ -259,6 +259,7 @@ impl Broker {
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (deletions_tx, deletions_rx) = mpsc::channel(MAX_PENDING_DELETIONS);
         let (deleted_namespaces, namespaces_to_sweep) = mpsc::channel(MAX_WAITING_NAMESPACES);
+        let (policy_questions, asked_questions) = mpsc::unbounded_channel();
         let (remotes, remote_tasks) = Remotes::new();
         let (unacked, rotations) = (Arc::new(topics::BrokerUnacked::default()), Arc::default());
         let topic_memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, storage.cache.clone()));
@@ -288,6 +289,7 @@ impl Broker {
                 placement: shard_placement.clone(),
                 inactive_deletions: deletions_tx.clone(),
                 publish_latencies: PublishLatencies::default(),
+                policy_questions: Some(policy_questions.clone()),
                 migration_target: None,
                 remotes: remotes.clone(),
                 spare_disk_bytes: None,
@@ -308,7 +310,7 @@ impl Broker {
             tenant_limiters,
             symptoms: symptoms.clone(),
         };
-        let (policy_requests, policy_queues) = PolicyRequests::new();
+        let (policy_requests, policy_queues) = PolicyRequests::new(policy_questions);
         // Each part uses only parts that are created before it, and none of them knows the broker.
         let catalog = Catalog::new(&resources);
         let followed = FollowedNamespaces::new(&resources, &catalog, policy_requests);
@@ -342,6 +344,11 @@ impl Broker {
         let streams = Streams::new(&resources, &followed, &scalable, &host);
         let closed_topics =
             ClosedTopics::new(&resources, &topic_memory, &catalog, &followed, &log_records, &owners, &router);
+        let sources = PolicySources {
+            store: storage.metadata.clone(),
+            policies: topic_policy_store.clone(),
+            records: log_records,
+        };
         let upkeep = Upkeep {
             closed: closed_topics.clone(),
             config: resources.config.clone(),
@@ -425,6 +432,7 @@ impl Broker {
         });
         broker.spawn(TaskKind::Critical("deleting leftover ledgers"), move || delete_leftover_ledgers(storage));
         broker.spawn(TaskKind::Critical("upkeep of evicted topics"), move || upkeep.run());
+        broker.spawn(TaskKind::Critical("confirming policies"), move || sources.answer(asked_questions));
         broker.inner.migration.start();
         let tending = broker.scalable().clone();
         broker.spawn(TaskKind::Critical("scalable topics"), move || tending.tend());

@@ -83,7 +83,9 @@ impl LogRules {
             delete_retention_ms: parsed(configs, "delete.retention.ms").unwrap_or(DAY_MS),
             min_compaction_lag_ms: parsed(configs, "min.compaction.lag.ms").unwrap_or(0),
             max_compaction_lag_ms: parsed(configs, "max.compaction.lag.ms").unwrap_or(u64::MAX),
-            min_dirty_ratio: parsed(configs, "min.cleanable.dirty.ratio").unwrap_or(0.5),
+            min_dirty_ratio: parsed(configs, "min.cleanable.dirty.ratio")
+                .filter(|ratio: &f64| !ratio.is_nan())
+                .unwrap_or(0.5),
             min_replicas: parsed(configs, "min.insync.replicas").unwrap_or(1),
             source,
         }

@@ -137,6 +137,11 @@ impl Tenancy {
         found.filter(|(policies, _)| !policies.deleted).map(drop).ok_or_else(|| not_found("namespace", name.as_str()))
     }
 
+    /// Reads a namespace's policies from the store. Permissions that are kept in pages are missing.
+    pub async fn stored_policies(&self, name: &NamespaceName) -> Result<Option<Policies>, BrokerError> {
+        Ok(self.read(&policies_path(name)).await?.map(|(policies, _)| policies))
+    }
+
     /// Returns the local policies and the authoritative bundle boundaries. On first use they are created from the
     /// namespace's policies, unless the namespace is being deleted: the node could then outlive it.
     async fn local_policies(

@@ -138,8 +138,8 @@ pub use self::producing::{
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::is_reserved as is_reserved_cursor;
 pub use self::topic::{
-    BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position,
-    has_dead_letter_name, is_reserved, to_txn_position,
+    AskedDecision, BrokerUnacked, Env, InactiveTopicDeletion, PolicyQuestion, ProducerNames, PublishLatencies,
+    from_txn_position, has_dead_letter_name, is_reserved, to_txn_position,
 };
 pub use self::topic::{StoredIds, stored_sequence_ids};
 pub use self::traffic::{Traffic, TrafficWatch};

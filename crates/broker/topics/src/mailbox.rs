@@ -143,6 +143,12 @@ pub enum Command {
         namespace: Option<Arc<Namespace>>,
         policies: Arc<EffectivePolicies>,
     },
+    /// Answers a [`PolicyQuestion`](crate::PolicyQuestion) of a topic.
+    Answer {
+        topic: u64,
+        asked: Box<crate::AskedDecision>,
+        policies: Option<Arc<EffectivePolicies>>,
+    },
     /// Applies changed topic policies to the topic and its partitions.
     TopicPolicies {
         topic: TopicName,

@@ -4,6 +4,8 @@
 //! discards, and uses the permit once. Work that waits keeps the reason, and passes the gate again. The gate is the one
 //! place that decides what doubt and hold suspend. The broker and the listeners get neither gates nor permits.
 //!
+//! A reason that rests on the topic's policies passes only in the step that handles the [`Answer`] of their source.
+//!
 //! `docs/decisions/discarding.md` lists the proofs that these types cannot express.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,6 +86,19 @@ pub struct Gate {
     is_in_doubt: bool,
     /// The topic's metadata was restored, and the operator has not accepted that yet.
     is_held: bool,
+    /// A decision that rests on the policies needs no question, or its question has just been answered.
+    is_confirmed: bool,
+}
+
+/// What the source of a topic's policies says about a decision that was made before it was read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Answer {
+    #[default]
+    NotAsked,
+    /// It has the policies on which the decision was made.
+    Confirmed,
+    /// It has others, or has not answered.
+    Refused,
 }
 
 /// A reason that has passed the [`Gate`] of a topic. [`DiscardCounts::add`] uses it up.
@@ -133,11 +148,40 @@ impl Reason {
         }
     }
 
-    /// Returns the reason if its fact bears it out, and no state of a topic can suspend it. This is for a listener, which
-    /// drops a message by acknowledging it.
+    /// Returns the reason if its fact bears it out by the [agreed time](runtime::clock::agreed_ms), and no state of a topic
+    /// can suspend it. This is for a listener, which drops a message by acknowledging it.
     #[must_use]
-    pub fn if_due(self) -> Option<Reason> {
-        Gate { is_in_doubt: true, is_held: true }.admits(self).then_some(self)
+    pub fn if_due(mut self) -> Option<Reason> {
+        if let Reason::Expired { at_ms, now_ms } | Reason::ExpiredSession { at_ms, now_ms } = &mut self
+            && at_ms <= now_ms
+        {
+            *now_ms = runtime::clock::agreed_ms().min(*now_ms);
+        }
+        Gate { is_in_doubt: true, is_held: true, is_confirmed: false }.admits(self).then_some(self)
+    }
+
+    /// Whether the topic has decided this by its policies. Whoever else decides by a policy asks its source itself.
+    fn rests_on_policies(self) -> bool {
+        match self {
+            Reason::Retention(_)
+            | Reason::Carried(_)
+            | Reason::LogRetention { .. }
+            | Reason::Ttl(_)
+            | Reason::BacklogQuota { .. }
+            | Reason::Compaction { .. }
+            | Reason::UnusedSubscription { .. }
+            | Reason::InactiveTopic { .. }
+            | Reason::RemovedCluster => true,
+            Reason::Requested
+            | Reason::Replaced { .. }
+            | Reason::Lost { .. }
+            | Reason::QueueLimit
+            | Reason::Expired { .. }
+            | Reason::ExpiredSession { .. }
+            | Reason::SessionLimit { .. }
+            | Reason::Forbidden
+            | Reason::Decided(_) => false,
+        }
     }
 }
 
@@ -176,12 +220,19 @@ impl ReasonKind {
 
 impl Gate {
     /// The gate of a log until its topic sets one.
-    pub(crate) const OPEN: Gate = Gate { is_in_doubt: false, is_held: false };
+    pub(crate) const OPEN: Gate = Gate { is_in_doubt: false, is_held: false, is_confirmed: true };
 
     /// Only a topic may call this, because no other part knows its state. `crates/clippy.toml` enforces that.
     #[must_use]
     pub fn in_doubt_if(is_in_doubt: bool) -> Gate {
-        Gate { is_in_doubt, is_held: false }
+        Gate { is_in_doubt, ..Gate::OPEN }
+    }
+
+    /// A refusal is like a doubt that lasts for one step.
+    #[must_use]
+    pub fn with(self, answer: Answer) -> Gate {
+        let is_in_doubt = self.is_in_doubt || answer == Answer::Refused;
+        Gate { is_in_doubt, is_confirmed: answer == Answer::Confirmed, ..self }
     }
 
     #[must_use]
@@ -227,10 +278,17 @@ impl Gate {
         }
     }
 
-    /// Returns a permit if the gate [admits](Self::admits) the reason. `topic` is the name of the gate's topic or log.
+    /// Whether the reason lacks only the answer of the source of the policies.
+    #[must_use]
+    pub fn needs_answer(self, reason: Reason) -> bool {
+        !self.is_confirmed && reason.rests_on_policies() && self.admits(reason)
+    }
+
+    /// Returns a permit if the gate [admits](Self::admits) the reason and [needs no answer](Self::needs_answer). `topic` is
+    /// the name of the gate's topic or log.
     #[must_use]
     pub fn pass(self, topic: &str, reason: Reason) -> Option<Permit> {
-        self.admits(reason).then(|| Permit { topic: topic.into(), reason })
+        (self.admits(reason) && !self.needs_answer(reason)).then(|| Permit { topic: topic.into(), reason })
     }
 }
 
@@ -288,7 +346,12 @@ mod tests {
             (Reason::InactiveTopic { inactive: long, limit: short }, "o"),
             (Reason::InactiveTopic { inactive: short, limit: long }, ""),
         ] {
-            let passes = |at: &char| Gate { is_in_doubt: *at == 'd', is_held: *at == 'h' }.pass("t", reason).is_some();
+            let gate = |at: char| Gate { is_in_doubt: at == 'd', is_held: at == 'h', is_confirmed: true };
+            let passes = |at: &char| gate(*at).pass("t", reason).is_some();
+            let passes_with = |answer| Gate::OPEN.with(answer).pass("t", reason).is_some();
+            let is_of_others = matches!(reason, Reason::QueueLimit | Reason::Decided(_));
+            assert_eq!(passes_with(Answer::NotAsked), expected == "odh" || is_of_others, "{reason:?}");
+            assert_eq!(passes_with(Answer::Refused), expected == "odh", "{reason:?}");
             assert_eq!("odh".chars().filter(passes).collect::<String>(), expected, "{reason:?}");
             assert_eq!(reason.if_due().is_some(), expected == "odh", "{reason:?}");
             assert_eq!(ReasonKind::from_label(reason.kind().label()), Some(reason.kind()));

@@ -25,6 +25,16 @@ pub struct Now {
     pub monotonic_ms: u64,
     /// The same monotonic clock in microseconds. It is used for statistics, not for decisions.
     pub monotonic_us: u64,
+    /// By how much `unix_ms` may be ahead of the true time. It is zero while the time is agreed.
+    pub doubt_ms: u64,
+}
+
+impl Now {
+    /// The Unix time that has certainly come. Whatever expires or falls due goes by it.
+    #[must_use]
+    pub fn agreed_ms(self) -> u64 {
+        self.unix_ms - self.doubt_ms
+    }
 }
 
 /// An entry to append.
@@ -48,6 +58,8 @@ pub enum Event {
     Appended(AddDone),
     /// The task of an [`Effect::Run`] has finished.
     Finished(TaskResult),
+    /// Answers [`Effect::ConfirmTrim`] with its ledgers, or with none if the policies are not confirmed.
+    TrimConfirmed(Vec<bookkeeper_proto::LedgerId>),
 }
 
 /// An action that the driver must perform. Effects must be performed in order.
@@ -112,6 +124,9 @@ pub enum Effect {
         cause: WriteFailure,
     },
     WritesResumed,
+    /// Retention does not keep these ledgers. Ask the source of the policies, and feed its answer back as
+    /// [`Event::TrimConfirmed`]. Only a log whose [gate](crate::ManagedLedger::set_gate) needs answers asks.
+    ConfirmTrim(Vec<bookkeeper_proto::LedgerId>),
     /// Another broker now owns this managed ledger, or its metadata is inconsistent. It accepts no more adds or
     /// acknowledgements, so drop it; closing it would not write anything.
     Fenced {

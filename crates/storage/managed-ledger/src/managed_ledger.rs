@@ -121,6 +121,11 @@ impl ManagedLedger {
     pub fn on_event(&mut self, now: Now, event: Event, out: &mut Effects) {
         match event {
             Event::Appended(done) => self.appended(now, [done], out),
+            Event::TrimConfirmed(ledgers) => {
+                self.trimmer.on_answer(ledgers);
+                self.trim(now, out);
+                self.drive(now, out);
+            }
             Event::Finished(result) => {
                 // Reads and cleanups finish by the thousand, and no cursor waits for them, so avoid visiting up to a
                 // thousand cursors each time.
@@ -171,6 +176,7 @@ impl ManagedLedger {
     /// per second is enough.
     pub fn tick(&mut self, now: Now, out: &mut Effects) {
         self.reader.expire();
+        self.trimmer.forget_answer();
         let slowest = self.log.config.retention.keeps_nothing().then(|| self.cursors.slowest_durable());
         let result = self.writer.tick(now, &self.log.config, slowest, out);
         self.fence_on(result, out);

@@ -174,7 +174,7 @@ fn each_pass_over_a_long_list_yields_to_other_topics() {
         let older = ManagedLedgerInfo { ledger_info: (-ledgers..0).map(closed).collect(), ..Default::default() };
         let value = [&older.encode_to_vec(), &stored(&topic.fixture).value[..]].concat().into();
         block_on(stored_list::write(&*topic.fixture.store, NAME, value, Expected::Any)).unwrap();
-        let now = Now { unix_ms: 1 << 40, monotonic_ms: 0, monotonic_us: 0 };
+        let now = Now { unix_ms: 1 << 40, ..Now::default() };
         let options = OpenOptions { owner: 1, create_if_missing: false, config: None, properties: Vec::new(), now };
         let (opened, pauses) = count_pauses(ManagedLedger::open(&topic.fixture.context, NAME, options));
         assert_eq!((opened.unwrap().stats().entries, (pauses + 50) / 100), (ledgers as u64 + 1, passes));

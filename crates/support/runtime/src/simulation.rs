@@ -197,6 +197,11 @@ impl Process {
         World::entered().scheduler.lock().processes[self.0].clock_ahead = time;
     }
 
+    /// Sets the wall clock of the process so far behind the true time.
+    pub fn set_clock_behind(self, time: Duration) {
+        World::entered().scheduler.lock().processes[self.0].clock_behind = time;
+    }
+
     /// Returns the name of each task that has not ended.
     pub fn tasks(self) -> Vec<&'static str> {
         World::entered().scheduler.lock().tasks_of(self)
@@ -226,13 +231,15 @@ impl World {
     }
 
     pub(crate) async fn sleep_long(&self, time: Duration) {
-        let began = self.unix();
-        while timeout(time.saturating_sub(self.unix() - began), self.on_leap.notified()).await.is_ok() {}
+        let now = || self.elapsed() + self.skipped();
+        let began = now();
+        while timeout(time.saturating_sub(now() - began), self.on_leap.notified()).await.is_ok() {}
     }
 
     /// The wall-clock time since 1970.
     pub(crate) fn unix(&self) -> Duration {
-        UNIX_START + self.skipped() + self.elapsed() + self.with_running(|process| process.clock_ahead)
+        let start = self.with_running(|process| UNIX_START + process.clock_ahead - process.clock_behind);
+        start + self.skipped() + self.elapsed()
     }
 
     /// The process whose code is running.

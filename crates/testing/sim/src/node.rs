@@ -279,7 +279,7 @@ impl Node<'_> {
 
     fn now(&self) -> Now {
         let ms = self.model.clock_ms;
-        Now { unix_ms: ms, monotonic_ms: ms, monotonic_us: 1000 * ms }
+        Now { unix_ms: ms, monotonic_ms: ms, monotonic_us: 1000 * ms, doubt_ms: 0 }
     }
 
     /// Registers a pending request and returns its token.
@@ -534,6 +534,7 @@ impl Node<'_> {
                     return Err(InvariantError(format!("topic {topic} responds without a request: {effect:?}")).into());
                 }
                 Effect::NewEntries | Effect::WritesInterrupted { .. } | Effect::WritesResumed => {}
+                Effect::ConfirmTrim(_) => unreachable!("these logs have no gate"),
             }
         }
         Ok(())

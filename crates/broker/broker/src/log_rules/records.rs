@@ -14,6 +14,7 @@ use policies::log::{LogConfigs, LogRecord};
 use pulsar_proto::TopicName;
 use runtime::{BackgroundJob, HashMap, TaskKind};
 use tenancy::{Tenancy, metadata_error};
+use tokio::sync::{mpsc, oneshot};
 use topics::Command;
 use uuid::Uuid;
 
@@ -31,6 +32,8 @@ pub struct LogRecords {
     /// Numbers the reads as they begin, so that a slow one does not replace the result of a later one.
     reads: AtomicU64,
     in_effect: Mutex<InEffect>,
+    /// Takes the callers of [`Self::catch_up`].
+    waiting: mpsc::UnboundedSender<oneshot::Sender<()>>,
 }
 
 /// The records that have been put in effect.
@@ -44,7 +47,9 @@ struct InEffect {
 impl LogRecords {
     /// Starts following the changes of records. That ends when its shard stops.
     pub(crate) fn start(resources: &Resources, followed: &Arc<FollowedNamespaces>) -> Arc<Self> {
+        let (waiting, callers) = mpsc::unbounded_channel();
         let records = Arc::new(Self {
+            waiting,
             store: resources.storage.metadata.clone(),
             tenancy: resources.tenancy.clone(),
             shards: resources.shards.clone(),
@@ -53,7 +58,7 @@ impl LogRecords {
             in_effect: Mutex::default(),
         });
         let (follower, watch) = (records.clone(), records.store.watch(RECORDS));
-        records.shards.spawn(TaskKind::Critical("log records"), move || follower.follow(watch));
+        records.shards.spawn(TaskKind::Critical("log records"), move || follower.follow(watch, callers));
         records
     }
 
@@ -117,6 +122,16 @@ impl LogRecords {
         })
     }
 
+    /// Waits until the changes that the watch has been given are in effect. A record that cannot be read has then put its
+    /// topic in doubt.
+    pub(crate) async fn catch_up(&self) -> Result<(), BrokerError> {
+        let (reply, done) = oneshot::channel();
+        // The queue is closed only while the broker stops, and the reply is dropped then.
+        let _ = self.waiting.send(reply);
+        done.await
+            .map_err(|_| BrokerError::new(BrokerErrorKind::ServiceNotReady, "changed Kafka configs cannot be read"))
+    }
+
     /// Returns a record, and the precondition under which a write replaces exactly that.
     pub(super) async fn read(&self, id: Uuid) -> Result<Option<(LogRecord, Expected)>, BrokerError> {
         let Some(node) = self.get(&record_path(id)).await? else { return Ok(None) };
@@ -178,29 +193,35 @@ impl LogRecords {
         }
     }
 
-    async fn follow(self: Arc<Self>, mut watch: Watch) {
+    async fn follow(self: Arc<Self>, mut watch: Watch, mut callers: mpsc::UnboundedReceiver<oneshot::Sender<()>>) {
         let mut job = BackgroundJob::new("read changed Kafka configs");
-        while let Some(event) = watch.next().await {
-            let mut next = Some(event);
-            let mut changed = BTreeSet::new();
-            loop {
-                while let Some(event) = next.take().or_else(|| watch.try_next()) {
-                    match event.path() {
-                        Some(path) => changed.extend(path.rsplit('/').next().and_then(|id| id.parse::<Uuid>().ok())),
-                        None => changed.extend(self.in_effect.lock().by_id.keys().copied()),
-                    }
+        let (mut changed, mut waiting) = (BTreeSet::new(), Vec::new());
+        loop {
+            // All branches are cancel-safe, and the events are taken after the callers in any case.
+            let mut next = runtime::select! {
+                event = watch.next() => if event.is_some() { event } else { return },
+                _ = callers.recv_many(&mut waiting, usize::MAX) => None,
+                () = job.back_off(), if !changed.is_empty() => None,
+            };
+            while let Some(event) = next.take().or_else(|| watch.try_next()) {
+                match event.path() {
+                    Some(path) => changed.extend(path.rsplit('/').next().and_then(|id| id.parse::<Uuid>().ok())),
+                    None => changed.extend(self.in_effect.lock().by_id.keys().copied()),
                 }
-                let mut result = Ok(());
-                for id in std::mem::take(&mut changed) {
-                    if let Err(error) = self.on_change(id).await {
-                        result = Err(format!("the topic {id} discards nothing for now: {error}"));
-                        changed.insert(id);
-                    }
+            }
+            let mut result = Ok(());
+            for id in std::mem::take(&mut changed) {
+                if let Err(error) = self.on_change(id).await {
+                    result = Err(format!("the topic {id} discards nothing for now: {error}"));
+                    changed.insert(id);
                 }
-                if job.record(result).is_some() {
-                    break;
-                }
-                job.back_off().await;
+            }
+            job.record(result);
+            // The topic of a record that has never been read is not known, so it may be any.
+            let are_all_known = changed.iter().all(|id| self.in_effect.lock().by_id.contains_key(id));
+            for caller in waiting.drain(..).filter(|_| are_all_known) {
+                // The caller may have stopped waiting.
+                let _ = caller.send(());
             }
         }
     }

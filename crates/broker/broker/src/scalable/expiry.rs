@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broker_types::BrokerError;
-use managed_ledger::discarding::Reason;
+use managed_ledger::discarding::{Reason, ReasonKind};
 use metadata::Expected;
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
@@ -70,7 +70,8 @@ impl ScalableTopics {
         for name in unused {
             let unused = self.add_unused_time(topic, &name).await?;
             if unused >= limit {
-                self.delete_unused(topic, &name, Reason::UnusedSubscription { unused, limit }).await?;
+                self.followed.confirm(topic, &policies).await?;
+                self.delete_unused(topic, &name, Reason::Decided(ReasonKind::UnusedSubscription)).await?;
             }
         }
         Ok(())

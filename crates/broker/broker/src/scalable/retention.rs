@@ -6,8 +6,9 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 use broker_types::BrokerError;
 use managed_ledger::{Retention, RetentionSize, RetentionTime, TrimKeeps};
+use policies::Effective;
 use pulsar_proto::TopicName;
-use runtime::clock::unix_ms;
+use runtime::clock::agreed_ms;
 use scalable::retention::{StoredLedger, StoredSegment, retained_since_ms};
 use scalable::{Layout, Segment, SegmentId};
 use topics::TopicRequest;
@@ -43,11 +44,13 @@ impl ScalableTopics {
         }
         let surplus: BTreeSet<SegmentId> = match retention.size {
             RetentionSize::Bytes(0) => layout.segments.keys().copied().collect(),
-            RetentionSize::Bytes(limit) if layout.segments.len() > 1 => self.trim_to_size(topic, layout, limit).await,
+            RetentionSize::Bytes(limit) if layout.segments.len() > 1 => {
+                self.trim_to_size(topic, layout, limit, &policies).await
+            }
             RetentionSize::Bytes(_) | RetentionSize::Unlimited => BTreeSet::new(),
         };
         let is_released = |segment: &Segment, sealed_ms: u64| {
-            let age = Duration::from_millis(unix_ms().saturating_sub(sealed_ms));
+            let age = Duration::from_millis(agreed_ms().saturating_sub(sealed_ms));
             let has_expired = matches!(retention.time, RetentionTime::For(time) if age >= time);
             !segment.is_active() && age >= least && (surplus.contains(&segment.id) || has_expired)
         };
@@ -61,6 +64,9 @@ impl ScalableTopics {
                 released.insert(segment.id);
             }
         }
+        if !released.is_empty() && self.followed.confirm(topic, &policies).await.is_err() {
+            released.clear();
+        }
         Ok(released)
     }
 
@@ -72,7 +78,13 @@ impl ScalableTopics {
     }
 
     /// Returns the segments that are surplus as a whole. What cannot be read counts as empty, which keeps older messages.
-    async fn trim_to_size(&self, topic: &TopicName, layout: &Layout, limit_bytes: u64) -> BTreeSet<SegmentId> {
+    async fn trim_to_size(
+        &self,
+        topic: &TopicName,
+        layout: &Layout,
+        limit_bytes: u64,
+        policies: &Effective,
+    ) -> BTreeSet<SegmentId> {
         let mut all = Vec::new();
         for segment in layout.segments.values() {
             let ledgers = self.listed_ledgers(&segment.topic(topic)).await;
@@ -92,6 +104,9 @@ impl ScalableTopics {
             }
         }
         let Some(since_ms) = retained_since_ms(&all, limit_bytes) else { return BTreeSet::new() };
+        if self.followed.confirm(topic, policies).await.is_err() {
+            return BTreeSet::new();
+        }
         for one in &all {
             if let Some(ledger) = one.first_retained(since_ms)
                 && let Err(error) = self.trim_before(&one.segment.topic(topic), ledger).await

@@ -13,6 +13,7 @@ use policies::{Effective, RetentionPolicies};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use topics::PolicyQuestion;
 
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
@@ -43,6 +44,7 @@ pub(crate) struct FollowedNamespaces {
 pub(crate) struct PolicyRequests {
     refresh: mpsc::UnboundedSender<Refresh>,
     follow: mpsc::UnboundedSender<(NamespaceName, Arc<FollowedNamespace>)>,
+    questions: mpsc::UnboundedSender<PolicyQuestion>,
 }
 
 /// The work that [`FollowedNamespaces`] leaves to the store.
@@ -63,8 +65,6 @@ pub(super) struct FollowedNamespace {
     /// The policies in effect for the namespace's topics.
     pub(super) effective: Arc<EffectivePolicies>,
     pub(super) progress: watch::Sender<Progress>,
-    /// True from the end of one reader of the events until the next has caught up.
-    pub(super) is_interrupted: watch::Sender<bool>,
     /// Serializes policy changes, so that each one starts from the result of the previous one.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     /// Notified when the namespace has been deleted.
@@ -83,9 +83,9 @@ pub(super) enum Progress {
 }
 
 impl PolicyRequests {
-    pub(crate) fn new() -> (Self, PolicyQueues) {
+    pub(crate) fn new(questions: mpsc::UnboundedSender<PolicyQuestion>) -> (Self, PolicyQueues) {
         let ((refresh_tx, refresh), (follow_tx, follow)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        (Self { refresh: refresh_tx, follow: follow_tx }, PolicyQueues { refresh, follow })
+        (Self { refresh: refresh_tx, follow: follow_tx, questions }, PolicyQueues { refresh, follow })
     }
 }
 
@@ -105,6 +105,21 @@ impl FollowedNamespaces {
     pub(crate) async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
         let namespace = self.catalog.namespace_of(topic).await?;
         Ok(self.load_effective_policies(topic, &namespace).await.for_topic(topic))
+    }
+
+    /// Fails unless a read that begins after this call finds the policies on which a decision to discard was made.
+    pub(crate) async fn confirm(&self, topic: &TopicName, decided_on: &Effective) -> Result<(), BrokerError> {
+        let (reply, stored) = oneshot::channel();
+        let answer = Box::new(move |policies| drop(reply.send(policies)));
+        // The queue is closed only while the broker stops, and the reply is dropped then.
+        let _ = self.requests.questions.send(PolicyQuestion { topic: topic.clone(), answer });
+        if !decided_on.is_in_doubt
+            && stored.await.ok().flatten().is_some_and(|all| *all.for_topic(topic) == *decided_on)
+        {
+            return Ok(());
+        }
+        let message = format!("the policies of {topic} have changed, or cannot be read");
+        Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
     }
 
     /// Returns the effective policies of a topic's namespace, including the topic-level ones.
@@ -214,7 +229,6 @@ impl FollowedNamespace {
         Self {
             effective: Arc::new(effective),
             progress: watch::Sender::new(Progress::Loading),
-            is_interrupted: watch::Sender::new(false),
             write_lock: tokio::sync::Mutex::default(),
             deleted: Notify::new(),
         }

@@ -30,23 +30,15 @@ const READER_NAME: &str = "topic-policies";
 /// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this many checks without a message, that broker must answer a request within [`PROBE_TIMEOUT`].
-const CHECKS_PER_PROBE: u32 = 5;
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The known policies count as outdated after an interruption of this length. A move of the topic takes less.
-const STALE_AFTER: Duration = Duration::from_secs(5);
-
 /// Maximum number of messages in flight to the reader.
 const PERMITS: u32 = 100;
 
 impl TopicPolicyStore {
     /// Reads and applies the namespace's policy events until the namespace is deleted.
     pub(super) async fn follow(self: Arc<Self>, name: NamespaceName, followed: Arc<FollowedNamespace>) {
-        // All branches may be cancelled at any time: the policies that were read stay in effect.
+        // Both branches may be cancelled at any time: the policies that were read stay in effect.
         runtime::select! {
             () = self.keep_following(&name, &followed) => {}
-            () = self.watch_interruptions(&name, &followed) => {}
             () = followed.deleted.notified() => {}
         }
     }
@@ -88,20 +80,6 @@ impl TopicPolicyStore {
         last.map(position)
     }
 
-    /// Keeps the topics from discarding while a change of their policies would go unnoticed.
-    async fn watch_interruptions(&self, name: &NamespaceName, followed: &FollowedNamespace) {
-        let mut state = followed.is_interrupted.subscribe();
-        while state.wait_for(|is_interrupted| *is_interrupted).await.is_ok() {
-            if tokio::time::timeout(STALE_AFTER, state.wait_for(|is_interrupted| !is_interrupted)).await.is_err() {
-                tracing::info!(namespace = %name, "topic-level policies may be outdated: topics discard nothing until they are read again");
-                followed.effective.set_topics_stale();
-                self.push_to_namespace(name, None, followed);
-                // The sender outlives this call.
-                let _ = state.changed().await;
-            }
-        }
-    }
-
     async fn keep_following(&self, name: &NamespaceName, followed: &FollowedNamespace) {
         let Ok(topic) = change_events_topic(name) else { return };
         let mut job = BackgroundJob::new("read topic-level policies").about(name);
@@ -121,7 +99,6 @@ impl TopicPolicyStore {
                 }
                 Err(error) => Err(error),
             };
-            followed.is_interrupted.send_if_modified(|is_interrupted| !std::mem::replace(is_interrupted, true));
             if let Err(error) = result {
                 job.failed(&ErrorChain(&error));
             }
@@ -140,7 +117,6 @@ impl TopicPolicyStore {
     ) {
         let has_changed = followed.effective.set_topics(table);
         followed.progress.send_replace(Progress::ReadTo(read_to));
-        followed.is_interrupted.send_replace(false);
         if has_changed {
             // Topics that opened without waiting for the policies are all notified at once.
             self.followed.request_refresh(name);
@@ -248,23 +224,18 @@ impl EventSource {
                 Ok(Some((message.position, store.events_in(topic, message.entry))))
             }
             EventSource::Remote { reader, owner, .. } => loop {
-                for _ in 0..CHECKS_PER_PROBE {
-                    if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
-                        let message = message.map_err(|error| cannot_read(owner, &error))?;
-                        let at = position(message.id().id());
-                        let (key, value) = (message.key, (!message.is_null).then_some(message.payload));
-                        let event = key.map(|key| StoredEvent { key, value, schema_version: message.schema_version });
-                        return Ok(Some((at, event.into_iter().collect())));
-                    }
-                    // Check the owner, because the reader would look the topic up at a broker that may be gone.
-                    match store.owners.owner(topic).await? {
-                        (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
-                        _ => return Ok(None),
-                    }
+                if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
+                    let message = message.map_err(|error| cannot_read(owner, &error))?;
+                    let at = position(message.id().id());
+                    let (key, value) = (message.key, (!message.is_null).then_some(message.payload));
+                    let event = key.map(|key| StoredEvent { key, value, schema_version: message.schema_version });
+                    return Ok(Some((at, event.into_iter().collect())));
                 }
-                // Silence means that nothing has changed only if the owner still answers.
-                let answer = tokio::time::timeout(PROBE_TIMEOUT, reader.last_message_id()).await;
-                answer.map_err(|error| cannot_read(owner, &error))?.map_err(|error| cannot_read(owner, &error))?;
+                // Check the owner, because the reader would look the topic up at a broker that may be gone.
+                match store.owners.owner(topic).await? {
+                    (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
+                    _ => return Ok(None),
+                }
             },
         }
     }

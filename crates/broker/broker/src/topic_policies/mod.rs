@@ -2,8 +2,9 @@
 //!
 //! To follow a namespace means to read these events and keep applying new ones. Opening a topic waits until its
 //! policies are known, but only for a limited time: a namespace must not become unavailable because its policies cannot
-//! be read. Its topics discard nothing while their policies are unknown or may be outdated.
+//! be read. Its topics discard nothing before [`confirming`] has found their policies to be the stored ones.
 
+mod confirming;
 mod events;
 mod followed;
 mod following;
@@ -37,6 +38,7 @@ use crate::schema_checks::TopicSchemas;
 use crate::shards::{CONTROL_SHARD, Shards};
 use crate::system_events::EventPublisher;
 
+pub(crate) use self::confirming::PolicySources;
 pub(crate) use self::followed::{FollowedNamespaces, PolicyQueues, PolicyRequests};
 
 /// The delay before the policies of a namespace are read again after a failure.
@@ -193,6 +195,15 @@ impl TopicPolicyStore {
         for shard in self.shards.all() {
             shard.post(Command::TopicPolicies { topic: topic.clone(), policies: followed.effective.clone() });
         }
+    }
+
+    /// Waits for a read of the metadata store that begins after this call, and that all callers share. Then every watch has
+    /// been given the earlier changes. A listener calls this between its decision to discard messages and carrying it out.
+    ///
+    /// # Errors
+    /// `ServiceNotReady` if the topic's policies are not confirmed. Discard nothing, and decide again later.
+    pub async fn confirm(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        self.followed.confirm(topic, &*self.followed.effective_policies(topic).await?).await
     }
 
     /// Returns the policies that were set on the topic itself. Only the topic's owner answers, because other brokers

@@ -60,7 +60,6 @@ async fn check_kept(broker: &Broker, damage: impl Future, repair: impl Future) {
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();
     damage.await;
-    until(async || broker.effective_policies(&topic(TOPIC)).await.ok().is_none_or(|all| all.is_in_doubt)).await;
     let before = consumer.last_message_id().await.unwrap().mark_delete;
     let mut last = before;
     for sequence_id in 0..3 {

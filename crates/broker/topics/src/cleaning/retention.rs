@@ -10,6 +10,7 @@ use ledger::ErrorChain;
 use managed_ledger::discarding::{Gate, Reason, ReasonKind, Unit};
 use managed_ledger::{Expired, ManagedLedger, ManagedLedgerConfig, Position, Retention, TrimKeeps};
 use policies::Effective;
+use policies::log::LogRules;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
@@ -61,6 +62,8 @@ pub(crate) enum RetentionEffect {
     Store(LogFact, Reply<()>),
     /// Tell the readers by offset how far records have expired.
     PublishExpiry,
+    /// Ask the source of the policies, and then report this result again.
+    Confirm(Box<ExpiryResult>),
     Trim(TrimKeeps, Reply<()>),
 }
 
@@ -68,6 +71,8 @@ pub(crate) enum RetentionEffect {
 #[derive(Default)]
 struct RetentionChecks {
     step: Step,
+    /// The policies that the latest check follows.
+    rules: Option<(Option<Arc<LogRules>>, Retention)>,
     /// What the last check has left. It holds while the basis stays the same.
     unexpired: Option<(Basis, Option<Unexpired>)>,
     /// How far the log of a [table](Basis::is_table) has expired, which is not stored.
@@ -185,7 +190,9 @@ impl LogRetention {
         }
         if applies && let Some((job, step)) = self.due_check(expired, topic, ctx) {
             ctx.background_tasks.push(BackgroundTask::Expire(Box::new(job)));
-            self.0.get_or_insert_default().step = step;
+            let checks = self.0.get_or_insert_default();
+            checks.step = step;
+            checks.rules = Some(topic.rules());
         } else if let Some(checks) = &mut self.0 {
             topic.effects.extend(checks.trims.drain(..).map(|reply| RetentionEffect::Trim(TrimKeeps::Retained, reply)));
         }
@@ -198,15 +205,24 @@ impl LogRetention {
         ctx: &mut ShardContext<'_>,
     ) {
         let Some(checks) = &mut self.0 else { return };
-        let Step::Reading(basis, _) = std::mem::take(&mut checks.step) else { return };
+        let Step::Reading(basis, _) = checks.step else { return };
+        let old = topic.log.expired();
+        let expires =
+            |found: &ExpiryResult| !basis.is_table && (found.through > old.through || found.offset > old.offset);
+        let reason = |found: &ExpiryResult| Reason::LogRetention { through: found.through };
+        let result = match result {
+            Ok(found) if expires(&found) && topic.gate.needs_answer(reason(&found)) => {
+                return topic.effects.push(RetentionEffect::Confirm(found));
+            }
+            result => result,
+        };
+        checks.step = Step::Idle;
         match result {
             Err(error) => checks.failed(topic.name, &error, ctx),
             // A compaction may have moved the records that were not found.
             Ok(found) if found.has_skipped && basis != topic.basis() => {}
-            Ok(found)
-                if let Some(permit) =
-                    topic.gate.pass(topic.name.as_str(), Reason::LogRetention { through: found.through }) =>
-            {
+            Ok(_) if checks.rules != Some(topic.rules()) => {}
+            Ok(found) if topic.gate.admits(reason(&found)) => {
                 checks.unexpired = Some((basis, found.unexpired));
                 match &found.error {
                     Some(error) => checks.failed(topic.name, error, ctx),
@@ -215,11 +231,12 @@ impl LogRetention {
                 if let Some(next) = found.unexpired.filter(|next| next.time_ms > ctx.now.unix_ms) {
                     tracing::info!(topic = %topic.name, ledger = %next.end.ledger, timestamp_ms = next.time_ms, "a timestamp in the future delays retention");
                 }
-                let old = topic.log.expired();
                 let new = Expired { through: old.through.max(found.through), offset: old.offset.max(found.offset) };
                 if basis.is_table {
                     checks.table_expired = checks.table_expired.max(Some(new.through));
-                } else if new != old {
+                } else if new != old
+                    && let Some(permit) = topic.gate.pass(topic.name.as_str(), reason(&found))
+                {
                     let entries = topic.log.entries_after(old.through) - topic.log.entries_after(new.through);
                     ctx.env.discards.add(permit, &[(Unit::Entries, entries)]);
                     let (reply, stored) = oneshot::channel();
@@ -228,7 +245,7 @@ impl LogRetention {
                 }
             }
             // The check went by policies that may be outdated.
-            Ok(_) => {}
+            Ok(_) => checks.backoff.failed(ctx.now.monotonic_ms),
         }
         self.advance(topic, ctx);
     }
@@ -246,7 +263,7 @@ impl LogRetention {
             return None;
         }
         let basis = topic.basis();
-        let state = LogState { expired, ..compaction.log_state(log, topic.policies, ctx.now.unix_ms)? };
+        let state = LogState { expired, ..compaction.log_state(log, topic.policies, ctx.now.agreed_ms())? };
         let compacted = compaction.readable_ledger()?.ok()?.filter(|_| !basis.is_table);
         let compacted = compacted.filter(|ledger| ledger.last_position() > Some(expired));
         let next = match checks.and_then(|checks| checks.unexpired).filter(|(known, _)| *known == basis) {
@@ -275,6 +292,10 @@ impl LogRetention {
 }
 
 impl RetainedLog<'_> {
+    fn rules(&self) -> (Option<Arc<LogRules>>, Retention) {
+        (self.policies.log.clone(), self.log.config().retention)
+    }
+
     fn basis(&self) -> Basis {
         let compacted = self.compaction.readable_ledger().and_then(|ledger| Some(ledger.ok()??.ledger));
         Basis { compacted, deleted_before: deleted_before(self.log).unwrap_or(0), is_table: self.is_table() }

@@ -79,6 +79,15 @@ impl<G: ShardRuntime> Shard<G> {
             Command::Policies { name, namespace, policies } => {
                 self.new_policies(&name, namespace.as_ref(), &policies, now)
             }
+            Command::Answer { topic, asked, policies } => {
+                let Some(open) = self.topics.get(&topic) else { return };
+                let stored = policies.as_ref().map(|all| all.enforced_on(&open.name));
+                // The answer may have overtaken the push of a change.
+                if let Some(policies) = policies.filter(|_| stored.as_ref() != Some(&open.policies)) {
+                    self.apply_policies(topic, &policies, now);
+                }
+                self.with_topic(topic, now, |topic, ctx| asked.on_answer(stored.as_deref(), topic, ctx));
+            }
             Command::TopicPolicies { topic, policies } => {
                 let is_one = |(name, slot): (&TopicName, &mut TopicSlot)| match slot {
                     TopicSlot::Open(key) if name.partitioned_topic() == topic => Some(*key),

@@ -38,9 +38,14 @@ impl ShardRuntime for TokioRuntime {
     type Sleep = tokio::time::Sleep;
 
     fn now(&self) -> Now {
-        let unix_ms = clock::unix_ms();
         let since_start = since_start();
-        Now { unix_ms, monotonic_ms: since_start.as_millis() as u64, monotonic_us: since_start.as_micros() as u64 }
+        let bounds = clock::bounds_at(clock::wall_ms(), since_start);
+        Now {
+            unix_ms: bounds.latest_ms,
+            monotonic_ms: since_start.as_millis() as u64,
+            monotonic_us: since_start.as_micros() as u64,
+            doubt_ms: bounds.latest_ms - bounds.earliest_ms,
+        }
     }
 
     fn monotonic_us(&self) -> u64 {

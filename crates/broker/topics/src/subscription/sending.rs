@@ -119,8 +119,15 @@ impl Subscription {
     }
 
     /// Sends the entry to the next consumer. Returns false if no consumer can take it; the entry then stays unsent.
-    pub(crate) fn deliver(&mut self, kind: ReadKind, entry: Deliverable, now_ms: u64, out: &mut Outboxes) -> bool {
-        if self.delay(kind, &entry, now_ms) {
+    pub(crate) fn deliver(
+        &mut self,
+        kind: ReadKind,
+        entry: Deliverable,
+        now: managed_ledger::Now,
+        out: &mut Outboxes,
+    ) -> bool {
+        let now_ms = now.unix_ms;
+        if self.delay(kind, &entry, now.agreed_ms()) {
             return true;
         }
         match &self.mode {

@@ -182,7 +182,7 @@ impl Fixture {
                 chunk,
                 deliver_at_ms,
             };
-            if !self.subscription.deliver(kind, entry, 0, &mut self.out) {
+            if !self.subscription.deliver(kind, entry, managed_ledger::Now::default(), &mut self.out) {
                 return false;
             }
         }

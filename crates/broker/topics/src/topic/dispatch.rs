@@ -29,12 +29,12 @@ impl Topic {
         let mut indexed = Vec::new();
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
-            subscription.release_postponed(ctx.now.unix_ms);
+            subscription.release_postponed(ctx.now.agreed_ms());
             subscription.charge_attempts(|| ctx.env.client_memory.account(self.name.tenant(), Purpose::Stored));
             if subscription.delays.is_some() {
                 subscription.discard_unwanted_delays();
                 step_over_delayed(subscription, &self.ledger);
-                subscription.release_due(ctx.now.unix_ms, &IndexCursor(&self.ledger, subscription.cursor), ctx.out);
+                subscription.release_due(ctx.now.agreed_ms(), &IndexCursor(&self.ledger, subscription.cursor), ctx.out);
             }
             dispatch(subscription, &mut self.ledger, &mut self.followers, &mut self.traces, ctx);
             if subscription.delays.is_some() {
@@ -333,7 +333,7 @@ pub(super) fn deliver_entry(
         deliver_at_ms: facts.deliver_at_ms,
     };
     let (messages_before, bytes_before) = (subscription.counters.messages_out, subscription.counters.bytes_out);
-    if !subscription.deliver(kind, deliverable, ctx.now.unix_ms, ctx.out) {
+    if !subscription.deliver(kind, deliverable, ctx.now, ctx.out) {
         return false;
     }
     // An entry that is delayed or set aside has not been sent.

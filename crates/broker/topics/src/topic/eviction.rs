@@ -35,7 +35,9 @@ impl Topic {
             + SUBSCRIPTION_BYTES * self.consuming.subscriptions.len()
             + CLIENT_BYTES * (self.publishing.producers.len() + self.consuming.consumers.len())
             + LEDGER_BYTES * log.map_or(0, |log| log.ledgers().size_hint().0);
-        let is_evictable = self.is_unused() && !log.is_some_and(ManagedLedger::is_offloading);
+        let is_evictable = self.is_unused()
+            && !self.consuming.questions.await_answer()
+            && !log.is_some_and(ManagedLedger::is_offloading);
         Charge { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), is_evictable }
     }
 

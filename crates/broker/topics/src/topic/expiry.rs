@@ -7,6 +7,7 @@ use managed_ledger::discarding::{Reason, ReasonKind};
 use managed_ledger::{Position, ReadError};
 use pulsar_proto::TopicName;
 
+use super::confirming::Decision;
 use super::peeks::{TimeSearch, no_subscription, read_error};
 use super::subscriptions::{PendingOperation, refused};
 use super::{ShardContext, State, Topic};
@@ -59,7 +60,7 @@ impl Topic {
                 // An age of zero expires nothing.
                 let before_ms = match age.as_millis() as u64 {
                     0 => 0,
-                    age_ms => ctx.now.unix_ms.saturating_sub(age_ms),
+                    age_ms => ctx.now.agreed_ms().saturating_sub(age_ms),
                 };
                 let token =
                     self.token(PendingOperation::Find(TimeSearch::Expire { name: name.clone(), reason, reply }));
@@ -77,6 +78,11 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
+        if let Ok(Some(through)) = found
+            && self.consuming.gate(&self.policies).needs_answer(reason)
+        {
+            return Decision::Expire { name: name.clone(), through, reason, reply }.submit(self, ctx);
+        }
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
             return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
         };

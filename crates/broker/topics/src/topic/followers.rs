@@ -145,6 +145,8 @@ pub(super) enum Request {
     Timer(u64),
     /// Create a durable subscription at the earliest position. The result is not reported.
     CreateSubscription(String),
+    /// Ask the source of the policies, and then repeat the step.
+    Confirm(super::Decision),
 }
 
 /// A request for the id of the last message. `subscription` is set if a consumer is asking.
@@ -200,6 +202,7 @@ pub(super) fn addressee(effect: &Effect) -> Option<TokenOwner> {
         | Effect::NewEntries
         | Effect::WritesInterrupted { .. }
         | Effect::WritesResumed
+        | Effect::ConfirmTrim(_)
         | Effect::Fenced { .. }
         | Effect::Terminated { .. }
         | Effect::Closed { .. } => None,
@@ -391,6 +394,7 @@ impl Topic {
                 Request::AcknowledgeThrough { subscription, position, reply } => {
                     self.acknowledge_through(&subscription, position, Reason::Requested, reply, ctx);
                 }
+                Request::Confirm(decision) => decision.submit(self, ctx),
                 Request::Timer(due_ms) => self.request_timer(Some(due_ms)),
                 Request::CreateSubscription(name) => {
                     let start = SubscriptionStart { position: Position::EARLIEST, properties: Default::default() };

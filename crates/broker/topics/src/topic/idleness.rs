@@ -13,6 +13,7 @@ use policies::InactiveTopicDeleteMode;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
+use super::confirming::Decision;
 use super::followers::Follower;
 use super::resuming_readers::awaits_readers;
 use super::subscriptions::Consuming;
@@ -238,10 +239,11 @@ impl Topic {
             return;
         }
         let Some(limit) = self.deletion_delay(ctx) else { return };
-        let Ok(permit) = self.consuming.permit(&self.name, &self.policies, Reason::InactiveTopic { inactive, limit })
-        else {
-            return;
-        };
+        let reason = Reason::InactiveTopic { inactive, limit };
+        if self.consuming.gate(&self.policies).needs_answer(reason) {
+            return Decision::DeleteTopic.submit(self, ctx);
+        }
+        let Ok(permit) = self.consuming.permit(&self.name, &self.policies, reason) else { return };
         // If too many deletions are in progress, this topic waits for the next check. Disposable topics may be
         // created faster than that would delete them, so they wait only for their next tick.
         self.maintenance.idleness.is_due = self.ledger.has(TopicFlag::Disposable);

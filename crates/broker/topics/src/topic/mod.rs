@@ -11,6 +11,7 @@
 mod backlog_ages;
 mod backlog_quota;
 mod backlogs;
+mod confirming;
 mod consumers;
 mod dead_letters;
 mod delayed;
@@ -69,6 +70,7 @@ use small_collections::OnDemand;
 use tokio::sync::{mpsc, oneshot};
 use traces::Recorder;
 
+use self::confirming::{Decision, Questions};
 use self::fetching::Fetching;
 use self::followers::{Follower, Followers};
 use self::idleness::{Activity, Idleness};
@@ -98,6 +100,7 @@ use crate::ownership::GrantIssuer;
 use crate::placement::{ShardPin, ShardPlacement};
 
 pub(crate) use self::backlog_quota::bytes_after;
+pub use self::confirming::{AskedDecision, PolicyQuestion};
 pub use self::dead_letters::has_dead_letter_name;
 pub(crate) use self::dead_letters::unread_dead_letters;
 pub(crate) use self::followers::compaction::{CompactedReader, Compaction, CountedQuery, TrimmedBacklog};
@@ -172,6 +175,8 @@ pub struct Env {
     pub placement: Arc<ShardPlacement>,
     /// Receives the topics that are deleted for inactivity.
     pub inactive_deletions: mpsc::Sender<InactiveTopicDeletion>,
+    /// Receives the questions that topics ask before they discard. `None` if policies never change.
+    pub policy_questions: Option<mpsc::UnboundedSender<PolicyQuestion>>,
     pub publish_latencies: PublishLatencies,
     /// Where the clients of migrated topics are sent; see [`crate::Command::MigrationTarget`].
     pub migration_target: Option<Arc<ClusterUrl>>,
@@ -194,7 +199,7 @@ pub(crate) struct Topic {
     pub pin: ShardPin,
     /// That of its grant, for the pending-ack logs that it opens later.
     pub issuer: Option<Arc<dyn GrantIssuer>>,
-    policies: Arc<Effective>,
+    pub policies: Arc<Effective>,
     /// The partition index parsed from the name, or -1.
     partition: i32,
     ledger: TopicLog,
@@ -299,6 +304,7 @@ impl Topic {
         let epoch = ledger.property(publishing::EPOCH_PROPERTY).and_then(|epoch| epoch.parse().ok());
         let latencies = NamespaceLatencies::of(name.namespace_str());
         let failure = ledger.managed().and_then(ManagedLedger::write_failure).cloned();
+        let questions = Questions::of(&name, ctx.env);
         let mut topic = Self {
             sealing: Sealing::new(&name),
             traces: TopicTraces::new(&name, &ledger, ctx),
@@ -325,7 +331,7 @@ impl Topic {
             delete: None,
             new_ack_logs: OnDemand::default(),
             publishing: Publishing::new(epoch),
-            consuming: Consuming::default(),
+            consuming: Consuming { questions, ..Consuming::default() },
             work_queues: WorkQueues::default(),
             resuming_readers: ResumingReaders::default(),
             fetching: None,
@@ -646,6 +652,7 @@ impl Topic {
                 self.disconnect_all(ctx);
                 self.finish_close(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, reason)));
             }
+            Effect::ConfirmTrim(ledgers) => Decision::Trim(ledgers).submit(self, ctx),
             Effect::Found { token, result } => self.on_search_result(token, result, ctx),
             Effect::Scanned { token, result } => self.scanned(token, result),
             Effect::Terminated { token, result } => self.terminated(token, result, ctx),
@@ -738,7 +745,7 @@ impl Topic {
         self.advance_fetching(ctx);
         self.fetching.take_if(|fetching| fetching.is_unused());
         self.consuming.tick_ack_logs(ctx.now);
-        self.dirty |= self.consuming.tick_delays(&self.ledger, ctx.now.unix_ms);
+        self.dirty |= self.consuming.tick_delays(&self.ledger, ctx.now.agreed_ms());
         for token in self.work_queues.overdue(ctx.now.monotonic_ms) {
             self.ack_done(token, Ok(()), ctx);
         }
@@ -789,7 +796,7 @@ impl Topic {
     /// Requests a timer for the next delayed message.
     fn request_delay_timer(&mut self, ctx: &ShardContext<'_>) {
         let next = self.consuming.subscriptions.values().filter_map(|one| one.next_release_ms()).min();
-        let wait_ms = next.map(|due_ms| due_ms.saturating_sub(ctx.now.unix_ms));
+        let wait_ms = next.map(|due_ms| due_ms.saturating_sub(ctx.now.agreed_ms()));
         // Timers cannot be cancelled and would pile up. Until the time is near, each tick leads here again.
         let near_ms = wait_ms.filter(|wait_ms| *wait_ms <= 2000 * MAX_TICKS_APART as u64);
         self.request_timer(near_ms.map(|wait_ms| ctx.now.monotonic_ms + wait_ms));
@@ -804,7 +811,7 @@ impl Topic {
         let mut next: Option<u64> = None;
         for subscription in self.consuming.subscriptions.values_mut() {
             self.dirty |= subscription.on_timer(now_ms, ctx.out);
-            self.dirty |= subscription.take_release(ctx.now.unix_ms);
+            self.dirty |= subscription.take_release(ctx.now.agreed_ms());
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
         self.request_timer(next);

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError};
-use managed_ledger::discarding::Reason;
 use managed_ledger::{Entry, ManagedLedger, Now, Position, Stats};
 use policies::{BacklogPolicy, Effective};
 use tokio::sync::oneshot;
 
 use super::backlog_quota::{AgeReference, Backlog, QuotaAction, QuotaType, Quotas, closed_ms_after};
 use super::backlogs::Backlogs;
+use super::confirming::{Decision, quota_reason};
 use super::peeks::Peek;
 use super::subscriptions::{PendingJoin, refused};
 use super::{ShardContext, State, Topic};
@@ -76,7 +76,7 @@ impl QuotaChecking {
             if producer.is_replicator() { backlogs.slowest().map(|(_, start)| start) } else { self.start(backlogs) };
         match self
             .quotas
-            .refusal(&self.backlog(backlogs, &sizes_for_quotas(backlogs), start, self.is_precise), now.unix_ms)
+            .refusal(&self.backlog(backlogs, &sizes_for_quotas(backlogs), start, self.is_precise), now.agreed_ms())
         {
             Some(kind) => refused(kind, "Cannot create producer on topic with backlog quota exceeded"),
             None => Ok(()),
@@ -113,7 +113,7 @@ impl QuotaChecking {
 
     fn action(&self, backlogs: Backlogs<'_>, now: Now) -> Option<(QuotaType, QuotaAction)> {
         let storage = sizes_for_quotas(backlogs);
-        self.quotas.action(&self.backlog(backlogs, &storage, self.start(backlogs), self.is_precise), now.unix_ms)
+        self.quotas.action(&self.backlog(backlogs, &storage, self.start(backlogs), self.is_precise), now.agreed_ms())
     }
 
     /// The position after which the backlog begins. Replicators count only for quotas that block producers, because
@@ -172,8 +172,7 @@ impl Topic {
             return self.read_first_message(mark_delete, None, ctx);
         }
         let Some((quota, remedy)) = checking.action(self.backlogs(), ctx.now) else { return };
-        let Quotas { size, age, .. } = &checking.quotas;
-        let reason = Reason::BacklogQuota { limit_bytes: size.limit_bytes, limit_seconds: age.limit_seconds };
+        let reason = quota_reason(&self.policies);
         // The results of evictions are ignored, because having nothing to expire is normal.
         match (remedy, self.consuming.gate(&self.policies).admits(reason)) {
             (QuotaAction::DisconnectProducers, _) if self.publishing.producers.is_empty() => return,
@@ -183,11 +182,7 @@ impl Topic {
                 return self.after_publish(ctx);
             }
             (QuotaAction::EvictThrough(_) | QuotaAction::EvictOlderThan(_), false) => return,
-            (QuotaAction::EvictThrough(position), true) => {
-                for name in self.backlogs().behind(position) {
-                    self.acknowledge_through(&name, position, reason, oneshot::channel().0, ctx);
-                }
-            }
+            (QuotaAction::EvictThrough(through), true) => Decision::Evict { through, reason }.make(reason, self, ctx),
             (QuotaAction::EvictOlderThan(age), true) => {
                 for name in self.backlogs().behind(Position::LATEST) {
                     self.expire(&name, Expiry::OlderThan(age), reason, oneshot::channel().0, ctx);

@@ -25,7 +25,7 @@ impl Consuming {
 
     /// The gate of the topic that has these subscriptions and policies.
     pub(super) fn gate(&self, policies: &Effective) -> Gate {
-        gate_of(policies, self.is_held())
+        gate_of(policies, self.is_held()).with(self.questions.answer)
     }
 
     /// Asks the topic's gate, in the step that discards.

@@ -1,7 +1,7 @@
 //! Drives the topic's [retention](crate::cleaning::retention).
 
 use super::subscriptions::PendingOperation;
-use super::{ShardContext, Topic};
+use super::{Decision, ShardContext, Topic};
 use crate::cleaning::retention::{RetainedLog, RetentionEffect, RetentionEvent};
 
 impl Topic {
@@ -28,6 +28,7 @@ impl Topic {
         for effect in topic.effects {
             match effect {
                 RetentionEffect::Store(fact, reply) => self.change_properties(fact.to_changes(), reply, ctx),
+                RetentionEffect::Confirm(found) => Decision::ExpireRecords(found).submit(self, ctx),
                 RetentionEffect::PublishExpiry => {
                     self.fetching.iter().for_each(|open| open.publish_expiry(&self.ledger))
                 }

@@ -149,6 +149,7 @@ pub(super) struct Consuming {
     /// The consumers that arrived while their subscription's cursor was being reset.
     pub waiting_for_reset: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
     pub disconnected: DisconnectedNames,
+    pub questions: super::confirming::Questions,
 }
 
 /// The names of the consumers that were removed without having asked for it, and whose clients therefore reconnect.

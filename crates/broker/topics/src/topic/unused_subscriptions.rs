@@ -105,6 +105,14 @@ impl Subscription {
         self.durable && !self.is_replicated && !SubscriptionFlag::WorkQueue.is_in(&self.properties)
     }
 
+    /// Whether it has had no consumer since it was found unused for this reason.
+    pub(super) fn is_expired_for(&self, reason: Reason) -> bool {
+        let (Usage::Unused { unused_ms, .. }, Reason::UnusedSubscription { unused, .. }) = (self.in_use, reason) else {
+            return false;
+        };
+        Duration::from_millis(unused_ms) >= unused && self.pending_joins == 0 && !self.resetting && !self.deleting
+    }
+
     /// The unused time with which the subscription begins when its topic is opened; `None` if it has no record.
     fn stored_unused_ms(&self, log: &TopicLog) -> Option<u64> {
         let record: UnusedRecord = log.record(self.cursor)?;
@@ -175,13 +183,7 @@ impl Topic {
             }
         }
         for (name, reason) in expired {
-            if !self.consuming.gate(&self.policies).admits(reason) {
-                continue;
-            }
-            tracing::info!(topic = %self.name, subscription = %name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
-            // The result is ignored.
-            let (reply, _) = tokio::sync::oneshot::channel();
-            self.delete_cursor(&name, reason, reply, ctx);
+            super::Decision::DeleteSubscription { name, reason }.make(reason, self, ctx);
         }
     }
 }

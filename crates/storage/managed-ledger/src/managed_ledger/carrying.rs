@@ -72,7 +72,14 @@ impl ManagedLedger {
         if !self.gaps.are_possible() {
             return;
         }
-        let access = self.node_access();
+        let mut access = self.node_access();
+        // After a refusal the remainder gets no permit, and is deleted.
+        if let Some(ledger) = self.carrier.as_ref().and_then(|carrier| carrier.copied_ledger())
+            && self.trimmer.needs_answer(ledger, Reason::Carried(self.log.config.retention))
+            && self.trimmer.ask(&[ledger], out)
+        {
+            access = NodeAccess::Reserved;
+        }
         let keepers = self.gaps.keepers(&self.log, &self.cursors);
         let cx = CarryContext { keepers, gaps: &self.gaps, trimmer: &self.trimmer, expected: self.node.expected() };
         if let Some(write) = self.carrier.get_or_insert_default().drive(now, &self.life, access, &cx, out) {
@@ -82,6 +89,12 @@ impl ManagedLedger {
 }
 
 impl Carrier {
+    /// The ledger whose remainder waits to be named.
+    fn copied_ledger(&self) -> Option<LedgerId> {
+        let Step::Copied(copied) = &self.step else { return None };
+        Some(copied.remainder.header.as_ref()?.thinned)
+    }
+
     fn drive(
         &mut self,
         now: Now,
@@ -176,7 +189,7 @@ impl CarryContext<'_> {
         let end = self.keepers.end_of_gaps();
         let ledgers = self
             .trimmer
-            .released_from(self.keepers.log, slowest, retention, now.unix_ms)
+            .released_from(self.keepers.log, slowest, retention, now.agreed_ms())
             .take_while(|(ledger, _)| *ledger < end);
         let is_plain = |part: &LedgerSummary| part.offload_context.is_none() && part.entries < u64::from(u32::MAX);
         Some((reason, ledgers.filter(|(_, part)| is_plain(part) && part.knows_its_entries()).collect()))
@@ -205,7 +218,7 @@ impl CarryContext<'_> {
         let checked = self.thinnable(now).and_then(|(reason, thinnable)| {
             let part = find(&thinnable, ledger)?;
             let has_all = self.wanted(ledger, part)?.iter().all(|id| header.ids.binary_search(id).is_ok());
-            let permit = self.trimmer.pass(self.keepers.log, reason)?;
+            let permit = self.trimmer.pass_ledger(self.keepers.log, ledger, reason)?;
             has_all.then_some((permit, part.closed_ms))
         });
         let Some((permit, closed_ms)) = checked else {

@@ -172,7 +172,7 @@ impl Gaps {
             return Vec::new();
         };
         let log = keepers.log;
-        let mut ledgers = keepers.consumed_after(trimmer, slowest, retention, now.unix_ms);
+        let mut ledgers = keepers.consumed_after(trimmer, slowest, retention, now.agreed_ms());
 
         // A ledger was searched before it was thinned.
         let may_have_markers =

@@ -4,7 +4,7 @@ use super::offloading::deletions_of;
 use super::*;
 use crate::Expired;
 use crate::config::{Retention, RetentionTime};
-use crate::discarding::{DiscardCounts, Gate};
+use crate::discarding::{Answer, DiscardCounts, Gate};
 use crate::limits::{has_expired, trimmable};
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
@@ -38,6 +38,17 @@ pub(super) struct Trimmer {
     kept_after: Option<Box<(Position, Retention)>>,
     /// See [`ManagedLedger::limit_expiry`].
     expiry_limit: Position,
+    question: Question,
+}
+
+/// What the source of the policies has said about the ledgers that retention does not keep.
+#[derive(Default)]
+enum Question {
+    #[default]
+    NotAsked,
+    Asked,
+    /// These ledgers are confirmed. An answer lapses at the next tick, so that a decision does not wait out an outage.
+    Answered(Box<[LedgerId]>),
 }
 
 /// The ledgers that can be trimmed now, and the reasons for that.
@@ -46,6 +57,14 @@ struct Selection {
     by_policy: Reason,
     /// The value of [`RELEASED_BEFORE`], and the reason for the ledgers before it.
     replaced: Option<(LedgerId, Reason)>,
+    /// Further ledgers follow in another write, for which the requests wait.
+    is_partial: bool,
+}
+
+impl Selection {
+    fn reason_of(&self, ledger: LedgerId) -> Reason {
+        self.replaced.filter(|(kept, _)| ledger < *kept).map_or(self.by_policy, |(_, reason)| reason)
+    }
 }
 
 impl ManagedLedger {
@@ -63,6 +82,7 @@ impl ManagedLedger {
             return out.push(Effect::AckDone { token, result: Err(error) });
         }
         self.trimmer.requests.push((keeps, token));
+        self.trimmer.forget_answer();
         self.trim(now, out);
     }
 
@@ -100,6 +120,7 @@ impl ManagedLedger {
         let in_gaps =
             |slowest, retention| self.gaps.trimmable_after(now, &keepers, &self.trimmer, slowest, retention, out);
         let selection = self.trimmer.select(now, &self.log, &self.cursors, in_gaps);
+        let Some(selection) = self.trimmer.confirmed_part(selection, out) else { return };
         if self.offloader.as_ref().is_some_and(|offloader| offloader.cancel_upload_of(&selection.ledgers)) {
             return;
         }
@@ -117,12 +138,66 @@ impl Trimmer {
             requests: OnDemand::default(),
             kept_after: None,
             expiry_limit: Position::LATEST,
+            question: Question::NotAsked,
         }
     }
 
     /// Asks the gate for a permit to discard.
     pub(super) fn pass(&self, log: &Log, reason: Reason) -> Option<Permit> {
         self.gate.pass(&log.name, reason)
+    }
+
+    /// Like [`Self::pass`], for a reason that the source of the policies must have confirmed for this ledger.
+    pub(super) fn pass_ledger(&self, log: &Log, ledger: LedgerId, reason: Reason) -> Option<Permit> {
+        self.gate_of(ledger).pass(&log.name, reason)
+    }
+
+    fn gate_of(&self, ledger: LedgerId) -> Gate {
+        match &self.question {
+            Question::Answered(ledgers) if ledgers.contains(&ledger) => self.gate.with(Answer::Confirmed),
+            Question::NotAsked | Question::Asked | Question::Answered(_) => self.gate,
+        }
+    }
+
+    pub(super) fn needs_answer(&self, ledger: LedgerId, reason: Reason) -> bool {
+        self.gate_of(ledger).needs_answer(reason)
+    }
+
+    /// Asks about these ledgers, unless a question is under way. Returns false if the last one has just been refused.
+    pub(super) fn ask(&mut self, ledgers: &[LedgerId], out: &mut Effects) -> bool {
+        match &self.question {
+            Question::Answered(confirmed) if confirmed.is_empty() => return false,
+            Question::Asked => {}
+            Question::NotAsked | Question::Answered(_) => {
+                self.question = Question::Asked;
+                out.push(Effect::ConfirmTrim(ledgers.to_vec()));
+            }
+        }
+        true
+    }
+
+    pub(super) fn on_answer(&mut self, confirmed: Vec<LedgerId>) {
+        self.question = Question::Answered(confirmed.into());
+    }
+
+    pub(super) fn forget_answer(&mut self) {
+        if matches!(self.question, Question::Answered(_)) {
+            self.question = Question::NotAsked;
+        }
+    }
+
+    /// Returns what one write may trim of a selection, or `None` if that waits for the source of the policies.
+    fn confirmed_part(&mut self, mut selection: Selection, out: &mut Effects) -> Option<Selection> {
+        let selected = selection.ledgers.len();
+        selection.ledgers.truncate(MAX_TRIMMED);
+        let needs_answer = |ledger: &LedgerId| self.needs_answer(*ledger, selection.reason_of(*ledger));
+        match selection.ledgers.iter().position(needs_answer) {
+            Some(0) if self.ask(&selection.ledgers, out) => return None,
+            Some(count) => selection.ledgers.truncate(count),
+            None => {}
+        }
+        selection.is_partial = (1..selected).contains(&selection.ledgers.len());
+        Some(selection)
     }
 
     pub(super) fn admits(&self, reason: Reason) -> bool {
@@ -159,13 +234,13 @@ impl Trimmer {
             false => Retention::from_policy(-1, -1),
         };
         let slowest = cursors.slowest_durable();
-        let mut ledgers = trimmable(&log.ledger_list, slowest, retention, now.unix_ms);
+        let mut ledgers = trimmable(&log.ledger_list, slowest, retention, now.agreed_ms());
         let requested = self.requests.iter().filter_map(|(kept, _)| match kept {
             TrimKeeps::RetainedFrom(ledger) => (retention.size != crate::RetentionSize::Unlimited).then_some(*ledger),
             TrimKeeps::Retained | TrimKeeps::Unconsumed => None,
         });
         if let Some(kept) = requested.max() {
-            let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.unix_ms);
+            let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.agreed_ms());
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
         }
         // Records expire for good, so a retention that is raised afterwards does not keep their ledgers.
@@ -175,11 +250,11 @@ impl Trimmer {
             && self.admits(Reason::LogRetention { through })
         {
             let consumed = slowest.map_or(through, |slowest| slowest.min(through));
-            let expired = trimmable(&log.ledger_list, Some(consumed), Retention::default(), now.unix_ms);
+            let expired = trimmable(&log.ledger_list, Some(consumed), Retention::default(), now.agreed_ms());
             ledgers.extend(expired.into_iter().skip(ledgers.len()));
         }
         if !is_truncated && !ledgers.is_empty() {
-            let count = |slowest, retention| trimmable(&log.ledger_list, slowest, retention, now.unix_ms).len();
+            let count = |slowest, retention| trimmable(&log.ledger_list, slowest, retention, now.agreed_ms()).len();
             let by_size = Retention { time: RetentionTime::Unlimited, ..retention };
             let unexpired = (self.expiry_limit != Position::LATEST).then_some((self.expiry_limit, by_size));
             for (position, limit) in self.kept_after.as_deref().copied().into_iter().chain(unexpired) {
@@ -191,7 +266,7 @@ impl Trimmer {
             && log.ledger_list.start().ledger < kept
             && self.admits(Reason::Replaced { before: kept })
         {
-            let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.unix_ms);
+            let consumed = trimmable(&log.ledger_list, slowest, Retention::default(), now.agreed_ms());
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
             replaced = Some((kept, Reason::Replaced { before: kept }));
         }
@@ -207,15 +282,14 @@ impl Trimmer {
         if log.config.required_cursor.is_some_and(|name| cursors.named(name).is_none()) {
             ledgers.clear();
         }
-        Selection { ledgers, by_policy, replaced }
+        Selection { ledgers, by_policy, replaced, is_partial: false }
     }
 
     /// Returns the write that trims the selection. If that is empty, the requests are answered at once.
     fn start(&mut self, log: &Log, selection: Selection, out: &mut Effects) -> Option<NodeWrite> {
-        let Selection { mut ledgers, by_policy, replaced } = selection;
-        let completed = if ledgers.len() > MAX_TRIMMED { Vec::new() } else { self.requests.take_all() };
+        let ledgers = selection.ledgers.clone();
+        let completed = if selection.is_partial { Vec::new() } else { self.requests.take_all() };
         let tokens: Vec<u64> = completed.into_iter().map(|(_, token)| token).collect();
-        ledgers.truncate(MAX_TRIMMED);
         if ledgers.is_empty() {
             answer(tokens, &Ok(()), out);
             return None;
@@ -224,9 +298,9 @@ impl Trimmer {
             let is_closed = log.ledger_list.get(*ledger).is_some_and(|part| part.closed_ms.is_some());
             assert!(is_closed, "ledger {ledger} is trimmed although it is not closed");
         }
-        let reason_of =
-            |ledger: &LedgerId| replaced.filter(|(kept, _)| ledger < kept).map_or(by_policy, |(_, reason)| reason);
-        let permit_of = |ledger| self.pass(log, reason_of(ledger)).expect("unlimited retention selects no ledger");
+        let permit_of = |&ledger: &LedgerId| {
+            self.pass_ledger(log, ledger, selection.reason_of(ledger)).expect("the gate has admitted each of them")
+        };
         let permits = ledgers.iter().map(permit_of).collect();
         let changes = ledgers.iter().map(|&ledger| (ledger, None)).collect();
         let deletions = deletions_of(log, &ledgers);

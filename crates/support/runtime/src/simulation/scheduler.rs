@@ -40,6 +40,8 @@ pub(crate) struct ProcessState {
     pub(super) host: IpAddr,
     pub(super) status: Status,
     pub(super) clock_ahead: Duration,
+    pub(super) clock_behind: Duration,
+    pub(crate) origins: crate::clock::Origins,
     pub(crate) is_serving: bool,
 }
 
@@ -93,6 +95,8 @@ impl Scheduler {
             host,
             status: Status::Running,
             clock_ahead: Duration::ZERO,
+            clock_behind: Duration::ZERO,
+            origins: crate::clock::Origins::new(),
             is_serving: false,
         });
         Process(self.processes.len() - 1)

@@ -29,6 +29,7 @@ use compaction::{CompactionRules, KafkaRules};
 use ledger::ErrorChain;
 use managed_ledger::discarding::{Permit, Reason, Unit};
 use managed_ledger::{Ack, CursorError, CursorId, Effect, InitialPosition, LedgerStats, ManagedLedger, Now, Position};
+use policies::log::LogRules;
 use small_collections::{OnDemand, StaticDefault};
 
 use self::cleaned::Cleaning;
@@ -43,7 +44,7 @@ use crate::mailbox::{CompactionStatus, Reply};
 use crate::stats::{CompactedLedgerStats, CompactionStats, TopicInternalStats, TopicStats};
 use crate::topic::backlog_quota::bytes_after;
 use crate::topic::tokens::TokenOwner;
-use crate::topic::{ShardContext, TopicLog};
+use crate::topic::{Decision, ShardContext, TopicLog};
 
 pub(crate) use self::queries::CountedQuery;
 pub(crate) use self::reading::CompactedReader;
@@ -64,8 +65,7 @@ const RESERVE_LEDGER_BYTES: u64 = 32 << 10;
 pub(crate) struct Compaction {
     cursor: SystemCursor,
     step: Step,
-    /// The permit of the compaction that has begun and has not finished.
-    running: Option<Box<Permit>>,
+    running: Option<Box<Running>>,
     latest: CompactedLedgerState,
     cleaning: Cleaning,
     /// The log start of a Kafka topic when Pulsar's rules began to compact it. Trimming no longer tells it.
@@ -90,6 +90,14 @@ pub(crate) struct Compaction {
     /// A writer of this system log has replayed it since the topic was opened.
     is_replayed: bool,
     backoff: Backoff,
+}
+
+/// A compaction that has begun and has not finished.
+struct Running {
+    reason: Reason,
+    /// The rules that it follows. The source of the policies must still have them when its ledger is written.
+    rules: Option<Arc<LogRules>>,
+    permit: Option<Permit>,
 }
 
 /// The step that a running compaction is in.
@@ -431,13 +439,13 @@ impl Compaction {
         if self.running.is_some() {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "Compaction already in progress"));
         }
-        let permit = self.check_compactable(topic)?;
-        self.begin(permit, topic, ctx);
+        let reason = self.check_compactable(topic)?;
+        self.begin(reason, topic, ctx);
         Ok(())
     }
 
-    fn begin(&mut self, permit: Permit, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
-        self.running = Some(Box::new(permit));
+    fn begin(&mut self, reason: Reason, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
+        self.running = Some(Box::new(Running { reason, rules: topic.policies.log.clone(), permit: None }));
         self.started_ms = ctx.now.unix_ms;
         self.next_step(topic, ctx);
     }
@@ -474,7 +482,7 @@ impl Compaction {
             }
             (Some(_), CompactedLedgerState::None | CompactedLedgerState::Open(_)) if self.running.is_some() => {
                 let has_work = if self.cleaning.plan.is_some() || self.is_cleaned(topic) {
-                    let on_request = || self.due_cleaning(|state| state.plan_on_request(), topic, ctx.now.unix_ms);
+                    let on_request = || self.due_cleaning(|state| state.plan_on_request(), topic, ctx.now.agreed_ms());
                     self.cleaning.plan = self.cleaning.plan.or_else(on_request);
                     self.cleaning.plan.is_some()
                 } else {
@@ -590,8 +598,8 @@ impl Compaction {
     fn compacted(&mut self, compacted: CompactedLedger, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
         self.latest = CompactedLedgerState::Open(Arc::new(compacted));
-        if let Some(permit) = self.running.take() {
-            ctx.env.discards.add(*permit, &[(Unit::Entries, self.stats.last_compaction_removed_event_count)]);
+        if let Some(permit) = self.running.take().and_then(|running| running.permit) {
+            ctx.env.discards.add(permit, &[(Unit::Entries, self.stats.last_compaction_removed_event_count)]);
         }
         self.succeeded(ctx.now);
         self.delete_obsolete(ctx.background_tasks);
@@ -633,6 +641,17 @@ impl Compaction {
             (BackgroundTaskResult::Compacted(Ok(result)), Step::Writing(ledger, _))
                 if result.ledger.ledger == *ledger =>
             {
+                let Some(running) = &mut self.running else { return };
+                if topic.gate().needs_answer(running.reason) {
+                    return topic.ask(Request::Confirm(Decision::Compact(result)));
+                }
+                running.permit = topic.permit(running.reason).filter(|_| running.rules == topic.policies.log);
+                if running.permit.is_none() {
+                    self.cleaning.pause(ctx);
+                    self.failed("the policies of the topic have changed, or cannot be read".to_owned(), ctx.now);
+                    self.delete_obsolete(ctx.background_tasks);
+                    return self.next_step(topic, ctx);
+                }
                 let CompactionResult { ledger: new, removed_messages: removed, mut head, first_offset } = *result;
                 if head.is_none() && topic.policies.log.is_some() {
                     let start =
@@ -778,13 +797,13 @@ impl Compaction {
         if self.running.is_none()
             && may_start
             && exceeds_threshold(&ledgers, mark_delete, threshold)
-            && let Some(permit) = topic.permit(AUTOMATIC)
+            && topic.gate().admits(AUTOMATIC)
         {
             let is_large = ledgers.last().is_some_and(|last| last.bytes >= RESERVE_LEDGER_BYTES);
             if let Some(log) = topic.log.managed_mut().filter(|log| is_large && log.config().uses_reserve) {
                 log.request_rollover(ctx.effects);
             }
-            self.begin(permit, topic, ctx);
+            self.begin(AUTOMATIC, topic, ctx);
         }
     }
 }

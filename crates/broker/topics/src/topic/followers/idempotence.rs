@@ -302,7 +302,7 @@ impl State {
             return;
         }
         self.checked_ms = ctx.now.monotonic_ms;
-        let has_expired = self.producers.expire(ctx.now.unix_ms);
+        let has_expired = self.producers.expire(ctx.now.agreed_ms());
         if !std::mem::take(&mut self.has_split) && self.producers.is_empty() {
             self.step = Step::Removing;
             self.cursor.delete(cursor, topic, ctx);

@@ -428,11 +428,18 @@ impl State {
             });
         }
         let epoch = self.epoch;
+        let is_removed = |(cluster, stage): (&_, &Stage)| {
+            !wanted.contains(cluster) && matches!(stage, Stage::Running(_) | Stage::Creating { token: None, .. })
+        };
+        let asks = topic.gate().needs_answer(Reason::RemovedCluster) && self.replicators.iter().any(is_removed);
+        if asks {
+            topic.ask(Request::Confirm(crate::topic::Decision::RemoveReplicators));
+        }
         self.replicators.retain(|cluster, stage| {
             // Topic-level policies that are unread or unreadable may name the cluster, and so may those that a restore lost.
             let removal = if wanted.contains(cluster) { None } else { topic.permit(Reason::RemovedCluster) };
             if let Stage::Running(forwarder) = stage {
-                forwarder.is_suspended = !wanted.contains(cluster) && topic.consuming.is_held();
+                forwarder.is_suspended = !wanted.contains(cluster) && (asks || topic.consuming.is_held());
             }
             stage.reconcile(cluster, removal, epoch, topic, ctx)
         });

@@ -76,7 +76,7 @@ impl ShardRuntime for SimRuntime {
         let now = self.events.now();
         let unix_ms = BEGAN_MS + now.as_millis() as u64;
         let since = now - self.started;
-        Now { unix_ms, monotonic_ms: since.as_millis() as u64, monotonic_us: since.as_micros() as u64 }
+        Now { unix_ms, monotonic_ms: since.as_millis() as u64, monotonic_us: since.as_micros() as u64, doubt_ms: 0 }
     }
 
     fn sleep(&self, time: Duration) -> Self::Sleep {
@@ -175,6 +175,7 @@ impl Process {
                 placement: process.placement.clone(),
                 inactive_deletions: retired.clone(),
                 publish_latencies: PublishLatencies::default(),
+                policy_questions: None,
                 migration_target: None,
                 spare_disk_bytes: None,
             };

@@ -3,7 +3,7 @@
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
-use managed_ledger::discarding::{Permit, Reason};
+use managed_ledger::discarding::Reason;
 use managed_ledger::{ManagedLedger, Position, ReadLimit};
 use policies::Effective;
 
@@ -71,13 +71,13 @@ impl Compaction {
     }
 
     /// Fails if a compaction would remove records that Kafka consumers must still get.
-    pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<Permit, BrokerError> {
-        let Some(permit) = topic.permit(ON_REQUEST) else {
+    pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<Reason, BrokerError> {
+        if !topic.gate().admits(ON_REQUEST) {
             let message = format!("the policies of topic {} cannot be read at the moment", topic.name);
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
-        };
+        }
         if !self.is_cleaned(topic) || topic.policies.log.as_ref().is_none_or(|rules| rules.compacts) {
-            return Ok(permit);
+            return Ok(ON_REQUEST);
         }
         let message = format!(
             "topic {} has records that Kafka's rules have compacted: add compact to its cleanup.policy, or wait until \
@@ -157,11 +157,11 @@ impl Compaction {
         }
         if self.running.is_none()
             && ctx.now.monotonic_ms >= self.cleaning.paused_until_ms
-            && let Some(permit) = topic.permit(AUTOMATIC)
+            && topic.gate().admits(AUTOMATIC)
         {
-            self.cleaning.plan = self.due_cleaning(|state| state.plan(), topic, ctx.now.unix_ms);
+            self.cleaning.plan = self.due_cleaning(|state| state.plan(), topic, ctx.now.agreed_ms());
             if self.cleaning.plan.is_some() {
-                self.begin(permit, topic, ctx);
+                self.begin(AUTOMATIC, topic, ctx);
             }
         }
     }
