@@ -25,6 +25,7 @@ from hulse import until
 
 TABLE = "CREATE TABLE t (id int PRIMARY KEY, a varchar(1000))"
 MAXWELL = {"envelope": "maxwell"}
+ONLY_WARNS = {"ddl.handling.mode": "warn", "gap.handling.mode": "warn"}
 
 
 class Changes:
@@ -188,8 +189,8 @@ def test_each_type_has_the_same_value_in_the_snapshot_and_in_the_log(bench, db):
         lenient = ["SET sql_mode = ''"]
     db.sql(*lenient, f"CREATE TABLE t ({columns})", f"INSERT INTO t VALUES ({values})")
     debezium, maxwell = Changes(bench), Changes(bench, "out")
-    bench.source()
-    bench.source(MAXWELL | ({"slot.name": "second"} if isinstance(db, Postgres) else {}), name="second")
+    bench.source(ONLY_WARNS)
+    bench.source(ONLY_WARNS | MAXWELL | ({"slot.name": "second"} if isinstance(db, Postgres) else {}), name="second")
     for round in range(3):
         [found], [other] = debezium.take(1), maxwell.take(1)
         assert list(found["after"].values()) == [case[2] for case in types], round
@@ -243,7 +244,7 @@ def test_random_numbers_and_times_in_the_binlog_are_what_the_server_prints(bench
 def test_rows_have_the_columns_of_their_time_when_the_log_is_read_later(bench, db):
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
     changes = Changes(bench)
-    instance = bench.source()
+    instance = bench.source(ONLY_WARNS)
     changes.take(1)
     db.sql("ALTER TABLE t ADD b int", "INSERT INTO t VALUES (2, 'a', 2)")
     assert changes.rows(1) == [("c", {"id": 2, "a": "a", "b": 2})]
@@ -252,7 +253,7 @@ def test_rows_have_the_columns_of_their_time_when_the_log_is_read_later(bench, d
         *("INSERT INTO t VALUES (3, 'a', 3)", "ALTER TABLE t DROP a, ADD c int", "INSERT INTO t VALUES (4, 4, 5)"),
         *("ALTER TABLE t RENAME COLUMN b TO d", "UPDATE t SET c = 6 WHERE id = 4", "ALTER TABLE t DROP c"),
     )
-    bench.source()
+    bench.source(ONLY_WARNS)
     expected = [("c", {"id": 3, "a": "a", "b": 3}), ("c", {"id": 4, "b": 4, "c": 5}), ("u", {"id": 4, "d": 4, "c": 6})]
     assert changes.rows(3) == expected
 
@@ -263,7 +264,7 @@ def test_online_schema_changes_hidden_columns_and_compressed_events(bench, db):
     index = "UNIQUE (a)" if is_mariadb else "INDEX ((length(a)))"
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')", f"CREATE TABLE older (a text, id int PRIMARY KEY, {index})")
     changes = Changes(bench)
-    bench.source({"table.include.list": "shop.t"})
+    bench.source(ONLY_WARNS | {"table.include.list": "shop.t"})
     changes.take(1)
     db.sql(
         *("CREATE TABLE _new LIKE t", "ALTER TABLE _new ADD b int unsigned FIRST", "RENAME TABLE t TO _old, _new TO t"),
@@ -277,7 +278,7 @@ def test_online_schema_changes_hidden_columns_and_compressed_events(bench, db):
     assert changes.rows(2) == [("c", {"a": "c" * 999, "id": 3}), ("u", {"a": "d", "id": 3})]
     bench.instances[-1].stop()
     db.sql("DELETE FROM t")
-    bench.source({"table.include.list": "shop.t"})
+    bench.source(ONLY_WARNS | {"table.include.list": "shop.t"})
     assert changes.rows(1) == [("d", {"a": "d", "id": 3})]
 
 
@@ -570,7 +571,7 @@ def test_a_table_that_is_created_again_is_reported_and_gets_a_snapshot(bench, db
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
     changes = Changes(bench)
     db.sql("CREATE PUBLICATION dbz_publication FOR TABLE t")
-    configs = {"table.include.list": "public.t"}
+    configs = ONLY_WARNS | {"table.include.list": "public.t"}
     instance = bench.source(configs)
     changes.take(1)
     instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
@@ -584,26 +585,34 @@ def test_a_table_that_is_created_again_is_reported_and_gets_a_snapshot(bench, db
 @on(*ALL)
 def test_a_truncation_that_is_not_published_is_reported(bench, db):
     db.sql(TABLE)
-    instance = bench.source({})
+    instance = bench.source({"skipped.operations": "t"})
     instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
     db.sql("TRUNCATE TABLE t")
     instance.until(lambda: f"the truncation of {db.schema}.t is not published" in instance.log_text(), "the warning")
 
 
 @on(Postgres)
-def test_unlogged_tables_are_reported(bench, db):
+def test_unlogged_tables_and_generated_columns_stop_the_source_before_it_has_a_slot(bench, db):
     db.sql(TABLE, *(f"CREATE UNLOGGED TABLE {name} (id int)" for name in "uv"))
-    instance = bench.source({"table.include.list": "public.[tu]"})
-    instance.until(lambda: "unlogged tables cannot be captured: exclude public.u, or" in instance.log_text(), "u")
+    db.sql("ALTER TABLE t ADD twice int GENERATED ALWAYS AS (id * 2) STORED", "INSERT INTO t VALUES (1, 'a')")
+    changes = Changes(bench)
+    bench.source({"table.include.list": "public.[tu]"})
+    assert "gap.handling.mode=warn" in bench.wait_for_error("unlogged tables cannot be captured: exclude public.u, or")
+    db.sql("ALTER TABLE u SET LOGGED")
+    bench.wait_for_error("exclude public.t.twice, and")
+    assert db.sql("SELECT * FROM pg_replication_slots") == []
+    db.sql("ALTER TABLE t DROP twice")
+    assert changes.rows(1) == [("r", {"id": 1, "a": "a"})]
 
 
 @on(Postgres)
-def test_generated_columns_and_the_unread_changes_of_a_detached_partition_are_reported(bench, db):
+def test_accepted_gaps_and_the_unread_changes_of_a_detached_partition_are_reported(bench, db):
     db.sql(f"{TABLE} PARTITION BY LIST (id)", "CREATE TABLE part PARTITION OF t DEFAULT", "CREATE TABLE other (n int)")
-    db.sql("CREATE TABLE u (id int, twice int GENERATED ALWAYS AS (id * 2) STORED)")
-    configs = {"table.include.list": "public.[tu]"}
+    db.sql("CREATE TABLE u (id int, twice int GENERATED ALWAYS AS (id * 2) STORED)", "CREATE UNLOGGED TABLE v (n int)")
+    configs = {"table.include.list": "public.[tuv]", "gap.handling.mode": "warn"}
     instance = bench.source(configs)
-    instance.until(lambda: "exclude public.u.twice, and" in instance.log_text(), "the generated column")
+    instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
+    assert "exclude public.u.twice, and" in instance.log_text() and "exclude public.v, or" in instance.log_text()
     instance.stop()
     db.sql("INSERT INTO other VALUES (1)", "ALTER TABLE other ADD m int")
     db.sql("INSERT INTO t VALUES (1, 'a')", "ALTER TABLE t DETACH PARTITION part")
@@ -611,14 +620,36 @@ def test_generated_columns_and_the_unread_changes_of_a_detached_partition_are_re
     assert instance.until(lambda: re.findall(r"(\w+) was detached", instance.log_text()), "the warning") == ["part"]
 
 
-@on(*MYSQLS)
-def test_a_cascading_foreign_key_is_reported(bench, db):
+@on(Mariadb)
+def test_a_published_transaction_that_is_rolled_back_stops_the_source(bench, db):
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
+    changes = Changes(bench)
+    instance = bench.source()
+    changes.take(1)
+    db.sql("XA START 'x'", "INSERT INTO t VALUES (2, 'b')", "XA END 'x'", "XA PREPARE 'x'", "XA ROLLBACK 'x'")
+    db.sql("INSERT INTO t VALUES (3, 'c')")
+    assert "gap.handling.mode=warn" in bench.wait_for_error("rolled back")
+    instance.stop()
+    bench.source({"gap.handling.mode": "warn"})
+    assert changes.rows(2) == [("c", {"id": 2, "a": "b"}), ("c", {"id": 3, "a": "c"})]
+
+
+@on(Mariadb)
+def test_a_cascading_foreign_key_stops_the_source_unless_gaps_are_accepted(bench, db):
     db.sql(TABLE, "CREATE TABLE plain (id int, FOREIGN KEY (id) REFERENCES t (id))")
     db.sql("CREATE TABLE u (id int, FOREIGN KEY (id) REFERENCES t (id) ON DELETE CASCADE)")
     instance = bench.source()
-    instance.until(lambda: "what foreign keys change in shop.u:" in instance.log_text(), "the warning")
+    bench.wait_for_error("what foreign keys change in shop.u:")
+    instance.stop()
+    instance = bench.source({"table.exclude.list": "shop.u"})
+    instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
     db.sql("ALTER TABLE plain ADD FOREIGN KEY (id) REFERENCES t (id) ON UPDATE SET NULL")
-    instance.until(lambda: "change in shop.plain:" in "".join(instance.exceptions), "the key that was added")
+    bench.wait_for_error("change in shop.plain:")
+    instance.stop()
+    instance = bench.source({"table.exclude.list": "shop.u", "gap.handling.mode": "warn"})
+    instance.until(lambda: "change in shop.plain:" in "".join(instance.exceptions), "the warning")
+    db.sql("INSERT INTO t VALUES (1, 'a')")
+    instance.until(lambda: instance.count("processed") and not instance.error(), "the next change")
 
 
 @on(*ALL)

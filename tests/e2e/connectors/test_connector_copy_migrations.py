@@ -73,6 +73,48 @@ def test_partitions_are_split_from_the_default_attached_and_detached(bench, db):
     assert snapshots(copy).count("rest") == 1
 
 
+@on(Postgres)
+@pytest.mark.parametrize("tables", ["public[.].*", "public[.]t"])
+def test_the_rows_of_dropped_partitions_leave_the_copy(bench, db, tables):
+    copy = Copy(bench)
+    copy.both(PARTITIONED, *(f"CREATE TABLE t{n} PARTITION OF t {year(2000 + n)}" for n in (20, 21)))
+    db.sql("INSERT INTO t VALUES (1, '2020-05-05', 'a'), (2, '2021-05-05', 'b')")
+    start(copy, ["t"], {"table.include.list": tables})
+    for partition in ("t20", "t21"):
+        copy.source.stop()
+        db.sql(f"DROP TABLE {partition}")
+        copy.start_source({"table.include.list": tables})
+        copy.wait("t")
+        wait_for_the_stream(copy)
+
+
+@on(*ALL)
+@pytest.mark.parametrize("target", [Postgres, Mariadb])
+def test_the_rows_of_a_dropped_or_renamed_table_leave_the_copy(bench, db, databases, target):
+    copy = Copy(bench, databases(target))
+    for name in "tuv":
+        db.sql(f"CREATE TABLE {name} (id int PRIMARY KEY)", f"INSERT INTO {name} VALUES (1)")
+    start(copy, "tuv")
+    copy.source.stop()
+    db.sql("INSERT INTO u VALUES (2)", "DROP TABLE u", "ALTER TABLE v RENAME TO w", "INSERT INTO t VALUES (2)")
+    copy.start_source()
+    copy.wait("t", "w")
+    copy.sink.until(lambda: read(copy.target, "uv") == [[], []], "the empty tables")
+    wait_for_the_stream(copy)
+    copy.source.stop()
+    db.sql("CREATE TABLE u (id varchar(9) PRIMARY KEY)", "INSERT INTO u VALUES ('again')")
+    copy.start_source()
+    copy.wait("t", "u", "w")
+
+
+@on(Mariadb)
+def test_a_cascade_from_a_table_that_is_not_captured_stops_the_source(bench, db):
+    db.sql("CREATE TABLE p (id int PRIMARY KEY)")
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, FOREIGN KEY (id) REFERENCES p (id) ON DELETE CASCADE)")
+    Copy(bench).start_source({"table.include.list": "shop.t"})
+    bench.wait_for_error("capture its parent")
+
+
 @on(*ALL)
 @pytest.mark.parametrize("target", [Postgres, Mariadb])
 def test_columns_are_dropped_widened_and_allowed_to_be_null(bench, db, databases, target):

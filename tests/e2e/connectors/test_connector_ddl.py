@@ -12,15 +12,16 @@ from test_connector_change_data import TABLE, Changes
 
 # ruff: noqa: F811
 
+WARN = {"ddl.handling.mode": "warn", "gap.handling.mode": "warn"}
 SNAPSHOT = {"ddl.handling.mode": "snapshot"}
 REPLACE = {"ddl.handling.mode": "replace", "skipped.operations": "none"}
 
 
 class Copy:
-    """A sink creates the table `items` and copies `t` into it."""
+    """A sink creates the table `items` and copies `t` into it. The source only warns, unless it gets other keys."""
 
-    def __init__(self, bench, configs=None, evolves=True):
-        self.bench, self.db, self.configs, self.marks = bench, bench.target, configs or {}, 1000
+    def __init__(self, bench, configs=None, evolves=True, base=WARN):
+        self.bench, self.db, self.configs, self.marks = bench, bench.target, base | (configs or {}), 1000
         self.sink = bench.sink({"autoCreate": True, "autoEvolve": evolves}, inputs=[f"db.{self.db.schema}.t"])
         self.source = None
         self.restart({})
@@ -59,6 +60,38 @@ class Copy:
         """Waits for a warning in the status, and returns the mode that it names."""
         pattern = rf"copies of {self.db.schema}\.t may differ.*ddl\.handling\.mode=(\w+)"
         return self.source.until(lambda: re.findall(pattern, "\n".join(self.source.exceptions)), "the warning")[-1]
+
+
+@on(*ALL)
+def test_by_default_the_rows_that_ddl_changes_are_published(bench, db):
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
+    copy = Copy(bench, base={})
+    copy.restart({}, "ALTER TABLE t ADD b decimal(5, 2) DEFAULT 7.25")
+    copy.wait("id, a, b")
+    assert copy.warnings() == []
+
+
+@on(*ALL)
+@pytest.mark.parametrize(
+    ("statement", "reason"), [("TRUNCATE TABLE t", "t may differ"), ("DROP TABLE t", "t is gone")], ids=["cut", "drop"]
+)
+def test_rows_that_go_without_deletes_stop_the_source_until_it_may_truncate_the_copies(bench, db, statement, reason):
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')")
+    copy = Copy(bench, base={})
+    db.sql(statement)
+    assert "ddl.handling.mode=replace" in bench.wait_for_error(f"{db.schema}.{reason}")
+    copy.source.stop()
+    lists = {"table.include.list": f"{db.schema}.t"}
+    source = bench.source(lists, name="source")
+    bench.wait_for_error(reason)
+    assert len(db.sql("SELECT * FROM items")) == 2
+    source.stop()
+    source = bench.source(lists | REPLACE, name="source")
+    source.until(lambda: db.sql("SELECT * FROM items") == [], "the empty copy")
+    db.sql(TABLE.replace("TABLE", "TABLE IF NOT EXISTS"), "INSERT INTO t VALUES (2, 'b')")
+    copy.source = source
+    copy.wait()
+    assert bench.dead_letters() == []
 
 
 @on(*ALL)

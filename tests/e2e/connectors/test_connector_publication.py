@@ -55,12 +55,36 @@ def test_a_captured_table_without_a_replica_identity_has_only_its_inserts_publis
         "INSERT INTO parent VALUES (1)",
     )
     changes = Changes(bench)
-    source = bench.source(configs)
+    source = bench.source(configs | {"gap.handling.mode": "warn"})
     changes.take(1)
     db.sql(*(f"UPDATE {table} SET id = 2" for table in ("t", "deferred", "nothing", "parent")))
     db.sql("INSERT INTO t VALUES (3)")
     assert changes.rows(1) == [("c", {"id": 3})]
     wait_for_warning(source, 'give "public"."t", "public"."deferred", "public"."nothing", "public"."part" a primary')
+
+
+def test_a_table_without_a_replica_identity_stops_the_source_once_it_is_updated(bench, db):
+    db.sql("CREATE TABLE t (id int); INSERT INTO t VALUES (1)")
+    changes = Changes(bench)
+    bench.source()
+    changes.take(1)
+    db.sql("INSERT INTO t VALUES (2)")
+    assert changes.rows(1) == [("c", {"id": 2})]
+    db.sql("UPDATE t SET id = 3")
+    assert "REPLICA IDENTITY FULL" in bench.wait_for_error('lacks the updates and deletes of "public"."t"')
+
+
+def test_the_copy_keeps_the_rows_of_a_table_that_has_only_left_the_publication(bench, db):
+    copy = Copy(bench)
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')", "CREATE TABLE u (id int PRIMARY KEY)", "INSERT INTO u VALUES (1)")
+    db.sql("CREATE PUBLICATION dbz_publication FOR TABLE t, u")
+    start(copy, ["t", "u"])
+    copy.source.stop()
+    db.sql("ALTER PUBLICATION dbz_publication DROP TABLE u")
+    copy.start_source()
+    wait_for_warning(copy.source, "public.u is no longer published")
+    db.sql("UPDATE t SET a = 'b'")
+    copy.wait("t", "u")
 
 
 def test_a_copy_follows_a_table_that_gains_and_loses_its_replica_identity(bench, db):
@@ -80,7 +104,7 @@ def test_a_copy_follows_a_table_that_gains_and_loses_its_replica_identity(bench,
 def test_tables_that_are_created_later_have_each_row_published_once(bench, db, mode):
     db.sql("CREATE TABLE log (id int) PARTITION BY LIST (id)")
     topics = {name: Changes(bench, f"db.public.{name}") for name in ("t", "keyless", "part")}
-    source = bench.source({"snapshot.mode": mode})
+    source = bench.source({"snapshot.mode": mode, "gap.handling.mode": "warn"})
     source.until(lambda: "reading changes" in source.log_text(), "the stream")
     db.sql(
         "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE keyless (id int)",

@@ -122,6 +122,12 @@ impl Output {
         self.status.warn(text);
     }
 
+    /// Shows an error that only another configuration can end, and waits until the instance stops.
+    pub async fn halt(&self, error: &Error) {
+        self.status.unavailable(&error.to_string());
+        std::future::pending().await
+    }
+
     /// Returns the latest checkpoint of a name, of this process or an earlier one.
     pub fn offset(&self, name: &str) -> Option<Value> {
         self.checkpoints.borrow().get(name).cloned().or_else(|| self.stored(name)).filter(|offset| !offset.is_null())

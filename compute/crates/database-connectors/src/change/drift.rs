@@ -1,4 +1,5 @@
-//! Remembers the tables whose rows DDL has changed, which no log records, until a snapshot has published them.
+//! Remembers the tables whose rows DDL has changed, which no log records, until a snapshot has published them. A drift
+//! that `ddl.handling.mode` allows no snapshot to repair stops the source.
 //!
 //! **Invariant:** a drift is stored before the position or the definitions from which it could be found again.
 
@@ -34,13 +35,17 @@ pub(crate) struct Drifts(Vec<Drift>);
 /// How a table differs from what has been published of it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Drift {
-    name: Name,
+    pub name: Name,
     has_changed_rows: bool,
     /// The ids of [`Cause::Changed`].
     pub parts: BTreeSet<u32>,
     has_removed_rows: bool,
     has_key: bool,
-    is_dropped: bool,
+    pub is_dropped: bool,
+    /// It is dropped, and copies still have its rows. Releases before 0.9 did not store this, and a table that was dropped
+    /// in their time is left alone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_left_rows: bool,
     /// A part has [joined](Cause::Joined), so its snapshot is due whatever `ddl.handling.mode` says.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unpublished: bool,
@@ -76,22 +81,36 @@ impl Drifts {
             let mut is_new = found.iter().any(|(name, _)| *name == drift.name);
             if let Some(has_key) = has_key(&drift.name) {
                 drift.has_key = has_key || settings.key_columns(&drift.name.0, &drift.name.1).is_some();
+                drift.has_left_rows = false;
                 is_new |= std::mem::take(&mut drift.is_dropped);
             }
             if is_new {
                 drift.warn(settings.repair, output);
             }
         }
-        let excess = drifts.0.iter().filter(|drift| drift.is_dropped).count().saturating_sub(MAX_DROPPED);
-        drifts.0.extract_if(.., |drift| drift.is_dropped).take(excess).for_each(drop);
+        let is_past = |drift: &Drift| drift.is_dropped && !drift.is_due(settings.repair);
+        let excess = drifts.0.iter().filter(|drift| is_past(drift)).count().saturating_sub(MAX_DROPPED);
+        drifts.0.extract_if(.., |drift| is_past(drift)).take(excess).for_each(drop);
         drifts.store(settings, output).await
     }
 
     /// Returns the drifts for which the source takes a snapshot.
+    ///
+    /// # Errors
+    /// Another drift stops the source.
     pub(crate) fn due(settings: &Settings, output: &Output) -> Result<Drifts, Error> {
         let mut drifts = Drifts::load(settings, output)?;
+        drifts.check(settings)?;
         drifts.0.retain(|drift| drift.is_due(settings.repair));
         Ok(drifts)
+    }
+
+    fn check(&self, settings: &Settings) -> Result<(), Error> {
+        let stays = |drift: &&Drift| !drift.is_due(settings.repair) && (!drift.is_dropped || drift.has_left_rows);
+        match self.0.iter().filter(stays).find_map(|drift| drift.problem(settings.repair)) {
+            Some(problem) if !settings.accepts_drift => settings.allow_gap(&problem),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the tables that are gone, and that a snapshot will replace if they return. So a copy can do without their
@@ -99,15 +118,25 @@ impl Drifts {
     pub(crate) fn dropped(settings: &Settings, output: &Output) -> Result<BTreeSet<Name>, Error> {
         let mut drifts = Drifts::load(settings, output)?;
         drifts.0.retain(|drift| drift.is_dropped && settings.repair == Repair::Replace);
-        Ok(drifts.names())
+        Ok(drifts.0.into_iter().map(|drift| drift.name).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Returns the tables that are not known to be dropped.
     pub(crate) fn names(&self) -> BTreeSet<Name> {
-        self.0.iter().map(|drift| drift.name.clone()).collect()
+        self.0.iter().filter(|drift| !drift.is_dropped).map(|drift| drift.name.clone()).collect()
+    }
+
+    /// Returns the drifts that are due, but whose tables the snapshot has not `read`. It truncates those that are gone.
+    pub(crate) fn unread<'a>(
+        &'a self,
+        settings: &'a Settings,
+        read: &'a BTreeSet<Name>,
+    ) -> impl Iterator<Item = &'a Drift> {
+        self.0.iter().filter(|drift| settings.repair == Repair::Replace && !read.contains(&drift.name))
     }
 
     pub(crate) fn get(&self, name: &Name) -> Option<&Drift> {
@@ -119,12 +148,13 @@ impl Drifts {
         settings.has_transactions || self.get(name).is_some_and(|drift| drift.truncates(settings.repair))
     }
 
-    /// Notes that a snapshot, for which these drifts were [due](Self::due), has published the tables in `read`.
+    /// Notes that a snapshot, for which these drifts were [due](Self::due), has published the tables in `read`, and
+    /// has truncated the dropped ones in `emptied`.
     pub(crate) async fn settle(
         &self,
         settings: &Settings,
         output: &Output,
-        read: &BTreeSet<Name>,
+        [read, emptied]: [&BTreeSet<Name>; 2],
     ) -> Result<(), Error> {
         let mut drifts = Drifts::load(settings, output)?;
         for drift in &mut drifts.0 {
@@ -135,10 +165,15 @@ impl Drifts {
                 drift.parts.retain(|id| partial.is_some_and(|due| !due.parts.contains(id)));
                 drift.has_changed_rows = !drift.parts.is_empty();
                 drift.is_unpublished = false;
+                drift.has_left_rows = false;
                 drift.has_removed_rows &= !self.truncates(settings, &drift.name);
             } else if due.is_some() {
                 drift.is_dropped = true;
-                drift.warn(settings.repair, output);
+                drift.has_left_rows = false;
+                if !emptied.contains(&drift.name) {
+                    let (schema, table) = &drift.name;
+                    output.warn(&format!("{schema}.{table} is no longer published, and copies keep its rows"));
+                }
             }
         }
         drifts.0.retain(|drift| drift.has_changed_rows || drift.has_removed_rows);
@@ -160,6 +195,7 @@ impl Drifts {
             Cause::Removed | Cause::Dropped => drift.has_removed_rows = true,
         }
         drift.is_dropped = cause == Cause::Dropped;
+        drift.has_left_rows = drift.is_dropped;
         self.0.push(drift);
     }
 
@@ -182,7 +218,7 @@ impl Drift {
 
     fn is_due(&self, repair: Repair) -> bool {
         match repair {
-            _ if self.is_dropped => false,
+            _ if self.is_dropped => self.has_left_rows && repair == Repair::Replace,
             Repair::Warn => self.is_unpublished,
             Repair::Snapshot => self.is_unpublished || self.has_changed_rows && self.has_key,
             Repair::Replace => true,
@@ -190,23 +226,34 @@ impl Drift {
     }
 
     fn warn(&self, repair: Repair, output: &Output) {
+        if let Some(problem) = self.problem(repair) {
+            output.warn(&problem);
+        }
+    }
+
+    /// Says what copies lack, unless a snapshot is about to repair all of it.
+    fn problem(&self, repair: Repair) -> Option<String> {
         let (schema, table) = &self.name;
         let mode = match repair {
-            _ if self.is_dropped => return output.warn(&format!("{schema}.{table} is gone, and copies keep its rows")),
+            Repair::Replace if self.is_dropped => return None,
+            _ if self.is_dropped => {
+                let way_out = "exclude it, or set ddl.handling.mode=replace to truncate them";
+                return Some(format!("{schema}.{table} is gone, and copies keep its rows: {way_out}"));
+            }
             _ if self.is_unpublished && !self.has_removed_rows => {
                 let effect = "so a snapshot stands for its earlier changes, and lacks the rows that were deleted: \
                               to capture all, run ALTER PUBLICATION in the transaction that creates a table";
-                return output.warn(&format!("{schema}.{table} had rows before it joined the publication, {effect}"));
+                return Some(format!("{schema}.{table} had rows before it joined the publication, {effect}"));
             }
             Repair::Warn | Repair::Snapshot if self.needs_truncation() => "replace",
             Repair::Warn => "snapshot",
-            Repair::Snapshot | Repair::Replace => return,
+            Repair::Snapshot | Repair::Replace => return None,
         };
         let effect = if self.has_removed_rows { "removed" } else { "added or changed" };
-        output.warn(&format!(
+        Some(format!(
             "copies of {schema}.{table} may differ, because the log lacks the rows that DDL has {effect}: \
              ddl.handling.mode={mode} publishes the table again"
-        ));
+        ))
     }
 }
 
@@ -223,7 +270,7 @@ mod tests {
         for (cause, due, truncates) in [
             (Cause::Changed(Some(8)), [false, true, true], false),
             (Cause::Removed, [false, true, true], true),
-            (Cause::Dropped, [false; 3], true),
+            (Cause::Dropped, [false, false, true], true),
         ] {
             drifts.add(&name, cause);
             let drift = drifts.get(&name).unwrap();
@@ -234,5 +281,46 @@ mod tests {
         drifts.add(&name, Cause::Joined(9));
         assert!(drifts.get(&name).unwrap().is_due(Repair::Warn));
         assert_eq!(connector::json!(drifts)[0]["is_unpublished"], true);
+    }
+
+    #[test]
+    fn a_drift_is_repaired_or_stops_the_source_unless_the_user_accepts_it() {
+        use connector::json;
+        let outcome = |more: connector::Value, drifts: &Drifts| {
+            let settings = crate::change::tests::settings(more);
+            match drifts.check(&settings) {
+                Err(_) => "stop",
+                Ok(()) if drifts.0[0].is_due(settings.repair) => "snapshot",
+                Ok(()) => "go on",
+            }
+        };
+        let replace = json!({"ddl.handling.mode": "replace", "skipped.operations": "none"});
+        // The outcomes are those for changed rows, for the same without a key, for removed rows and for a dropped table.
+        for (more, expected) in [
+            (json!({}), ["snapshot", "stop", "stop", "stop"]),
+            (json!({"snapshot.mode": "no_data"}), ["stop"; 4]),
+            (json!({"gap.handling.mode": "warn"}), ["snapshot", "go on", "go on", "go on"]),
+            (json!({"ddl.handling.mode": "warn"}), ["go on"; 4]),
+            (json!({"topic.mode": "database"}), ["snapshot"; 4]),
+            (replace, ["snapshot"; 4]),
+        ] {
+            let changed = Cause::Changed(None);
+            let cases = [(changed, true), (changed, false), (Cause::Removed, true), (Cause::Dropped, true)];
+            let found = cases.map(|(cause, has_key)| {
+                let mut drifts = Drifts::default();
+                drifts.add(&("s".into(), "t".into()), cause);
+                drifts.0[0].has_key = has_key;
+                outcome(more.clone(), &drifts)
+            });
+            assert_eq!(found, expected, "{more}");
+        }
+        let of_0_8 = r#"[{"name":["s","t"],"has_changed_rows":false,"parts":[],"has_removed_rows":true,
+            "has_key":true,"is_dropped":true}]"#;
+        let of_0_9 = of_0_8.replace("true}", r#"true,"has_left_rows":true}"#);
+        for (golden, expected) in [(of_0_8, ["go on"; 2]), (&of_0_9, ["stop", "snapshot"])] {
+            let drifts: Drifts = serde_json::from_str(golden).unwrap();
+            assert_eq!(json!(drifts), golden.parse::<connector::Value>().unwrap());
+            assert_eq!([json!({}), json!({"topic.mode": "database"})].map(|more| outcome(more, &drifts)), expected);
+        }
     }
 }

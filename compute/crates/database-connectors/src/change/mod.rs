@@ -150,6 +150,20 @@ impl Table {
         Ok(Table { schema: schema.into(), name: name.into(), topic: settings.topic(schema, name), columns, key, types })
     }
 
+    /// Returns a table that was dropped, for its truncation. It has no columns.
+    pub(crate) fn dropped(settings: &Settings, (schema, name): Name) -> Table {
+        let encoding = change::Encoding::Debezium { text_decimals: false, hex_bytes: false };
+        let types = change::Table {
+            schema: schema.clone(),
+            name: name.clone(),
+            key: Vec::new(),
+            columns: Vec::new(),
+            encoding,
+        };
+        let topic = settings.topic(&schema, &name);
+        Table { schema, name, topic, columns: Vec::new(), key: Vec::new(), types: types.into_property() }
+    }
+
     pub(crate) fn width(&self) -> usize {
         self.columns.len()
     }
@@ -330,6 +344,12 @@ impl<'a> Publisher<'a> {
         if self.truncated.insert(name.clone()) {
             self.output.warn(&format!("the truncation of {name} is not published, so copies keep its rows: {reason}"));
         }
+    }
+
+    /// Truncates a table that was dropped, as a part of a snapshot.
+    pub(crate) async fn empty(&mut self, dropped: Name, origin: Origin<'_>) -> Result<(), Error> {
+        self.property = None;
+        self.publish(&Table::dropped(self.settings, dropped), Change::Truncate, origin).await
     }
 
     /// Sends the last row of the snapshot. Returns what [`commit`](Self::commit) does.

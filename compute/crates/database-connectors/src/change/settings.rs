@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use connector::{Config, Key};
+use connector::{Config, Error, Key};
 use regex::{Regex, RegexBuilder};
 
 use super::Change;
@@ -44,13 +44,22 @@ pub(crate) const KEYS: &[Key] = &[
     Key::list("column.exclude.list", "Regular expressions for columns that are not published, except in the key.")
         .alias("column.blacklist"),
     Key::text("message.key.columns", "Other key columns than the primary key: `SCHEMA.TABLE:COLUMN,COLUMN;…`."),
-    Key::list("skipped.operations", "Which of `c`, `u`, `d` and `t` are not published, or `none`.").default("t"),
+    Key::list(
+        "skipped.operations",
+        "Which of `c`, `u`, `d` and `t` are not published, or `none`. Without the key, a truncation is a gap.",
+    ),
     Key::choice(
         "ddl.handling.mode",
         &["warn", "snapshot", "replace"],
-        "What follows [DDL that changes rows](change-data.md#ddl-that-changes-rows). Not in Debezium.",
+        "What follows [DDL that changes rows](change-data.md#ddl-that-changes-rows). The default is `snapshot`, and \
+        `replace` with `topic.mode=database`. Not in Debezium.",
+    ),
+    Key::choice(
+        "gap.handling.mode",
+        &["fail", "warn"],
+        "Whether a [change that cannot be published](change-data.md#gaps) stops the source, or is a warning. Not in Debezium.",
     )
-    .default("warn"),
+    .default("fail"),
     Key::bool("tombstones.on.delete", "Whether a null value follows each delete.").default("true"),
     Key::choice("decimal.handling.mode", &["precise", "string", "double"], "How decimals are written.")
         .default("precise"),
@@ -146,6 +155,11 @@ pub(crate) struct Settings {
     pub(super) envelope: Envelope,
     pub snapshot: Snapshot,
     pub repair: Repair,
+    /// The user has set `ddl.handling.mode=warn`, and so accepts what no snapshot repairs.
+    pub(super) accepts_drift: bool,
+    accepts_gaps: bool,
+    /// Truncations are not published, although the user has not asked to skip them.
+    pub misses_truncations: bool,
     pub(super) schemas: Filter,
     pub(super) tables: Filter,
     columns: Filter,
@@ -220,7 +234,8 @@ impl Settings {
         if !prefix.chars().all(is_topic_character) {
             return Err("topic.prefix may contain only letters, digits and `._-`".into());
         }
-        let skipped = config.list("skipped.operations");
+        let names_skipped = config.is_set("skipped.operations");
+        let skipped = if names_skipped { config.list("skipped.operations") } else { vec!["t".into()] };
         if let Some(other) = skipped.iter().find(|name| !["c", "u", "d", "t", "none"].contains(&name.as_str())) {
             return Err(format!("skipped.operations has `{other}`: expected c, u, d, t or none"));
         }
@@ -231,23 +246,32 @@ impl Settings {
             Ok::<_, String>((pattern("message.key.columns", table.trim())?, columns))
         };
         let keys = config.text("message.key.columns").split(';').filter(|entry| !entry.trim().is_empty());
+        let has_transactions = config.text("topic.mode") == "database";
+        let snapshot = match config.text("snapshot.mode") {
+            "initial" | "exported" => Snapshot::Initial,
+            "initial_only" => Snapshot::InitialOnly,
+            "when_needed" => Snapshot::WhenNeeded,
+            _ => Snapshot::NoData,
+        };
+        let may_repeat_snapshots = matches!(snapshot, Snapshot::Initial | Snapshot::WhenNeeded);
         let mut settings = Settings {
             prefix: prefix.into(),
             offset_topic: config.optional("offset.storage.topic").map(Into::into),
             destination: config.instance.output.clone(),
-            has_transactions: config.text("topic.mode") == "database",
+            has_transactions,
             envelope: if config.text("envelope") == "maxwell" { Envelope::Maxwell } else { Envelope::Debezium },
-            snapshot: match config.text("snapshot.mode") {
-                "initial" | "exported" => Snapshot::Initial,
-                "initial_only" => Snapshot::InitialOnly,
-                "when_needed" => Snapshot::WhenNeeded,
-                _ => Snapshot::NoData,
-            },
-            repair: match config.text("ddl.handling.mode") {
-                "snapshot" => Repair::Snapshot,
-                "replace" => Repair::Replace,
+            snapshot,
+            // Only the copy of a database is known to apply a truncation in order, and to want it.
+            repair: match config.optional("ddl.handling.mode") {
+                Some("snapshot") => Repair::Snapshot,
+                Some("replace") => Repair::Replace,
+                None if may_repeat_snapshots && has_transactions => Repair::Replace,
+                None if may_repeat_snapshots => Repair::Snapshot,
                 _ => Repair::Warn,
             },
+            accepts_drift: config.text("ddl.handling.mode") == "warn",
+            accepts_gaps: config.text("gap.handling.mode") == "warn",
+            misses_truncations: !names_skipped && !has_transactions,
             schemas: Filter::new(config, schemas)?,
             tables: Filter::new(config, "table")?,
             columns: Filter::new(config, "column")?,
@@ -273,7 +297,7 @@ impl Settings {
         if settings.has_transactions {
             settings.use_transactions(config)?;
         }
-        if settings.repair != Repair::Warn && matches!(settings.snapshot, Snapshot::NoData | Snapshot::InitialOnly) {
+        if settings.repair != Repair::Warn && !may_repeat_snapshots {
             return Err("ddl.handling.mode takes snapshots, so snapshot.mode must be initial or when_needed".into());
         }
         if settings.repair == Repair::Replace
@@ -298,6 +322,17 @@ impl Settings {
         }
         (self.skipped, self.tombstones) = (Vec::new(), false);
         Ok(())
+    }
+
+    /// Decides about a gap: something that makes the published changes differ from those of the database.
+    ///
+    /// # Errors
+    /// The user has not accepted gaps, so the source must stop.
+    pub(crate) fn allow_gap(&self, problem: &str) -> Result<(), Error> {
+        if self.accepts_gaps {
+            return Ok(());
+        }
+        Err(Error::Unavailable(format!("{problem}; gap.handling.mode=warn goes on regardless")))
     }
 
     /// How the names of the topics begin, unless everything goes to the destination topic.
@@ -337,6 +372,12 @@ impl Settings {
     /// Whether every insert, update and delete is published.
     pub(crate) fn publishes_all_rows(&self) -> bool {
         !self.skipped.iter().any(|skipped| matches!(skipped.as_str(), "c" | "u" | "d"))
+    }
+
+    /// Whether updates or deletes are wanted.
+    pub(crate) fn publishes_edits(&self) -> bool {
+        self.snapshot != Snapshot::InitialOnly
+            && !["u", "d"].iter().all(|edit| self.skipped.iter().any(|one| one == edit))
     }
 
     pub(super) fn skips(&self, change: Change<'_>) -> bool {

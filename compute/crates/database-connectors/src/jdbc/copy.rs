@@ -343,8 +343,9 @@ impl Target {
     /// Makes sure that the table has all columns of a record. Returns `false` if there is no table to truncate.
     async fn prepare(&mut self, source: &Name, record: &Record, stamp: &Stamp) -> Result<bool, Error> {
         let is_truncation = stamp.step == Step::Truncate;
-        // A truncation in the binlog does not tell the types.
-        let has_types = !is_truncation || stamp.number.transaction == 0 || !record.lacks_types();
+        // A truncation in the binlog does not tell the types, and neither does that of a dropped table.
+        let has_columns = record.source_table().is_some_and(|table| !table.columns.is_empty());
+        let has_types = !is_truncation || stamp.number.transaction == 0 && has_columns || !record.lacks_types();
         let shape = Shape::of(record).filter(|_| has_types);
         let (types, partitions) = (shape.and(record.property(TYPES)).unwrap_or_default(), record.property(PARTITIONS));
         let known = self.tables.get(source).filter(|known| known.partitions.as_deref() == partitions);

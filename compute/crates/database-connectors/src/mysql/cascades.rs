@@ -1,4 +1,4 @@
-//! Tells a copy through which foreign keys a change cascades, and warns of those that no copy can follow.
+//! Tells a copy through which foreign keys a change cascades, and finds those that no copy can follow.
 
 use connector::values::Value;
 use connector::{Error, Output};
@@ -30,6 +30,13 @@ pub(super) struct Cascades {
     columns: Vec<usize>,
     /// A cascade can return to the table, and the table has a primary key.
     repeats_deletes: bool,
+}
+
+#[derive(PartialEq)]
+pub(super) struct Limit {
+    pub text: String,
+    /// The copy does not learn of the cascade.
+    pub is_gap: bool,
 }
 
 impl Cascades {
@@ -111,7 +118,7 @@ impl MysqlSource {
         Ok(())
     }
 
-    /// Warns of the cascading keys that the captured tables have now. A copy of a database follows them itself.
+    /// Reports the cascading keys that the captured tables have now. A copy of a database follows them itself.
     pub(super) async fn report_cascades(&self, connection: &mut Conn, output: &Output) -> Result<(), Error> {
         if self.settings.has_transactions {
             return Ok(());
@@ -131,36 +138,38 @@ impl MysqlSource {
                 names.push(TableName { database, table });
             }
         }
-        self.warn_of_cascades(output, &names);
-        Ok(())
+        let Some(gap) = self.gap_of_cascades(&names) else { return Ok(()) };
+        self.settings.allow_gap(&gap).map(|()| output.warn(&gap))
     }
 
-    pub(super) fn warn_of_cascades(&self, output: &Output, tables: &[TableName]) {
-        if !tables.is_empty() && !self.settings.has_transactions {
-            let names = tables.iter().map(TableName::to_string).collect::<Vec<_>>().join(", ");
-            output.warn(&format!(
-                "the binlog lacks what foreign keys change in {names}: a copy needs topic.mode=database"
-            ));
+    /// Describes what is not published of tables that have cascading keys.
+    pub(super) fn gap_of_cascades(&self, tables: &[TableName]) -> Option<String> {
+        if tables.is_empty() || self.settings.has_transactions || self.logs_cascades.get() {
+            return None;
         }
+        let names = tables.iter().map(TableName::to_string).collect::<Vec<_>>().join(", ");
+        Some(format!("the binlog lacks what foreign keys change in {names}: a copy needs topic.mode=database"))
     }
 }
 
-/// Returns a warning for each key that the copy of a database cannot follow exactly.
-pub(super) fn limits(settings: &Settings, catalogue: &Catalogue) -> Vec<String> {
+/// Describes each key that the copy of a database cannot follow exactly.
+pub(super) fn limits(settings: &Settings, catalogue: &Catalogue) -> Vec<Limit> {
     let keys = catalogue.foreign_keys.iter().flat_map(|keys| &keys.keys);
     let limit = |key: &ForeignKey| {
         let child = TableName::from(key.child.clone());
         let definition = catalogue.get(&child).filter(|_| captures(settings, &child))?;
         let mut kinds =
             key.columns.iter().filter_map(|column| Some(&definition.columns[definition.position(column)?].kind));
-        let advice = if !is_published(settings, key) {
+        let is_gap = !is_published(settings, key);
+        let advice = if is_gap {
             "capture its parent, and the columns of both sides"
         } else if kinds.any(|kind| matches!(kind, Kind::Text(charset) if charset != "binary")) {
             "if its texts can differ from the parent's in case, accents or spaces, the copy needs the same collation"
         } else {
             return None;
         };
-        Some(format!("the binlog lacks what the foreign key {} changes in {child}: {advice}", key.name))
+        let text = format!("the binlog lacks what the foreign key {} changes in {child}: {advice}", key.name);
+        Some(Limit { text, is_gap })
     };
     keys.filter(|key| key.changes_rows()).filter_map(limit).collect()
 }

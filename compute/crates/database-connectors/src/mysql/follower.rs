@@ -355,6 +355,9 @@ impl<'a> Follower<'a> {
                 self.prepared.remove(xid);
                 out.push(Effect::Warn("a prepared XA transaction was rolled back after its changes were published"));
             }
+            Statement::Truncate(ref name) if self.settings.misses_truncations => {
+                self.unlogged.causes.push((name.clone(), Cause::Removed));
+            }
             Statement::Truncate(ref name) if captures(self.settings, name) => {
                 let unknown = Definition::default();
                 // Only a table map tells the types. Readers know these placeholders by `Table::lacks_types`.

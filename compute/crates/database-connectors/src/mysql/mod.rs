@@ -17,6 +17,7 @@ mod snapshot;
 mod stream;
 mod tokens;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -105,6 +106,8 @@ struct MysqlSource {
     offset_name: String,
     replica_id: u32,
     skips_unreadable: bool,
+    /// Whether the binlog has the rows that foreign keys change, as from MySQL 9.6 on.
+    logs_cascades: Cell<bool>,
 }
 
 /// What is stored in the offset topic.
@@ -152,6 +155,7 @@ impl MysqlSource {
             settings,
             replica_id: given.unwrap_or(hasher.finish() as u32 | 1 << 30),
             skips_unreadable: config.text("event.processing.failure.handling.mode") == "warn",
+            logs_cascades: Cell::new(false),
         }))
     }
 
@@ -222,6 +226,8 @@ impl MysqlSource {
     ) -> Result<(), Failure> {
         let mut connection = self.connect().await?;
         let server_id = self.check_server(&mut connection).await?;
+        let native_keys = texts(&mut connection, "SHOW VARIABLES LIKE 'innodb_native_foreign_keys'").await?;
+        self.logs_cascades.set(native_keys.iter().any(|[_, value]| value == "OFF"));
         if let Some(moved) = stored.as_mut().filter(|stored| stored.server_id != server_id) {
             let Some(gtids) = &moved.position.gtids else {
                 return Err(Failure::Gap(format!(

@@ -13,6 +13,7 @@ use super::definition::{Definition, Kind};
 use super::follower::{self, Position};
 use super::gtid::Gtids;
 use super::{MysqlSource, cells};
+use crate::change::coverage::Names;
 use crate::change::drift::{Drifts, Name};
 use crate::change::transaction::Number;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
@@ -169,9 +170,15 @@ impl MysqlSource {
             }
             tracing::info!(database = name.database, table = name.table, rows, "snapshot of table read");
         }
+        let read: Names = snapshot.tables.iter().map(|name| snapshot.catalogue.folded(name)).collect();
+        // Only the binlog proves that a table is gone. The user may just have lost the right to read one.
+        let dropped = due.unread(&self.settings, &read).filter(|drift| drift.is_dropped);
+        let emptied: Names = dropped.map(|drift| drift.name.clone()).collect();
+        for name in &emptied {
+            publisher.empty(name.clone(), origin).await?;
+        }
         let next = publisher.end_snapshot().await?;
-        let read = snapshot.tables.iter().map(|name| snapshot.catalogue.folded(name)).collect();
-        due.settle(&self.settings, output, &read).await.map(|()| next)
+        due.settle(&self.settings, output, [&read, &emptied]).await.map(|()| next)
     }
 }
 

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{BinlogStream, BinlogStreamRequest, Conn};
 
-use super::cascades::Cascades;
+use super::cascades::{Cascades, Limit};
 use super::catalogue::TableName;
 use super::charsets::Conversion;
 use super::connection::{describe, texts, unavailable};
@@ -129,15 +129,14 @@ impl MysqlSource {
                     }
                     Effect::CaughtUp if until.is_some() => break 'events true,
                     Effect::CaughtUp => output.connected(),
-                    Effect::Warn(text) => {
+                    Effect::Warn(text) if self.settings.has_transactions => {
                         output.warn(&format!("{text}, after {}", follower.position));
-                        if self.settings.has_transactions {
-                            // Only a new snapshot corrects the copy.
-                            offset.in_snapshot = true;
-                            self.checkpoint(output, &offset);
-                            break 'events false;
-                        }
+                        // Only a new snapshot corrects the copy.
+                        offset.in_snapshot = true;
+                        self.checkpoint(output, &offset);
+                        break 'events false;
                     }
+                    Effect::Warn(text) => self.pass_gap(output, &format!("{text}, after {}", follower.position)).await,
                 }
             }
         };
@@ -158,7 +157,7 @@ impl MysqlSource {
         &self,
         follower: &mut Follower<'_>,
         output: &Output,
-        reported: &mut Option<Vec<String>>,
+        reported: &mut Option<Vec<Limit>>,
     ) -> Result<(), Error> {
         if self.lacks_foreign_keys(&follower.catalogue) {
             let mut connection = self.connect().await?;
@@ -166,13 +165,22 @@ impl MysqlSource {
             connection.disconnect().await.map_err(unavailable)?;
             follower.note_foreign_keys();
         }
-        if reported.is_none() || follower.has_new_catalogue {
+        if !self.logs_cascades.get() && (reported.is_none() || follower.has_new_catalogue) {
             let limits = cascades::limits(&self.settings, &follower.catalogue);
-            let is_new = |limit: &&String| !reported.iter().flatten().any(|old| old == *limit);
-            limits.iter().filter(is_new).for_each(|limit| output.warn(limit));
+            for limit in limits.iter().filter(|limit| !reported.iter().flatten().any(|old| old == *limit)) {
+                if limit.is_gap { self.pass_gap(output, &limit.text).await } else { output.warn(&limit.text) }
+            }
             *reported = Some(limits);
         }
         Ok(())
+    }
+
+    /// Warns of a gap in the binlog, or never returns. Another attempt would only repeat the changes before it.
+    async fn pass_gap(&self, output: &Output, problem: &str) {
+        match self.settings.allow_gap(problem) {
+            Ok(()) => output.warn(problem),
+            Err(error) => output.halt(&error).await,
+        }
     }
 
     fn request_at<'a>(&self, file: &'a str, offset: u32) -> BinlogStreamRequest<'a> {
@@ -205,7 +213,7 @@ impl MysqlSource {
                         let origin = Origin { index, ends_transaction, ..origin(batch.header, &start.file) };
                         index += publish(publisher, &batch, origin).await?;
                     }
-                    Effect::Warn(text) => output.warn(&format!("{text}, after {start}")),
+                    Effect::Warn(text) => self.pass_gap(output, &format!("{text}, after {start}")).await,
                     Effect::Truncate { .. }
                     | Effect::PublishPrepared(_)
                     | Effect::MissPrepared
@@ -260,7 +268,9 @@ impl MysqlSource {
     async fn record_ddl(&self, follower: &mut Follower<'_>, output: &Output) -> Result<bool, Error> {
         let Unlogged { causes, mut cascades } = std::mem::take(&mut follower.unlogged);
         cascades.retain(|name| captures(&self.settings, name));
-        self.warn_of_cascades(output, &cascades);
+        if let Some(gap) = self.gap_of_cascades(&cascades) {
+            self.pass_gap(output, &gap).await;
+        }
         let captured = causes.iter().filter(|(name, _)| captures(&self.settings, name));
         let found: Vec<_> = captured.map(|(name, cause)| (follower.catalogue.folded(name), *cause)).collect();
         if found.is_empty() && !follower.has_new_catalogue {
@@ -325,7 +335,8 @@ impl MysqlSource {
             connection.ping().await.map_err(unavailable)?;
             connection.disconnect().await.map_err(unavailable)?;
             if !follower.complete(name, &present.unwrap_or_default()) {
-                output.warn(&format!("a `?` in a former ENUM or SET of {name} may stand for another character"));
+                let gap = format!("a `?` in a former ENUM or SET of {name} may stand for another character");
+                self.pass_gap(output, &gap).await;
             }
             result = follower.follow(header, body, effects);
         }

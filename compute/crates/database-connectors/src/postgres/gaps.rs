@@ -1,43 +1,29 @@
-//! Reports what the WAL lacks of the captured tables: unlogged tables and generated columns.
+//! Finds what the WAL lacks of the captured tables: unlogged tables and generated columns.
 
-use connector::{Error, Output};
+use connector::Error;
 
 use super::PostgresSource;
 use super::catalogue::HAS_LOGGED_KEY;
 use super::connection::Connection;
 
-/// What the earlier checks of one stream have found.
-#[derive(Default)]
-pub(super) struct Seen {
-    unlogged: String,
-    generated: String,
-    /// See [`PostgresSource::check_ddl`].
-    checksum: String,
-}
-
 impl PostgresSource {
-    pub(super) async fn check_gaps(
-        &self,
-        connection: &mut Connection,
-        output: &Output,
-        seen: &mut Seen,
-    ) -> Result<(), Error> {
+    /// Describes each gap, with its way out.
+    pub(super) async fn gaps(&self, connection: &mut Connection) -> Result<Vec<String>, Error> {
+        let mut gaps = Vec::new();
         let unlogged = self.unlogged_tables(connection).await?;
-        if !unlogged.is_empty() && unlogged != seen.unlogged {
-            output.warn(&format!(
+        if !unlogged.is_empty() {
+            gaps.push(format!(
                 "unlogged tables cannot be captured: exclude {unlogged}, or run ALTER TABLE … SET LOGGED"
             ));
         }
-        seen.unlogged = unlogged;
         let generated = self.generated_columns(connection).await?;
-        if !generated.is_empty() && generated != seen.generated {
-            output.warn(&format!(
+        if !generated.is_empty() {
+            gaps.push(format!(
                 "the log lacks generated columns: exclude {generated}, and compute them again; \
                  include.generated.columns=true reads those of tables that have a primary key of other columns"
             ));
         }
-        seen.generated = generated;
-        self.check_ddl(connection, output, None, &mut seen.checksum).await
+        Ok(gaps)
     }
 
     async fn unlogged_tables(&self, connection: &mut Connection) -> Result<String, Error> {

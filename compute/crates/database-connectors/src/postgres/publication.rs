@@ -22,6 +22,7 @@ use crate::change::coverage::Names;
 const MAX_NAME_BYTES: usize = 63;
 /// The most tables that a warning names.
 const MAX_NAMED: usize = 20;
+const REMEDY: &str = "a primary key or REPLICA IDENTITY FULL";
 
 /// Lists the tables with the root of their partition tree, and with whether they have a replica identity. PostgreSQL
 /// takes no deferrable key for one, and from version 18 none with a generated column. The query takes no lock.
@@ -56,6 +57,8 @@ struct Table {
     lacks_identity: bool,
     /// No table of its partition tree lacks one. A tree moves as a whole, because its root publishes all partitions.
     tree_has_identity: bool,
+    /// The server's statistics count an update or a delete of it.
+    was_edited: bool,
     in_main: Membership,
     in_inserts: Membership,
 }
@@ -144,6 +147,9 @@ impl PostgresSource {
 
     /// Puts each captured table into the publication that suits it, and warns of what remains wrong. Returns why a table
     /// could not be added.
+    ///
+    /// # Errors
+    /// Among others, a gap stops the source.
     pub(super) async fn check_publication(
         &self,
         connection: &mut Connection,
@@ -167,7 +173,10 @@ impl PostgresSource {
         if !changes.is_empty() {
             tables = self.tables(connection).await?;
         }
-        let mut warnings = warnings(publication, &names[0], &tables);
+        let mut warnings = self.gaps(connection).await?;
+        let missed = missed_edits(&tables).filter(|_| self.settings.publishes_edits());
+        warnings.iter().chain(&missed).try_for_each(|gap| self.settings.allow_gap(gap))?;
+        warnings.extend(self::warnings(publication, &names[0], &tables));
         warnings.extend(failure.clone());
         let reported = self.reported.replace(warnings.clone());
         warnings.iter().filter(|text| !reported.contains(text)).for_each(|text| output.warn(text));
@@ -210,7 +219,7 @@ impl PostgresSource {
         let query = format!(
             "SELECT root, nspname, relname, relkind = 'r' AND NOT has_identity,
                     coalesce(bool_and(has_identity) FILTER (WHERE relkind = 'r') OVER (PARTITION BY root), has_identity),
-                    {in_main}, {in_inserts}
+                    pg_stat_get_tuples_updated(t.oid) + pg_stat_get_tuples_deleted(t.oid) > 0, {in_main}, {in_inserts}
              FROM ({TABLES}) AS t ORDER BY root, t.oid"
         );
         let membership = |text: String| match text.as_str() {
@@ -218,15 +227,19 @@ impl PostgresSource {
             "implied" => Membership::Implied,
             _ => Membership::None,
         };
-        let table = |[root, schema, name, lacks_identity, tree_has_identity, in_main, in_inserts]: [String; 7]| Table {
-            root,
-            quoted: quote(&schema, &name),
-            is_captured: self.settings.captures(&schema, &name),
-            lacks_identity: lacks_identity == "t",
-            tree_has_identity: tree_has_identity == "t",
-            in_main: membership(in_main),
-            in_inserts: membership(in_inserts),
-        };
+        let table =
+            |[root, schema, name, lacks_identity, tree_has_identity, was_edited, in_main, in_inserts]: [String; 8]| {
+                Table {
+                    root,
+                    quoted: quote(&schema, &name),
+                    is_captured: self.settings.captures(&schema, &name),
+                    lacks_identity: lacks_identity == "t",
+                    tree_has_identity: tree_has_identity == "t",
+                    was_edited: was_edited == "t",
+                    in_main: membership(in_main),
+                    in_inserts: membership(in_inserts),
+                }
+            };
         Ok(connection.texts(&query).await?.into_iter().map(table).collect())
     }
 }
@@ -254,21 +267,39 @@ fn changes(publication: Publication, [main, inserts]: &[String; 2], tables: &[Ta
     tables.chunk_by(|one, next| one.root == next.root).filter_map(transaction).collect()
 }
 
+/// Returns the names of some tables, unless there is none.
+fn names(tables: &[Table], is_meant: &dyn Fn(&Table) -> bool) -> Option<String> {
+    let mut names: Vec<&str> = tables.iter().filter(|table| is_meant(table)).map(|table| &*table.quoted).collect();
+    if names.len() > MAX_NAMED {
+        names.truncate(MAX_NAMED);
+        names.push("…");
+    }
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns the roots of the partition trees of which only inserts and truncations are captured.
+fn partial_roots(tables: &[Table]) -> BTreeSet<&String> {
+    let has_only_inserts =
+        |table: &&Table| table.is_captured && table.in_main == Membership::None && table.in_inserts != Membership::None;
+    tables.iter().filter(has_only_inserts).map(|table| &table.root).collect()
+}
+
+/// Describes the gap if such a tree has had an update or a delete. A table that is only appended to lacks nothing.
+fn missed_edits(tables: &[Table]) -> Option<String> {
+    let partial = partial_roots(tables);
+    let names = names(tables, &|table| table.was_edited && partial.contains(&table.root))?;
+    Some(format!(
+        "the log lacks the updates and deletes of {names}: exclude them, or give them and the other partitions of \
+         their tables {REMEDY}"
+    ))
+}
+
 fn warnings(publication: Publication, main: &str, tables: &[Table]) -> Vec<String> {
-    const REMEDY: &str = "a primary key or REPLICA IDENTITY FULL";
-    let named = |is_meant: &dyn Fn(&Table) -> bool| {
-        let mut names: Vec<&str> = tables.iter().filter(|table| is_meant(table)).map(|table| &*table.quoted).collect();
-        if names.len() > MAX_NAMED {
-            names.truncate(MAX_NAMED);
-            names.push("…");
-        }
-        (!names.is_empty()).then(|| names.join(", "))
-    };
+    let named = |is_meant: &dyn Fn(&Table) -> bool| names(tables, is_meant);
     let is_outside = |table: &Table| table.is_captured && table.in_main == Membership::None;
     let is_unsafe = |table: &Table| publication.needs_identity && !table.tree_has_identity;
     let is_missing = |table: &Table| is_outside(table) && table.in_inserts == Membership::None;
-    let has_only_inserts = |table: &&Table| is_outside(table) && table.in_inserts != Membership::None;
-    let partial: BTreeSet<&String> = tables.iter().filter(has_only_inserts).map(|table| &table.root).collect();
+    let partial = partial_roots(tables);
     let warnings = [
         named(&|table| is_missing(table) && !is_unsafe(table)).map(|names| {
             format!(
@@ -323,6 +354,7 @@ mod tests {
                 is_captured,
                 lacks_identity: !has_identity,
                 tree_has_identity: has_identity,
+                was_edited: false,
                 in_main,
                 in_inserts,
             });

@@ -1,14 +1,14 @@
 //! Publishes the rows that the tables have at one position of the WAL.
 
 use connector::{Error, Output};
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use super::catalogue::{Described, attributes};
 use super::connection::{self, Connection, Mode};
 use super::pgoutput::{Field, Lsn, Relation};
 use super::{Offset, PostgresSource, quote};
 use crate::change::coverage::{Coverage, Names};
-use crate::change::drift::Drifts;
+use crate::change::drift::{Drifts, Name};
 use crate::change::transaction::Number;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
@@ -83,8 +83,15 @@ impl PostgresSource {
                 "snapshot of table read"
             );
         }
+        let mut emptied = Names::new();
+        for drift in due.unread(&self.settings, &read) {
+            if is_gone(connection, &drift.name).await? {
+                publisher.empty(drift.name.clone(), origin).await?;
+                emptied.insert(drift.name.clone());
+            }
+        }
         let next = publisher.end_snapshot().await?;
-        due.settle(&self.settings, output, &read).await?;
+        due.settle(&self.settings, output, [&read, &emptied]).await?;
         connection.execute("COMMIT").await?;
         if has_slot {
             connection.execute(&format!("DROP_REPLICATION_SLOT {temporary}")).await?;
@@ -148,4 +155,13 @@ impl PostgresSource {
         }
         Ok(tables)
     }
+}
+
+/// Returns whether no table stores rows under this name. One that has only left the publication still has its rows.
+async fn is_gone(connection: &mut Connection, (schema, table): &Name) -> Result<bool, Error> {
+    let id = format!("to_regclass({})", escape_literal(&quote(schema, table)));
+    let query = format!(
+        "SELECT FROM pg_class WHERE relkind = 'r' AND (oid = {id} OR oid IN (SELECT relid FROM pg_partition_tree({id})))"
+    );
+    Ok(connection.texts::<0>(&query).await?.is_empty())
 }

@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::catalogue::Described;
 use super::connection::{self, Connection, Mode};
-use super::gaps::Seen;
 use super::labels::Labels;
 use super::pgoutput::{self, Field, Lsn, Message, Relation};
 use super::superseded::Superseded;
@@ -83,11 +82,12 @@ impl PostgresSource {
             due: if until.is_some() { Drifts::due(&self.settings, output)? } else { Drifts::default() },
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
-        let (mut checked_at, mut seen) = (Instant::now(), Seen::default());
+        let mut checked_at = Instant::now();
+        let mut checksum = String::new();
         let mut sequences = HashMap::new();
         if until.is_none() {
             let catalogue = reopened(&mut stream.catalogue, self).await?;
-            self.check_gaps(catalogue, output, &mut seen).await?;
+            self.check_ddl(catalogue, output, None, &mut checksum).await?;
             self.publish_sequences(catalogue, &stream.publisher, &mut sequences).await?;
         }
         let mut is_snapshot_due = false;
@@ -136,7 +136,7 @@ impl PostgresSource {
             if until.is_none() && checked_at.elapsed() >= PUBLICATION_INTERVAL {
                 let catalogue = reopened(&mut stream.catalogue, self).await?;
                 self.check_publication(catalogue, output).await?;
-                self.check_gaps(catalogue, output, &mut seen).await?;
+                self.check_ddl(catalogue, output, None, &mut checksum).await?;
                 self.publish_sequences(catalogue, &stream.publisher, &mut sequences).await?;
                 is_snapshot_due = !Drifts::due(&self.settings, output)?.is_empty();
                 checked_at = Instant::now();
@@ -322,7 +322,8 @@ impl Stream<'_> {
                 for relation in relations {
                     self.superseded.forget_table(relation);
                     let Some(Described { relation, table, partitions, .. }) = table(relation)? else { continue };
-                    if (&relation.schema, &relation.name) == (&table.schema, &table.name) {
+                    let is_whole = (&relation.schema, &relation.name) == (&table.schema, &table.name);
+                    if is_whole && !self.source.settings.misses_truncations {
                         self.publisher.property.clone_from(partitions);
                         self.publisher.publish(table, Change::Truncate, origin(at)).await?;
                     } else {
