@@ -1,4 +1,4 @@
-//! Dynamic configuration: keys whose values can change while a broker runs. All of them are dynamic in Pulsar too.
+//! Dynamic configuration: keys whose values can change while a broker runs. Those that Pulsar has are dynamic there too.
 
 use broker::SettingOverrides;
 
@@ -17,6 +17,7 @@ pub const DYNAMIC_KEYS: &[&str] = &[
     "brokerPublisherThrottlingMaxByteRate",
     "brokerPublisherThrottlingMaxMessageRate",
     "brokerShutdownTimeoutMs",
+    "confirmedUnixTime",
     "defaultNumPartitions",
     "defaultNumberOfNamespaceBundles",
     "dispatchThrottlingOnBatchMessageEnabled",

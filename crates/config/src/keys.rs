@@ -389,6 +389,7 @@ keys! {
     "managedLedgerCursorRolloverTimeInSeconds" managed_ledger_cursor_rollover_time_in_seconds: AtLeastOne = "14400", "s", "Maximum age of a cursor's ledger before it is rolled over.";
     "defaultRetentionTimeInMinutes" default_retention_time_in_minutes: i64 = "0", "min", "Default retention time of acknowledged messages. -1 means no time limit.";
     "defaultRetentionSizeInMB" default_retention_size_in_mb: i64 = "0", "MiB", "Default retention size: how much acknowledged data is kept. -1 means no size limit.";
+    "confirmedUnixTime" confirmed_unix_time: u64 = "0", "s", "The present Unix time by a clock that you trust. It confirms the clock of a server that has jumped, if that is within an hour of it. Not in Pulsar.";
     "brokerShutdownTimeoutMs" broker_shutdown_timeout_ms: AtLeastOne = "60000", "ms", "Timeout for a graceful shutdown, after which the shutdown is cut short.";
     "authorizationEnabled" authorization_enabled: bool = "false", "", "Enable authorization: a client may do only what namespace and topic grants, tenant admin roles or superUserRoles permit. Requires authenticationEnabled.";
     "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "Authorization provider class. With org.apache.pulsar.broker.authorization.MultiRolesTokenAuthorizationProvider, a client has all roles in its tokenAuthClaim. No other class is supported.";
