@@ -127,7 +127,7 @@ const SOAKS: Kinds = Kinds { placeholder: "SCENARIO", has_default: true, rows: &
 const PEERS: Kinds = Kinds { placeholder: "PEER", has_default: false, rows: &[
     ("pulsar", Script("pulsar_differential"), "Compare what is confirmed and delivered with Pulsar 5 in seeded histories, and probe the documented differences"),
     ("kafka", Script("kafka_differential"), "Compare records, compaction, retention, late requests, positions and ACLs with Apache Kafka in seeded histories"),
-    ("share-groups", Script("kafka_share_differential"), "Compare share groups with Apache Kafka 4.3 in seeded histories of failures, expiring locks, resets and restarts"),
+    ("share-groups", Script("kafka_share_differential"), "Compare share groups with Apache Kafka 4.4 in seeded histories of failures, expiring locks, resets and restarts"),
     ("mosquitto", Script("mqtt_differential"), "Compare what MQTT clients see with mosquitto in seeded histories, also while bundles move"),
     ("rabbitmq", Script("amqp_differential"), "Compare seeded operations with RabbitMQ while bundles move"),
     ("admin-requests", PlainScript("admin_requests"), "Compare the requests of `hulse admin` with those of Pulsar's admin client"),

@@ -27,8 +27,7 @@ from long_runs import Options
 from nodes import AFTER_A_FAULT, running_nodes
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
-SHARE_GROUPS = "4.3.1"
-SERVERS = TOOLS, SHARE_GROUPS
+SERVERS = TOOLS, NEW
 FAUST = "faust-streaming==0.15.3"
 QUIX = "quixstreams==3.28.1"
 SASL = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
@@ -41,13 +40,14 @@ JVM_SECONDS = 300
 def java(version: str = TOOLS) -> list[str]:
     """Fetches the client of a version, or for `SERVERS` all of Kafka, and returns how to start Java with it."""
     out = languages.BUILD / f"kafka-{version}"
-    if not (out / "complete").exists():
-        profile = ["-Peverything"] if version in SERVERS else []
+    profile = ["-Peverything"] if version in SERVERS else []
+    complete = out / ("complete-server" if profile else "complete")
+    if not complete.exists():
         languages.build(
             ["mvn", "--quiet", "--batch-mode", f"-Dout={out}", f"-Dkafka.version={version}", *profile, "package"],
             E2E / "kafka_java",
         )
-        (out / "complete").touch()
+        complete.touch()
     return [
         "java",
         "-Xmx1g",

@@ -1,9 +1,9 @@
-"""Plays seeded histories on Apache Kafka and on Hulse, and compares what consumers see once both have settled.
+"""Plays seeded histories on Apache Kafka 4.4 and on Hulse, and compares what consumers see once both have settled.
 
 A history has unusual keys, values, headers and timestamps, transactions, deletions of records, and changes of the
 cleanup policy, of the lifetime of tombstones and of the retention. Records that are dated in the future then meet
 that retention. It ends with commits, and with the requests of a user whose ACLs change. On Hulse, a Pulsar subscription
-keeps all records of every second topic.
+keeps all records of every second topic. Workers publish again what they have received, with its headers and timestamp.
 
 A second topic gets transactions whose requests are delayed and repeated, and is then compacted while it is idle. On
 both topics, the final positions and lags of the Java client, librdkafka and franz-go are compared.
@@ -33,7 +33,17 @@ from confluent_kafka.admin import (
 )
 from harness import E2E
 from hulse import until
-from kafka_clients import JVM_SECONDS, PLAIN_LOGIN, SASL, apache_kafka, compact_now, java, require_tokens, run
+from kafka_clients import (
+    JVM_SECONDS,
+    NEW,
+    PLAIN_LOGIN,
+    SASL,
+    apache_kafka_process,
+    compact_now,
+    java,
+    require_tokens,
+    run,
+)
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import INIT_PRODUCER_ID, LATEST, PRODUCE, Wire, keyed, string
 from kafka_support import SECONDS, KafkaServer, client_options, error_code, result
@@ -43,6 +53,8 @@ from long_runs import Options
 KEYS = [None, b"", b"a", b"b", b"\xff", b"/w==", b"\0", "ключ".encode(), b"k" * 70_000]
 VALUES = [None, None, b"", b"\0", b"value", b"\xfe" * 3000]
 HEADERS = [("", b""), ("a", None), ("a", b"\xff"), ("a", b"text"), ("__kafka_encoding.a", b"null")]
+# Hulse gives these a meaning in other protocols, which must not reach Kafka's consumers.
+HEADERS += [("__kafka_timestamp_type", b"LogAppendTime"), ("expires-at", b"1"), ("__pulsar_undecoded", b"true")]
 SEGMENT_MS = 1000
 NEVER = str(2**62)
 OFFSET_FETCH, SASL_HANDSHAKE, SASL_AUTHENTICATE = 9, 17, 36
@@ -78,14 +90,14 @@ class Side:
         self.transactional = Producer(options | {"transactional.id": self.topic})
         self.transactional.init_transactions(JVM_SECONDS)
 
-    def send(self, producer: Any, keys: list[bytes | None]) -> None:
-        def note(error: Any, message: Any) -> None:
-            self.answers.append(error.code() if error else message.offset())
+    def note(self, error: Any, message: Any) -> None:
+        self.answers.append(error.code() if error else message.offset())
 
+    def send(self, producer: Any, keys: list[bytes | None]) -> None:
         for key in keys:
             headers = self.random.choices(HEADERS, k=self.random.randrange(3))
             fields = {"headers": headers, "timestamp": self.time_ms - self.random.randrange(100_000)}
-            producer.produce(self.topic, self.random.choice(VALUES), key, 0, on_delivery=note, **fields)
+            producer.produce(self.topic, self.random.choice(VALUES), key, 0, on_delivery=self.note, **fields)
         assert producer.flush(SECONDS) == 0
 
     def write(self) -> None:
@@ -100,6 +112,15 @@ class Side:
             # Kafka writes the marker after its answer.
             while self.view()[1] - 2 != self.answers[-1]:
                 time.sleep(0.05)
+
+    def publish_again(self) -> None:
+        """In each round, a worker copies some of the records that it has received, also earlier copies."""
+        for _ in range(self.random.randint(1, 3)):
+            received = self.view()[2]
+            for _, key, value, headers, (_, time_ms) in self.random.sample(received, min(len(received), 4)):
+                fields = {"headers": headers or [], "timestamp": time_ms}
+                self.producer.produce(self.topic, value, key, 0, on_delivery=self.note, **fields)
+            assert self.producer.flush(SECONDS) == 0
 
     def write_with_late_requests(self) -> None:
         """Requests of transactions that have ended arrive between and within later ones, some for the first time."""
@@ -276,7 +297,7 @@ def positions(side: Side, topics: list[str]) -> list[str]:
     arguments = [side.options[name] for name in ("bootstrap.servers", "sasl.username", "sasl.password")] + topics
     program = languages.BUILD / "kafka-go-positions"
     languages.build(["go", "build", "-o", str(program), "./positions"], E2E / "kafka_go")
-    lines = [f"Java {line}" for line in run(*java(), E2E / "kafka_java/Positions.java", *arguments).splitlines()]
+    lines = [f"Java {line}" for line in run(*java(NEW), E2E / "kafka_java/Positions.java", *arguments).splitlines()]
     lines += [f"franz-go {line}" for line in run(program, *arguments).splitlines()]
     for topic, ((_, end, _), position) in zip(topics, for_each(topics, side.read), strict=True):
         lines.append(f"librdkafka {topic} {position} {end - position}")
@@ -304,7 +325,7 @@ def play(pairs: list[tuple[Side, Side]], server: KafkaServer) -> None:
     def is_compacted(records: list[tuple[Any, ...]]) -> bool:
         return len({record[1] for record in records} - {None}) == len(records)
 
-    for step in Side.write, Side.delete_records, Side.write_with_late_requests:
+    for step in Side.write, Side.publish_again, Side.delete_records, Side.write_with_late_requests:
         for_each(sides, step)
     compare("written", pairs, lambda _: True)
     # Kafka fixes the lifetime of a tombstone when it first keeps it, so the step without tombstones comes first.
@@ -356,7 +377,7 @@ def main() -> None:
     at_kafka = {role: login(role, "secret") for role in ("admin", "user")}
     with (
         tempfile.TemporaryDirectory(prefix="hulse-kafka-") as name,
-        apache_kafka(pathlib.Path(name), settings, **at_kafka["admin"]) as kafka,
+        apache_kafka_process(pathlib.Path(name), java(NEW), settings, at_kafka["admin"]) as (kafka, _),
     ):
         server = KafkaServer(
             pathlib.Path(name) / "data", settings={"brokerServiceCompactionMonitorIntervalInSeconds": 1}

@@ -1,8 +1,9 @@
-"""Plays seeded histories of a share group on Apache Kafka 4.3 and on Hulse, and compares their answers.
+"""Plays seeded histories of a share group on Apache Kafka 4.4 and on Hulse, and compares their answers.
 
 Three members take records, and accept, reject, release or renew them. They lose their connections, and let locks
 expire and acknowledge late. An operator changes the delivery limit, resets the offsets and reads the lag. Both servers
-restart cleanly between the rounds, and at the end they are killed. Records are locked at both times.
+restart cleanly between the rounds, and at the end they are killed. Records are locked at both times. Consumers try to
+use the id of the group, and a share group tries that of a consumer group.
 
 The two may divide failing records into different responses, so a member asks until it has as many as it wants.
 """
@@ -22,7 +23,8 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient, NewTopic
 from hulse import until
-from kafka_clients import SHARE_GROUPS, eventually, format_kafka, java, running
+from kafka_clients import NEW, eventually, format_kafka, java, running
+from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import Wire, batch
 from kafka_share_wire import ACCEPT, REJECT, RELEASE, RENEW, Broker, Delivery, ShareGroup, ShareSession
 from kafka_support import SECONDS, KafkaServer, client_options, result
@@ -97,6 +99,12 @@ class Side:
         session = self.session(0)
         until(lambda: session.fetch(0, []) and session.lock_ms == lock_ms, SECONDS, "the configs")
 
+    def take_id_of_consumer_group(self) -> tuple[int, list[int], int, bool]:
+        other = ShareGroup(self.broker, f"consumers-{self.name}", self.name)
+        with contextlib.closing(Wire(self.broker.kafka_port)) as wire:
+            until(lambda: commit_from_outside(wire, other.group, self.name, [0]) == 0, SECONDS, "the commit")
+        return other.try_join(), other.alter(0), other.delete_offsets(), other.is_listed()
+
     def lag(self, expected: int) -> int | None:
         """Kafka stores the effect of an expiry or a lost connection a moment later."""
         deadline = time.monotonic() + SECONDS / 4
@@ -139,6 +147,7 @@ class History:
         # Kafka has no start offset to show before it has stored something.
         self.take()
         self.acknowledge([RELEASE])
+        self.both("it takes the id of a consumer group", Side.take_id_of_consumer_group)
 
     def produce(self, age_ms: int = 0) -> None:
         values = [b"%d" % (self.end + index) for index in range(self.random.randint(1, 6))]
@@ -233,6 +242,7 @@ class History:
         self.leave()
         start = self.random.randint(max(self.end - 12, 0), self.end)
         self.both("a member joins", lambda side: side.group.join())
+        self.both("consumers use the id", lambda side: side.group.use_as_consumer_group())
         self.both("reset with a member", lambda side: (side.group.alter(start), side.group.delete_offsets()))
         self.both("it leaves", lambda side: side.group.leave())
         self.both(f"reset to {start}", lambda side: (side.group.alter(start, 0), side.group.offsets()))
@@ -253,6 +263,7 @@ class History:
         # This also waits for Kafka's coordinator, which lists no groups while it loads.
         self.compare_lag()
         self.both("listed after a restart", lambda side: side.group.is_listed())
+        self.both("consumers use the id after it", lambda side: side.group.use_as_consumer_group())
         self.take(0, 1000)
         assert all(self.locked[offset][1] == count for offset, (_, count) in interrupted.items()), self.steps[-30:]
         self.seen["locks at a restart"] += len(interrupted)
@@ -280,7 +291,7 @@ def main() -> None:
     parser.add("--steps", 60, "the steps of a round")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as name:
-        folder, jvm = pathlib.Path(name), java(SHARE_GROUPS)
+        folder, jvm = pathlib.Path(name), java(NEW)
         address, settings = format_kafka(folder, jvm, KAFKA_SETTINGS, "PLAINTEXT")
         server = KafkaServer(folder / "data", settings={"group.share.heartbeat.interval.ms": 500})
         nodes = [Node(int(address.split(":")[1])), Node(server.kafka_port)]

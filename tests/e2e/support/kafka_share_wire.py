@@ -1,5 +1,6 @@
 """The requests of share groups written by hand. Unlike Kafka's clients, a session here never fetches ahead."""
 
+import contextlib
 import struct
 from collections.abc import Iterable
 from typing import Any, Protocol
@@ -8,12 +9,14 @@ from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import until
 from kafka.record.memory_records import MemoryRecords
-from kafka_records_wire import Answer, Wire, string
+from kafka_groups_wire import commit_from_outside, joined, send_join
+from kafka_records_wire import Answer, Wire, one_topic, string
 from kafka_support import SECONDS, result
-from kafka_transactions_wire import short
+from kafka_transactions_wire import TransactionalWire, short
 
 FIND_COORDINATOR, LIST_GROUPS, DELETE_GROUPS, HEARTBEAT, SHARE_FETCH = 10, 16, 42, 76, 78
 DESCRIBE_OFFSETS, ALTER_OFFSETS, DELETE_OFFSETS = 90, 91, 92
+OFFSET_COMMIT, OFFSET_FETCH, DESCRIBE_GROUPS, OFFSET_DELETE, CONSUMER_HEARTBEAT = 8, 9, 15, 47, 68
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
 # A partition or a coordinator is loading.
 LOADING = (6, 14, 15, 16)
@@ -96,6 +99,9 @@ class ShareGroup:
         epoch, has_assignment = answer.take("i4xb")
         return epoch, has_assignment == 1 and bool(each(answer))
 
+    def try_join(self) -> int:
+        return error(self.ask(HEARTBEAT, 1, self.id + short(b"member") + bytes(5) + array([self.name])))
+
     def join(self) -> None:
         epoch = 0
 
@@ -150,6 +156,31 @@ class ShareGroup:
 
     def is_listed(self) -> bool:
         return self.id + short(b"share") in self.ask(LIST_GROUPS, 3, b"").data
+
+    def use_as_consumer_group(self) -> dict[str, int]:
+        """Sends the requests of consumer groups for this id, which must be the name of the topic too."""
+        member = self.id + short(b"consumer") + struct.pack(">i2xi", 0, 60_000) + array([self.name]) + b"\0\0\1"
+        offset = array([self.name + array([struct.pack(">iqi2x", 0, 1, -1)]) + b"\0"])
+        commit = self.id + struct.pack(">i", -1) + b"\1\0" + offset
+        codes = {
+            "heartbeat": error(self.ask(CONSUMER_HEARTBEAT, 1, member)),
+            "commit": self.ask(OFFSET_COMMIT, 9, commit).take(f"{len(self.name) + 6}xh")[0],
+            "describe": self.ask(DESCRIBE_GROUPS, 6, array([self.id]) + b"\0").take("xh")[0],
+        }
+        with contextlib.closing(Wire(self.broker.kafka_port)) as wire:
+            send_join(wire, self.group, struct.pack(">hi", 0, 1) + string(self.topic) + bytes(4))
+            codes["join"] = joined(wire).error
+            codes["old commit"] = commit_from_outside(wire, self.group, self.topic, [1])
+            wire.send(OFFSET_DELETE, 0, string(self.group) + one_topic(self.topic, [bytes(4)]))
+            codes["delete offsets"] = wire.answer().take("h")[0]
+            wire.send(OFFSET_FETCH, 2, string(self.group) + struct.pack(">i", -1))
+            codes["topics with offsets"], codes["fetch offsets"] = wire.answer().take("ih")
+            # This makes Kafka create its log of transactions.
+            wire.send(FIND_COORDINATOR, 1, string(self.topic) + b"\1")
+            wire.answer()
+            producer = TransactionalWire(wire, self.topic)
+            codes["commit in a transaction"] = producer.send(producer.offset(1))
+        return codes
 
 
 class ShareSession:
