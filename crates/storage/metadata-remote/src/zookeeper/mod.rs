@@ -9,7 +9,8 @@
 //! so every reconnection is reported as [`Event::Resync`].
 //!
 //! **Reads** are preceded by a ZooKeeper `sync` on the same connection, so that a lagging server never returns a state
-//! older than an acknowledged write.
+//! older than an acknowledged write. A leader answers that by itself, also for a while after it has been replaced. So
+//! `sync_watches` sends a transaction that changes nothing, which a quorum must commit.
 //!
 //! **Writes.** If the connection breaks before the response arrives, a conditional write is sent again in the same
 //! session, and success proves that it took effect. Any other response to the retry proves nothing, so the outcome is
@@ -120,7 +121,7 @@ impl MetadataStore for ZooKeeperStore {
     }
 
     async fn sync_watches(&self) -> Result<(), MetadataError> {
-        self.exists("/").await?;
+        Request::begin(&self.session, 0).await?.reach_quorum().await?;
         self.session.publish_arrived()
     }
 

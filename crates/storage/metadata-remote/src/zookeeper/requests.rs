@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metadata::{CreateMode, Created, Expected, Incarnation, MetadataError, Node, Revision, Stat, parent_of};
 use tokio::time::{Instant, timeout_at};
-use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
+use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, MultiWriteError, Stat as ZkStat};
 
 use super::batching::after_sync;
 use super::revisions::{self, Change};
@@ -74,6 +74,20 @@ impl<'a> Request<'a> {
     pub(super) async fn exists(self, path: &str) -> Result<bool, MetadataError> {
         let read = self.read(path, |client: Client| async move { client.check_stat(path).await });
         read.await.map(|stat| stat.is_some()).map_err(|fault| read_error(path, fault))
+    }
+
+    /// Returns when this server has applied a transaction that was proposed after the call.
+    pub(super) async fn reach_quorum(self) -> Result<(), MetadataError> {
+        let commit = |client: Client| async move {
+            let mut writer = client.new_multi_writer();
+            writer.add_check_version("/", -1)?;
+            match writer.commit().await {
+                // A transaction whose check has failed, as for lack of a right, is committed too.
+                Ok(_) | Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
+                Err(MultiWriteError::RequestFailed { source }) => Err(source),
+            }
+        };
+        self.repeat(commit).await.map_err(|fault| read_error("/", fault))
     }
 
     pub(super) async fn children(self, path: &str) -> Result<Vec<String>, MetadataError> {
