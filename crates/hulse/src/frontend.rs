@@ -395,6 +395,7 @@ impl Frontend {
                 tls,
                 broker.peer_liveness(),
                 broker.symptoms().clone(),
+                broker.proof().clone(),
             );
             broker.set_dial(peers.dial());
             monitoring::check_peers(&monitor, &broker.config().broker_id, peers.clone());
@@ -420,7 +421,8 @@ impl Frontend {
         let protocols = ports.protocols.serve(&services).await?;
         let protocol_samples = protocols.samples_source();
         let stage = lifecycle::serve(&network, deployment.replicas.clone());
-        let of_view = [lifecycle::vouch(&network), lifecycle::take_announcements(&network, deployment.view.clone())];
+        let of_view =
+            [lifecycle::give_proofs(&network), lifecycle::take_announcements(&network, deployment.view.clone())];
         let inspections =
             network.serve_inspections().into_iter().chain(stage).chain(of_view.into_iter().flatten()).collect();
         let registration = match network.peers() {

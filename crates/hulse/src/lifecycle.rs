@@ -45,12 +45,12 @@ pub(crate) fn serve(network: &Network, replicas: Option<Replicas>) -> Option<Lis
     })
 }
 
-/// Answers the brokers that miss the metadata store. Returns `None` on a standalone.
-pub(crate) fn vouch(network: &Network) -> Option<Listener> {
-    let (peers, broker) = (network.peers()?.clone(), network.broker().clone());
-    Listener::serve_calls(network, &peers::VOUCHING, Offer::default(), move |request| {
-        let (peers, broker) = (peers.clone(), broker.clone());
-        async move { peers.answer_standing(broker.proof(), &request).await }
+/// Answers the brokers that ask whether they have missed a change. Returns `None` on a standalone.
+pub(crate) fn give_proofs(network: &Network) -> Option<Listener> {
+    let peers = network.peers()?.clone();
+    Listener::serve_calls(network, &peers::PROOF, Offer::default(), move |request| {
+        let peers = peers.clone();
+        async move { peers.answer_for_proof(&request).await }
     })
 }
 

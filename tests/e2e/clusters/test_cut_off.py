@@ -58,7 +58,7 @@ def test_a_node_that_is_cut_off_confirms_nothing_and_lets_its_clients_go(tmp_pat
 
 
 @pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
-def test_brokers_vouch_for_each_other_while_the_store_is_away_for_all(start_cluster, store):
+def test_brokers_give_each_other_proofs_while_the_store_is_away_for_all(start_cluster, store):
     running = start_cluster(store=store)
     brokers = [running.broker(**amqp.listening()) for _ in range(2)]
     for server in (*brokers, *running.bookies):

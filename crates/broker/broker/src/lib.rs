@@ -136,7 +136,7 @@ pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrid
 pub use self::lifecycle::{Lifecycle, Stage, StopCheck};
 pub use self::liveness::PeerLiveness;
 pub use self::load_manager::locality::NODE_BROKERS;
-pub use self::proof::{Proof, Proven};
+pub use self::proof::{Proof, Prover, Question};
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

@@ -4,10 +4,10 @@
 //! into its backoff, which soon lasts much longer than the change.
 
 mod assigning;
-mod pauses;
 mod polling;
 mod searches;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,11 +19,10 @@ use managed_ledger::Context;
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::{HashMap, TaskKind};
-use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, UNRESPONSIVE_GRACE};
+use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy};
 use tokio::time::{sleep, timeout};
 use topics::GrantIssuer;
 
-use self::pauses::Pauses;
 use self::polling::Polled;
 use self::searches::Searches;
 use crate::catalog::Catalog;
@@ -35,7 +34,6 @@ use crate::peer_brokers::peer_url;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
 use crate::probing::TcpProber;
-use crate::proof::Proof;
 use crate::shards::Shards;
 use crate::topic_policies::FollowedNamespaces;
 
@@ -89,7 +87,6 @@ pub struct Owners {
     lifecycle: Arc<Lifecycle>,
     /// Set while this broker cannot reach the bookies although another one can.
     is_without_bookies: AtomicBool,
-    pauses: Mutex<Pauses>,
     polled: Mutex<Polled>,
     searches: Searches<Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>>,
     config: Arc<BrokerConfig>,
@@ -113,11 +110,13 @@ impl Owners {
         placement: &Arc<Placement>,
         load_manager: &Arc<LoadManager>,
     ) -> Arc<Self> {
+        // The former owner of a bundle may still answer for its topics, and nobody tells it.
+        let proof = resources.registration.lifecycle.proof.clone();
+        resources.ownership.on_acquired(move || proof.note_change(&BTreeSet::new()));
         Arc::new(Self {
             failover: OnceLock::new(),
             lifecycle: resources.registration.lifecycle.clone(),
             is_without_bookies: AtomicBool::new(false),
-            pauses: Mutex::default(),
             polled: Mutex::default(),
             searches: Searches::new(),
             config: resources.config.clone(),
@@ -159,13 +158,8 @@ impl Owners {
     /// Fails if a topic of an owned bundle is not open, and cannot be opened without a metadata session or after a pause.
     pub(crate) async fn check_servable(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
-        if let Some(pause) = self.pause_of(&bundle)
-            && !Box::pin(self.confirm_after_pause(topic, &bundle, pause)).await
-        {
-            return Err(not_ready(format!("this broker has paused, and may no longer own {topic}")));
-        }
         let may_open = self.ownership.may_open_topics(&bundle);
-        if may_open && self.lifecycle.proof.is_ownership_in_doubt() && !self.catalog.is_open(topic).await {
+        if may_open && !self.storage.metadata.has_lease() && !self.catalog.is_open(topic).await {
             // Opening the topic would fence its rightful owner, which would go on giving answers without the next messages.
             return Box::pin(self.prove_ownership(topic)).await;
         }
@@ -178,17 +172,30 @@ impl Owners {
     /// Fails with `ServiceNotReady` if another broker may have taken a topic that is open here. Call it before a final
     /// answer about what the topic does not have, such as its end. A write needs no such check, because it is fenced.
     pub async fn prove_ownership(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        // The bundles of a broker that does not answer may be taken this soon after its registration has been deleted.
-        let proven = timeout(PROOF_TIMEOUT, self.lifecycle.proof.wait_for_younger(UNRESPONSIVE_GRACE)).await;
-        if !proven.map_err(|_| Proof::refusal())?.has_returned || self.has_owner_node(topic).await {
-            return Ok(());
-        }
-        Err(not_ready(format!("this broker was cut off, and may no longer own {topic}")))
+        self.prove_ownership_within(topic, PROOF_TIMEOUT).await
     }
 
-    /// Asks the store whether this broker owns the topic's bundle. No answer counts as no.
+    /// Like [`Self::prove_ownership`], for a client that waits longer.
+    pub async fn prove_ownership_within(&self, topic: &TopicName, patience: Duration) -> Result<(), BrokerError> {
+        if !self.lifecycle.proof.is_required() {
+            return Ok(());
+        }
+        self.lifecycle.proof.require(patience).await?;
+        let is_served = self.owns_locally(topic).await || self.catalog.is_open(topic).await;
+        if !is_served || self.has_owner_node(topic).await {
+            return Ok(());
+        }
+        Err(not_ready(format!("this broker may no longer own {topic}")))
+    }
+
+    async fn owns_locally(&self, topic: &TopicName) -> bool {
+        self.bundle_of(topic).await.is_some_and(|bundle| matches!(self.ownership.local_ownership(&bundle), Ok(Some(_))))
+    }
+
+    /// Whether this broker had the node of the topic's bundle when its watches last caught up. No answer counts as no.
     async fn has_owner_node(&self, topic: &TopicName) -> bool {
-        let reading = async { self.storage.metadata.get(&self.bundle_of(topic).await?.owner_path()).await.ok()? };
+        let store = &self.storage.metadata;
+        let reading = async { store.get_as_synced(&self.bundle_of(topic).await?.owner_path()).await.ok()? };
         matches!(timeout(PROOF_TIMEOUT, Box::pin(reading)).await, Ok(Some(node)) if node.stat.mine)
     }
 
@@ -466,13 +473,14 @@ pub(crate) async fn with_metadata_timeout<T>(
 impl GrantIssuer for Owners {
     fn still_owns<'a>(&'a self, topic: &'a TopicName) -> BoxFuture<'a, bool> {
         Box::pin(async {
-            // The bundle may be lost, but it may also be unloading, which waits for its topics to open.
-            if let Some(bundle) = self.bundle_of(topic).await
-                && !matches!(self.ownership.local_ownership(&bundle), Ok(Some(_)))
-            {
-                return self.has_owner_node(topic).await;
+            let proof = &self.lifecycle.proof;
+            if !proof.is_required() && self.owns_locally(topic).await {
+                return true;
             }
-            !self.lifecycle.proof.is_ownership_in_doubt() || self.prove_ownership(topic).await.is_ok()
+            // An error here costs only a second opening by the rightful owner, so the lease is enough. The bundle may also be
+            // unloading, which waits for its topics to open.
+            (self.storage.metadata.has_lease() || proof.require(PROOF_TIMEOUT).await.is_ok())
+                && self.has_owner_node(topic).await
         })
     }
 }

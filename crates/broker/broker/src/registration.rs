@@ -193,7 +193,6 @@ impl Registration {
                         job.back_off().await;
                     }
                 } else if may_be_lost {
-                    self.lifecycle.proof.note_unregistered();
                     let mut job = BackgroundJob::new(RESTORING);
                     while watch.current().generation == generation && job.record(self.restore().await).is_none() {
                         job.back_off().await;

@@ -458,12 +458,7 @@ impl Broker {
     /// Runs the load manager until the future is dropped. Call this once, after [`Self::set_peer_brokers`]. `probe`
     /// measures the resources of this process and machine. For a standalone broker it returns at once.
     pub async fn manage_load(self, probe: impl Fn() -> HostSample + Send + Sync) {
-        // The second branch lasts as long as the metadata store, and is cancel-safe.
-        runtime::select! {
-            biased;
-            () = self.inner.load_manager.run(&self.inner.rebalancer, probe) => {}
-            () = self.inner.owners.watch_for_pauses() => {}
-        }
+        self.inner.load_manager.run(&self.inner.rebalancer, probe).await;
     }
 
     /// From now on, takes the bundles of a broker that has ended or stands still, and gives the own ones away while the

@@ -18,12 +18,16 @@ use topics::{Closer, ConsumerHandle, Mailbox, NewConsumer, NewProducer, Producer
 
 use crate::attaching::TopicClients;
 use crate::permission_checks::{AuthorizationError, Resource};
+use crate::proof::Proof;
 use crate::publishing::Producer;
 use crate::serving::Broker;
 use crate::usage::CountedConnection;
 
 /// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// An access ends if a change of the permissions cannot be read for this long, because the change may be its revocation.
+const UNDECIDED_LIMIT: Duration = Duration::from_secs(4);
 
 /// Asks a topic to close the producer or consumer whose permission is revoked.
 type CloseRequest = Box<dyn FnOnce() + Send>;
@@ -288,14 +292,20 @@ impl Session {
 
     async fn wait_for_revocation(&self, access: &Access, mut changes: watch::Receiver<()>) -> BrokerError {
         while changes.changed().await.is_ok() {
-            tokio::time::sleep(RECHECK_DELAY).await;
-            changes.mark_unchanged();
+            let decide = async {
+                loop {
+                    tokio::time::sleep(RECHECK_DELAY).await;
+                    changes.mark_unchanged();
+                    match self.authorize(access).await {
+                        Err(error) if error.kind != BrokerErrorKind::Unauthorized => {}
+                        decision => return decision,
+                    }
+                }
+            };
             // The check is boxed to keep the task small, because there is one for every producer and consumer.
-            match Box::pin(self.authorize(access)).await {
-                Ok(()) => {}
-                Err(error) if error.kind == BrokerErrorKind::Unauthorized => return error,
-                // The permission cannot be determined now, so the access continues and the check is retried.
-                Err(_) => changes.mark_changed(),
+            let decision = Box::pin(tokio::time::timeout(UNDECIDED_LIMIT, decide)).await;
+            if let Err(reason) = decision.unwrap_or_else(|_| Err(Proof::refusal())) {
+                return reason;
             }
         }
         BrokerError::stopping()

@@ -13,9 +13,9 @@ use runtime::random;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use crate::vouching::REGISTRY_PATIENCE;
+use crate::proving::REGISTRY_PATIENCE;
 use crate::wire::{self, Hello, MAGIC, VERSION};
-use crate::{Member, Peers, Problem, Service, Socket, VOUCHING};
+use crate::{Member, PROOF, Peers, Problem, Service, Socket};
 
 /// The limit for a frame of a peer that is not authenticated yet.
 const MAX_HANDSHAKE_BYTES: usize = 2 << 10;
@@ -101,7 +101,7 @@ impl Peers {
         let is_caller =
             |member: &Member| member.id == hello.broker && verifies(&member.public_key(), &signed(CALLER), &signature);
         let finding = self.0.registry.find(is_caller);
-        if hello.service == VOUCHING.name {
+        if hello.service == PROOF.name {
             // An outage may hide the last change of the registry. This service gives a former member nothing.
             match timeout(REGISTRY_PATIENCE, finding).await {
                 Ok(Ok(found)) => _ = found.ok_or(Problem::WrongKey)?,

@@ -23,15 +23,15 @@ mod handshake;
 mod heartbeats;
 mod legacy;
 mod member;
+mod proving;
 mod registry;
 #[cfg(test)]
 mod tests;
-mod vouching;
 mod wire;
 
 use std::sync::Arc;
 
-use broker::{BrokerConfig, PeerLiveness};
+use broker::{BrokerConfig, PeerLiveness, Proof};
 use cluster_version::Announcement;
 use metadata::MetadataStore;
 use parking_lot::Mutex;
@@ -47,10 +47,9 @@ use self::handshake::Identity;
 pub use self::heartbeats::HEARTBEATS;
 pub use self::member::{Address, Member, Offer, Owner, PeerPort};
 use self::member::{Offered, Record};
+pub use self::proving::{PROOF, Standing};
 use self::registry::Registry;
 pub use self::registry::{Registration, is_offering};
-use self::vouching::Vouchers;
-pub use self::vouching::{Standing, VOUCHING};
 pub use self::wire::{FIRST_BYTE, answer_header};
 
 /// Something that a listener does for the same listener on other brokers.
@@ -87,7 +86,7 @@ struct Inner {
     idle: IdleConnections,
     symptoms: Arc<broker::symptoms::Symptoms>,
     refusals: Refusals,
-    vouchers: Mutex<Vouchers>,
+    proof: Proof,
     max_answer_bytes: usize,
 }
 
@@ -101,6 +100,7 @@ impl Peers {
         tls: Option<ClientTls>,
         liveness: PeerLiveness,
         symptoms: Arc<broker::symptoms::Symptoms>,
+        proof: Proof,
     ) -> Peers {
         let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
         let mut own = Record::new(config, identity.public_key());
@@ -112,13 +112,13 @@ impl Peers {
             identity,
             own: Mutex::new(own),
             pulsar_ports,
-            registry: Registry::new(store, &config.broker_id),
+            registry: Registry::new(store, &config.broker_id, proof.clone()),
             tls,
             liveness,
             idle: IdleConnections::default(),
             symptoms,
             refusals: Refusals::default(),
-            vouchers: Mutex::default(),
+            proof,
             // An answer may hold the largest message, also that of a broker with a higher limit.
             max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),
         }))
@@ -167,10 +167,11 @@ impl Peers {
         Ok(members.iter().filter(is_running).map(Member::as_owner).collect())
     }
 
-    /// Whether every other broker offers a service. One that runs Pulsar or is starting does not.
-    pub async fn do_all_offer(&self, service: &Service) -> Result<bool, metadata::MetadataError> {
+    /// Whether every other broker offers these services. One that runs Pulsar or is starting does not.
+    pub async fn do_all_offer(&self, services: &[Service]) -> Result<bool, metadata::MetadataError> {
         let members = self.members().await?;
-        Ok(!self.0.registry.has_others() && members.iter().all(|member| member.offer(service).is_some()))
+        let offers_all = |member: &Member| services.iter().all(|service| member.offer(service).is_some());
+        Ok(!self.0.registry.has_others() && members.iter().all(offers_all))
     }
 
     /// Whether fast failover has taken a broker for dead, whose session has not expired yet.

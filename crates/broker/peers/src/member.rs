@@ -91,11 +91,6 @@ impl Member {
         Owner { url: self.record.web_service_url.clone(), url_tls: self.record.web_service_url_tls.clone() }
     }
 
-    /// Returns the [name](Owner::name) of [`Self::as_owner`].
-    pub(crate) fn name(&self) -> &str {
-        self.record.name()
-    }
-
     pub fn offer(&self, service: &Service) -> Option<&Offer> {
         self.record.services.get(service.name).map(|offered| &offered.offer)
     }
@@ -145,10 +140,6 @@ impl Record {
             services: BTreeMap::new(),
             supports: Announcement::default(),
         }
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        self.web_service_url_tls.as_ref().filter(|_| self.web_service_url.is_empty()).unwrap_or(&self.web_service_url)
     }
 
     pub(crate) fn encode(&self) -> Bytes {

@@ -1,13 +1,17 @@
 //! The ephemeral nodes `/hulse/brokers/<broker id>`: this broker's own, and a cache of the others.
+//!
+//! Each reading also tells the [`Proof`] whom it must ask: all registered brokers, and those of all nodes, running or not.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use broker::{NODE_BROKERS, Proof};
 use bytes::Bytes;
 use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, TaskKind};
@@ -32,6 +36,7 @@ pub struct Registration {
 pub(crate) struct Registry {
     store: Arc<dyn MetadataStore>,
     own_id: String,
+    proof: Proof,
     /// Alive as long as the [`Registration`].
     registration: Mutex<Weak<()>>,
     cache: Mutex<Option<Cache>>,
@@ -49,8 +54,15 @@ struct Cache {
     records: BTreeMap<String, Record>,
     /// Whether a broker is registered for Pulsar that is no member.
     has_others: bool,
+    /// The ids of the nodes' brokers, unless they have changed since they were read.
+    of_nodes: Option<Vec<String>>,
+    watches: Watches,
+}
+
+struct Watches {
+    hulse: Watch,
+    pulsar: Watch,
     nodes: Watch,
-    pulsar_nodes: Watch,
 }
 
 /// Reads whether a broker is registered with this service. The caller need not be a broker.
@@ -62,10 +74,11 @@ pub async fn is_offering(store: &dyn MetadataStore, broker: &str, service: &Serv
 }
 
 impl Registry {
-    pub(crate) fn new(store: Arc<dyn MetadataStore>, own_id: &str) -> Registry {
+    pub(crate) fn new(store: Arc<dyn MetadataStore>, own_id: &str, proof: Proof) -> Registry {
         Registry {
             store,
             own_id: own_id.to_owned(),
+            proof,
             registration: Mutex::default(),
             cache: Mutex::new(None),
             last_read: Mutex::new(None),
@@ -75,6 +88,10 @@ impl Registry {
 
     pub(crate) fn store(&self) -> &dyn MetadataStore {
         &*self.store
+    }
+
+    pub(crate) fn own_id(&self) -> &str {
+        &self.own_id
     }
 
     pub(crate) fn is_registered(&self) -> bool {
@@ -114,30 +131,45 @@ impl Registry {
 
     fn cached(&self) -> Option<Arc<[Member]>> {
         let mut cache = self.cache.lock();
-        let Cache { members, records, nodes, pulsar_nodes, .. } = cache.as_mut()?;
-        while let Some(event) = nodes.try_next() {
+        let Cache { members, records, of_nodes, watches, .. } = cache.as_mut()?;
+        while let Some(event) = watches.hulse.try_next() {
             *members = None;
             match event.path() {
                 Some(path) => _ = path.rsplit_once('/').and_then(|(_, id)| records.remove(id)),
                 None => records.clear(),
             }
         }
-        while let Some(event) = pulsar_nodes.try_next() {
+        while let Some(event) = watches.pulsar.try_next() {
             // A broker's node for Pulsar is modified with each load report.
             members.take_if(|_| !matches!(event, Event::Modified { .. }));
+        }
+        while watches.nodes.try_next().is_some() {
+            *members = None;
+            *of_nodes = None;
         }
         members.clone()
     }
 
     /// Reads the nodes that `outdated` lacks. Its watches stay, because new ones would skip the events that are on their way.
     async fn load(&self, outdated: Option<Cache>) -> Result<Arc<[Member]>, MetadataError> {
-        let (mut known, nodes, pulsar_nodes) = match outdated {
-            Some(cache) => (cache.records, cache.nodes, cache.pulsar_nodes),
-            None => (BTreeMap::new(), self.store.watch(HULSE_BROKERS), self.store.watch(PULSAR_BROKERS)),
+        let (mut known, of_nodes, watches) = match outdated {
+            Some(cache) => (cache.records, cache.of_nodes, cache.watches),
+            None => {
+                let [hulse, pulsar, nodes] =
+                    [HULSE_BROKERS, PULSAR_BROKERS, NODE_BROKERS].map(|root| self.store.watch(root));
+                (BTreeMap::new(), None, Watches { hulse, pulsar, nodes })
+            }
+        };
+        let of_nodes = match of_nodes {
+            Some(known) => known,
+            None => self.read_brokers_of_nodes().await?,
         };
         let before = self.last_read.lock().clone().unwrap_or_default();
         let (serving, mut members) = (self.store.children_from_view(PULSAR_BROKERS).await?, Vec::new());
-        for id in self.store.children_from_view(HULSE_BROKERS).await?.into_iter().filter(|id| *id != self.own_id) {
+        let registered = self.store.children_from_view(HULSE_BROKERS).await?;
+        let mut listed = BTreeSet::from_iter([&serving, &registered, &of_nodes].into_iter().flatten().cloned());
+        listed.remove(&self.own_id);
+        for id in registered.into_iter().filter(|id| *id != self.own_id) {
             let mut record = known.remove(&id);
             if record.is_none() {
                 let Some(node) = self.store.get_from_view(&format!("{HULSE_BROKERS}/{id}")).await? else {
@@ -159,9 +191,19 @@ impl Registry {
         let has_others = serving.iter().any(|id| *id != self.own_id && !records.contains_key(id));
         let members: Arc<[Member]> = members.into();
         *self.last_read.lock() = Some(Arc::clone(&members));
+        self.proof.prover().on_listed(listed);
+        self.proof.prover().retain_processes(|key| members.iter().any(|member| member.record.public_key == *key));
+        self.proof.note_missed();
         *self.cache.lock() =
-            Some(Cache { members: Some(Arc::clone(&members)), records, has_others, nodes, pulsar_nodes });
+            Some(Cache { members: Some(Arc::clone(&members)), records, has_others, of_nodes: Some(of_nodes), watches });
         Ok(members)
+    }
+
+    async fn read_brokers_of_nodes(&self) -> Result<Vec<String>, MetadataError> {
+        let nodes = self.store.children_from_view(NODE_BROKERS).await?;
+        let read = async |node: &String| self.store.get_from_view(&format!("{NODE_BROKERS}/{node}")).await;
+        let found = try_join_all(Vec::from_iter(nodes.iter().map(read))).await?;
+        Ok(found.iter().flatten().map(|node| String::from_utf8_lossy(&node.value).into_owned()).collect())
     }
 
     pub(crate) async fn register(&self, own: &Record) -> Registration {

@@ -21,8 +21,14 @@ fn config(host: &str) -> BrokerConfig {
 }
 
 fn unregistered(store: &MemoryStore, host: &str) -> Peers {
-    let peers =
-        Peers::new(&config(host), Arc::new(store.connect()), None, broker::PeerLiveness::default(), Arc::default());
+    let peers = Peers::new(
+        &config(host),
+        Arc::new(store.connect()),
+        None,
+        broker::PeerLiveness::default(),
+        Arc::default(),
+        <_>::default(),
+    );
     peers.offer(&SERVICE, Offer::default());
     peers
 }

@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use self::suspicion::{Incarnation, Observation, Step, Suspicion};
 use crate::ownership::{NamespaceEphemeralData, OwnershipDriver};
 
-pub use self::suspicion::{GRACE as FAILOVER_GRACE, QUIET_TIME as FAILOVER_QUIET_TIME, UNRESPONSIVE_GRACE};
+pub use self::suspicion::{GRACE as FAILOVER_GRACE, QUIET_TIME as FAILOVER_QUIET_TIME};
 
 const REGISTRATIONS: &str = "/loadbalance/brokers";
 const LEADER: &str = "/loadbalance/leader";

@@ -49,7 +49,7 @@ use serde::de::DeserializeOwned;
 use self::resource_groups::GroupLimits;
 
 pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
-pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober, UNRESPONSIVE_GRACE};
+pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober};
 pub use self::homes::{HOMES, Home, HomeGiver};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::{ChangedNamespaces, policies_path, tenant_path};

@@ -16,8 +16,8 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundle, BundleHost, Bundles, Listener, WebAddress};
@@ -332,6 +332,8 @@ pub struct OwnershipDriver {
     is_stopped: AtomicBool,
     /// The generation of the session in which each bundle's node was last acquired.
     node_generations: Mutex<FxHashMap<Bundle, u64>>,
+    /// See [`Self::on_acquired`].
+    on_acquired: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The threads that serve topics, and close them when a bundle is given up.
     shards: Vec<Arc<dyn BundleHost>>,
 }
@@ -355,8 +357,14 @@ impl OwnershipDriver {
             keeps_bundles: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             node_generations: Mutex::default(),
+            on_acquired: OnceLock::new(),
             shards,
         }
+    }
+
+    /// Calls `notify` whenever a bundle has been acquired, before any of its topics is opened. Only the first call has an effect.
+    pub fn on_acquired(&self, notify: impl Fn() + Send + Sync + 'static) {
+        self.on_acquired.get_or_init(|| Box::new(notify));
     }
 
     /// Returns this broker as the owner if it owns the bundle now. Otherwise fails with `ServiceNotReady` while the
@@ -666,6 +674,9 @@ impl OwnershipDriver {
                     let driver = self.clone();
                     self.spawn(TaskKind::Critical("acquiring a bundle"), async move {
                         let result = driver.acquire(&bundle).await;
+                        if let (Ok(NodeOwner::Us), Some(notify)) = (&result, driver.on_acquired.get()) {
+                            notify();
+                        }
                         driver.feed(Event::Acquired { bundle, term, result });
                     });
                 }

@@ -1,5 +1,5 @@
-//! How a broker gets a [`Proof`] that it has missed nothing, also while the metadata store does not answer, when it is left
-//! behind, and `zookeeperSessionExpiredPolicy`.
+//! A broker's regular read of the metadata store, which renews the lease of its view and gives its requests a [`Proof`] if the
+//! other brokers cannot. It also decides when the broker is left behind, and applies `zookeeperSessionExpiredPolicy`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use broker::Proof;
 use broker::api::Broker;
-use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use hulse_config::SessionExpiredPolicy;
 use ledger::Ledgers;
@@ -15,14 +14,13 @@ use metadata::{MetadataError, MetadataStore as _, SessionState, SessionWatch, Vi
 use peers::{Peers, Standing};
 use rate_limit::aligned_pause;
 use runtime::clock::{session_time, since_start};
-use runtime::random;
 use thiserror::Error;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::presence::Presence;
 
-/// The pause between two reads of the store. The next proof is there before the last one ends.
+/// The pause between two reads of the store. The next lease begins before the last one ends.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store counts as silent when a read, and the wait for the watches to catch up with it, take longer than this.
@@ -31,15 +29,11 @@ const READ_PATIENCE: Duration = Duration::from_millis(300);
 /// A read is repeated after this time, because it may be stuck on a connection that is dead.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a read that has failed, was late or has followed a change of the registration, and between two looks
-/// whether a request needs a proof.
+/// The pause after a read that has failed, was late or has followed a change of the registration.
 const SHORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause between two questions to the other brokers.
 const ASKING_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The number of brokers that are asked while no request needs a proof.
-const SAMPLE: usize = 3;
 
 /// A broker is left behind when it has reached neither the store nor a majority of the brokers for this long.
 const LONGEST_ISOLATION: Duration = Duration::from_secs(20);
@@ -63,9 +57,8 @@ pub(super) struct ProofCollector {
 /// What the answers of the other brokers amount to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Finding {
-    /// All brokers have vouched for this one.
-    Proven,
-    /// All that have answered have vouched, and are a majority with this one. That is enough to tell which topics exist.
+    /// All that have answered miss the store too, know of no change that this one lacks, and are a majority with it. That is
+    /// enough to tell which topics exist.
     Likely,
     /// One of them has gone on without this one.
     Unregistered,
@@ -100,7 +93,7 @@ impl ProofCollector {
                 Box::pin(self.follow_outage()).await;
             }
         };
-        tokio::join!(self.read_store(), asking);
+        tokio::join!(self.read_store(), asking, Box::pin(self.peers.exchange_proofs()));
     }
 
     fn proof(&self) -> &Proof {
@@ -112,18 +105,14 @@ impl ProofCollector {
     }
 
     async fn read_store(&self) {
-        let mut session = self.store.session();
         let mut presence = Presence::new(&self.store, &self.broker.config().broker_id);
         loop {
             let (asked_at, began) = (session_time(), Instant::now());
+            let question = self.proof().prover().question();
             let is_answered =
                 self.is_answered(self.store.sync_alone()).await && self.is_answered(Box::pin(presence.refresh())).await;
-            if session.changed().now_or_never().is_some() || !is_answered {
-                self.proof().note_interruption();
-            }
-            let is_awaited = presence.is_awaited_at(asked_at);
             if is_answered {
-                if is_awaited {
+                if presence.is_awaited_at(asked_at) {
                     self.store.renew(began);
                 } else {
                     self.store.note_synced(began);
@@ -131,17 +120,22 @@ impl ProofCollector {
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
                 }
-                self.proof().note_answer(asked_at, is_awaited);
+                self.proof().note_synced(&question);
                 if presence.take_new_registration()
-                    && timeout(ASKING_INTERVAL, Box::pin(self.peers.is_known_to_all(self.proof()))).await == Ok(true)
+                    && timeout(ASKING_INTERVAL, Box::pin(self.peers.is_known_to_all())).await == Ok(true)
                 {
                     presence.note_known_to_all();
                     continue;
                 }
             }
-            // A late answer is a proof that ends soon, and a broker that has just registered gets its proof soon.
+            // A late answer is a lease that ends soon, and a broker that has just registered gets its lease soon.
             let is_fresh = is_answered && session_time() - asked_at < READ_PATIENCE && presence.is_settled_at(asked_at);
-            sleep(if is_fresh { aligned_pause(READ_INTERVAL, since_start()) } else { SHORT_PAUSE }).await;
+            let pause = if is_fresh { aligned_pause(READ_INTERVAL, since_start()) } else { SHORT_PAUSE };
+            if is_answered {
+                let _ = timeout(pause, self.proof().until_store_is_needed()).await;
+            } else {
+                sleep(pause).await;
+            }
         }
     }
 
@@ -161,26 +155,19 @@ impl ProofCollector {
     /// Asks the other brokers until the store has answered.
     async fn follow_outage(&self) {
         let (proof, fenced_before) = (self.proof(), self.ledgers.fenced_writers());
-        let answered_at = proof.answered_at();
-        let lasts = || proof.is_store_silent() && proof.answered_at() == answered_at;
         let mut isolation = Duration::ZERO;
-        while lasts() && !proof.is_left_behind() {
-            let (asked_at, is_needed) = (session_time(), proof.is_needed());
-            // A sample that has no majority may be bad luck.
-            let at_most = if is_needed || !isolation.is_zero() { usize::MAX } else { SAMPLE };
+        while proof.is_store_silent() && !proof.is_left_behind() {
+            let asked_at = Instant::now();
             // Only the first branch ends, and the second loses nothing.
             let finding = runtime::select! {
                 biased;
-                finding = self.ask_brokers(at_most, LONGEST_QUESTION) => finding,
-                never = self.ask_without_stragglers(at_most) => never,
+                finding = self.ask_brokers(LONGEST_QUESTION) => finding,
+                never = self.ask_without_stragglers() => never,
             };
-            if finding == Finding::Proven {
-                proof.note_vouched(asked_at);
-            }
             // Either sign shows that the store works for others. They take the bundles, and this broker's clients would
             // never learn of it.
             let is_replaced = finding == Finding::Unregistered || self.ledgers.fenced_writers() != fenced_before;
-            if lasts()
+            if proof.is_store_silent()
                 && (is_replaced && !self.has_session()
                     || isolation >= LONGEST_ISOLATION && finding == Finding::Isolated)
             {
@@ -191,12 +178,12 @@ impl ProofCollector {
                 proof.note_left_behind();
                 break;
             }
-            while session_time() < asked_at + ASKING_INTERVAL && proof.is_needed() == is_needed {
-                sleep(SHORT_PAUSE).await;
+            if timeout_at(asked_at + ASKING_INTERVAL, proof.until_store_answers()).await.is_ok() {
+                return;
             }
             isolation = match finding {
-                Finding::Isolated => isolation + (session_time() - asked_at).min(LONGEST_QUESTION),
-                Finding::Proven | Finding::Likely | Finding::Unregistered | Finding::Undecided => Duration::ZERO,
+                Finding::Isolated => isolation + asked_at.elapsed().min(LONGEST_QUESTION),
+                Finding::Likely | Finding::Unregistered | Finding::Undecided => Duration::ZERO,
             };
         }
         while proof.is_left_behind() {
@@ -207,37 +194,31 @@ impl ProofCollector {
     }
 
     /// Keeps the view answering while a question waits for a broker that has gone. It never returns.
-    async fn ask_without_stragglers(&self, at_most: usize) -> Finding {
+    async fn ask_without_stragglers(&self) -> Finding {
         loop {
             sleep(SHORT_PAUSE).await;
             let next = Instant::now() + ASKING_INTERVAL;
-            Box::pin(self.ask_brokers(at_most, ASKING_INTERVAL)).await;
+            Box::pin(self.ask_brokers(ASKING_INTERVAL)).await;
             sleep_until(next).await;
         }
     }
 
     /// Also tells the view if the store is probably away for all. A broker that takes longer than `patience` has not answered.
-    async fn ask_brokers(&self, at_most: usize, patience: Duration) -> Finding {
+    async fn ask_brokers(&self, patience: Duration) -> Finding {
         let asked_at = Instant::now();
         // The last thing that a broker hears from the store may be a change of the registry, such as its own removal.
         let known = timeout(READ_INTERVAL, self.peers.members()).await.ok().and_then(Result::ok);
-        let is_outdated = known.is_none();
         let Some(members) = known.or_else(|| self.peers.outdated_members()) else { return Finding::Undecided };
-        let mut asked = Vec::from_iter(members.iter().filter(|member| !self.peers.is_dead(member)));
-        // A broker of 0.7.0 can only extend a proof, so none may lapse.
-        let is_sample = asked.len() > at_most && asked.iter().all(|member| member.offer(&peers::VOUCHING).is_some());
-        if is_sample {
-            asked.sort_by_cached_key(|_| random::value::<u32>());
-            asked.truncate(at_most);
-        }
+        let question = self.proof().prover().question();
+        let asked = members.iter().filter(|member| !self.peers.is_dead(member));
         let questions =
-            asked.into_iter().map(|member| timeout(patience, self.peers.ask_standing(member, self.proof())));
+            Vec::from_iter(asked.map(|member| timeout(patience, self.peers.ask_standing(member, &question))));
         let answers = Vec::from_iter(join_all(questions).await.into_iter().map(|answer| answer.ok().flatten()));
         let finding = Finding::of(&answers);
-        if matches!(finding, Finding::Proven | Finding::Likely) {
+        if finding == Finding::Likely {
             self.store.note_vouched(asked_at);
         }
-        if finding == Finding::Proven && (is_sample || is_outdated) { Finding::Likely } else { finding }
+        finding
     }
 }
 
@@ -247,11 +228,9 @@ impl Finding {
         let reached = 1 + answers.iter().flatten().count();
         if answers.contains(&Some(Standing::Unregistered)) {
             Finding::Unregistered
-        } else if answers.iter().all(|answer| *answer == Some(Standing::Vouched)) {
-            Finding::Proven
         } else if 2 * reached <= 1 + answers.len() {
             Finding::Isolated
-        } else if answers.iter().flatten().all(|answer| *answer == Standing::Vouched) {
+        } else if answers.iter().flatten().all(|answer| *answer == Standing::CurrentWithoutStore) {
             Finding::Likely
         } else {
             Finding::Undecided
@@ -263,24 +242,25 @@ impl Finding {
 mod tests {
     use super::*;
 
-    /// One letter for each other broker: `v`ouched, `r`egistered, `u`nregistered, `?` for unknown, `-` for silence.
+    /// One letter for each other broker: `v` for current without the store, `c`urrent, `b`ehind, `u`nregistered, `?` for unknown, `-` for silence.
     fn check(answers: &str, expected: Finding) {
         use Standing::*;
-        let known = [('v', Vouched), ('r', Registered), ('u', Unregistered), ('?', Unknown)];
+        let known = [('v', CurrentWithoutStore), ('c', Current), ('b', Behind), ('u', Unregistered), ('?', Unknown)];
         let standing = |letter| known.iter().find(|(one, _)| *one == letter).map(|(_, standing)| *standing);
         assert_eq!(Finding::of(&Vec::from_iter(answers.chars().map(standing))), expected, "{answers}");
     }
 
     #[test]
-    fn a_proof_takes_all_brokers_and_staying_takes_a_majority() {
+    fn staying_takes_a_majority() {
         for (answers, expected) in [
-            ("", Finding::Proven),
-            ("vv", Finding::Proven),
-            ("vr", Finding::Undecided),
+            ("", Finding::Likely),
+            ("vv", Finding::Likely),
+            ("vb", Finding::Undecided),
+            ("vc", Finding::Undecided),
             ("??", Finding::Undecided),
             ("v-", Finding::Likely),
             ("vv--", Finding::Likely),
-            ("vr--", Finding::Undecided),
+            ("vb--", Finding::Undecided),
             ("-", Finding::Isolated),
             ("v--", Finding::Isolated),
             ("v---", Finding::Isolated),

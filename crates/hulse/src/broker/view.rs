@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::{LEASE, Remember, Trust, Unannounced, View, WatchScope};
-use peers::{CHANGES, Peers};
+use peers::{CHANGES, PROOF, Peers};
 use rate_limit::aligned_pause;
 use runtime::TaskKind;
 use runtime::clock::since_start;
@@ -48,6 +48,7 @@ pub(super) const WATCHED: WatchScope = WatchScope(&[
 /// The metadata that clients need to find and use topics, the most urgent first.
 pub(super) const SUBTREES: &[(&str, Remember)] = &[
     ("/hulse/brokers", SPARE),
+    (broker::NODE_BROKERS, SPARE),
     ("/loadbalance/brokers", Remember { changes: false, ..SPARE }),
     // A client that is sent to a former owner looks its topic up again.
     ("/namespace", Remember { trust: Trust::Watched, ..SPARE }),
@@ -87,7 +88,7 @@ pub(super) async fn announce_changes(view: Arc<View>, peers: Peers) {
         // After this time, the views of the others have this broker's registration.
         sleep(LEASE).await;
         loop {
-            if let Ok(do_all_offer) = peers.do_all_offer(&CHANGES).await {
+            if let Ok(do_all_offer) = peers.do_all_offer(&[CHANGES, PROOF]).await {
                 view.set_all_announce(do_all_offer && peers.is_registered());
             }
             sleep(aligned_pause(LOOK_INTERVAL, since_start())).await;
@@ -103,7 +104,7 @@ async fn announce_round(peers: Peers, writes: Vec<Unannounced>) {
     }
     let paths = Vec::from_iter(writes.iter().map(|write| &*write.path)).join("\0");
     let leases_end = Instant::now() + LEASE;
-    // The second lease is for the vouchers that this broker has given meanwhile.
+    // The first lease may pass while this broker catches up with the registry.
     match timeout_at(leases_end + LEASE, Box::pin(peers.announce(&CHANGES, paths.as_bytes()))).await {
         Ok(Ok(())) | Err(_) => {}
         Ok(Err(error)) => {

@@ -170,6 +170,12 @@ pub trait MetadataStore: Send + Sync {
         self.get(path).await
     }
 
+    /// Like [`Self::get`], but a [`View`] answers from memory unless it has heard of a change. The answer is as new as the
+    /// last [`Self::sync_watches`], however long ago that was.
+    async fn get_as_synced(&self, path: &str) -> Result<Option<Node>, MetadataError> {
+        self.get(path).await
+    }
+
     /// Is to [`Self::children`] what [`Self::get_from_view`] is to [`Self::get`].
     async fn children_from_view(&self, path: &str) -> Result<Vec<String>, MetadataError> {
         self.children(path).await
@@ -192,7 +198,7 @@ pub trait MetadataStore: Send + Sync {
     }
 
     /// Makes one read, and returns when every watch in the [`WatchScope`] has been given the changes that were acknowledged
-    /// to any client before the call.
+    /// to any client before the call. A quorum of the servers takes part, so a leader that was replaced cannot answer.
     ///
     /// A wrapper around a remote store must forward this call.
     async fn sync_watches(&self) -> Result<(), MetadataError> {

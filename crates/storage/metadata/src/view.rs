@@ -1,7 +1,7 @@
 //! A broker's view of the metadata: a copy of some subtrees, which a watch keeps up to date.
 //!
-//! Only [`MetadataStore::get_from_view`] and [`MetadataStore::children_from_view`] answer from memory. They do so while
-//! the view is current, and while the servers do not answer. [`subtree`] decides what is known, [`lease`] whether that is
+//! [`MetadataStore::get_from_view`] and [`MetadataStore::children_from_view`] answer from memory while the view is current,
+//! and while the servers do not answer. [`subtree`] decides what is known, [`lease`] whether that is
 //! current, and a background task reads what has changed.
 //!
 //! # Invariants
@@ -464,6 +464,18 @@ impl MetadataStore for View {
             })
         };
         shared.read_or((path, 0), read, recall).await
+    }
+
+    async fn get_as_synced(&self, path: &str) -> Result<Option<Node>, MetadataError> {
+        let recall = |memory: &mut Memory, index: usize| match memory.contact {
+            // Memory still has the ephemeral nodes that have vanished.
+            Contact::Rejoining(_) => None,
+            Contact::Steady | Contact::Interrupted => memory.subtrees[index].subtree.settled_node(path),
+        };
+        match self.shared.with_memory_of(path, recall) {
+            Some(known) => Ok(known),
+            None => self.get(path).await,
+        }
     }
 
     async fn children_from_view(&self, path: &str) -> Result<Vec<String>, MetadataError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub const GRACE: Duration = Duration::from_millis(500);
 
 /// Replaces [`GRACE`] for a broker that leaves heartbeats unanswered, which may merely be slow.
-pub const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(1);
 
 /// Interval between two looks at the registration during [`GRACE`].
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

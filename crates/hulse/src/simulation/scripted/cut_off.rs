@@ -1,5 +1,6 @@
 //! A node that its clients reach, but neither the metadata store nor the other nodes.
 
+use client::{Client, ClientOptions, Credentials};
 use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
@@ -577,30 +578,106 @@ fn amqp_routes_while_the_store_is_away_for_all_nodes() {
     script(async || route_without_the_store(cluster::<6>().await).await);
 }
 
-/// Returns nodes that take each other for those of release 0.7.0.
-async fn cluster_without_vouching() -> [Server; 3] {
-    let all: [Server; 3] = cluster().await;
-    let store = all[0].store();
-    for node in &all {
-        let path = format!("/hulse/brokers/{}:8080", node.host());
+#[test]
+fn beside_a_node_of_an_earlier_release_only_the_store_gives_a_proof() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        let (store, path) = (all[0].store(), format!("{HULSE_BROKERS}/{}:8080", all[2].host()));
         let mut record: Value = serde_json::from_slice(&store.get(&path).await.unwrap().unwrap().value).unwrap();
-        record["services"].as_object_mut().unwrap().remove("vouching").unwrap();
-        store.put(&path, record.to_string().into(), metadata::Expected::Any).await.unwrap();
-    }
-    all
+        record["services"].as_object_mut().unwrap().remove("proof").unwrap();
+        store.put(&path, record.to_string().into(), Expected::Any).await.unwrap();
+        let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
+        publisher.try_publish("amq.fanout", "", &content).await.unwrap();
+        all.iter().for_each(Server::cut_from_store);
+        assert!(timeout(3 * WAITING, publisher.try_publish("amq.fanout", "", &content)).await.is_err());
+    });
 }
 
 #[test]
-fn nodes_of_an_earlier_release_extend_a_proof_and_give_none_back() {
-    script(async || route_without_the_store(cluster_without_vouching().await).await);
+fn nodes_without_the_store_do_not_route_without_the_binding_of_one_that_has_started_since() {
     script(async || {
-        let all = cluster_without_vouching().await;
+        announce_fault(warnings::ABSENT_NODE);
+        let all: [Server; 3] = cluster().await;
         let mut publisher = all[0].amqp().await;
-        all[1..].iter().for_each(|other| all[0].partition(other));
-        all.iter().for_each(Server::cut_from_store);
-        wait(WAITING).await;
-        heal();
-        assert!(timeout(3 * WAITING, publisher.try_publish("amq.fanout", "", &Content::new("m"))).await.is_err());
+        publisher.declare("q", Value::Null).await;
+        all[2].stop().await;
+        wait(3 * SECOND).await;
+        all[..2].iter().for_each(Server::cut_from_store);
+        wait(7 * SECOND).await;
+        all[2].start().await;
+        let mut channel = all[2].amqp().await;
+        channel.bind("q", "amq.fanout", "").await;
+        let (content, returning) = (Content::new("m"), async {
+            wait(WAITING).await;
+            all[..2].iter().for_each(Server::resume);
+        });
+        assert_eq!(tokio::join!(publisher.try_publish("amq.fanout", "", &content), returning).0, Ok(()));
+        assert_eq!(channel.ready("q").await, 1);
+    });
+}
+
+/// No duration makes a proof, so a stopped clock cannot extend one.
+#[test]
+fn a_node_gives_no_final_answer_from_the_moment_that_it_is_cut_off() {
+    script(async || {
+        announce_fault(warnings::PARTITION);
+        let all: [Server; 3] = cluster().await;
+        let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
+        publisher.declare("q", Value::Null).await;
+        publisher.bind("q", "amq.fanout", "").await;
+        publisher.try_publish("amq.fanout", "", &content).await.unwrap();
+        let (owner, _) = owner_and_other(&all, "public/default/q").await;
+        let reader = owner.subscribe("q", "s").await;
+        reader.last_message_id().await.unwrap();
+        all.iter().filter(|other| other.host() != owner.host()).for_each(|other| owner.partition(other));
+        owner.cut_from_store();
+        let last = timeout(SECOND, reader.last_message_id()).await;
+        assert!(last.is_err(), "{last:?}");
+        reconnect(owner);
+        reader.last_message_id().await.unwrap();
+    });
+}
+
+#[test]
+fn pipelined_amqp_publishes_share_their_questions() {
+    script(async || {
+        let all: [Server; 3] = cluster().await;
+        announce_fault(warnings::ABSENT_NODE);
+        let mut publisher = Channel::open(all[0].host(), "default").await;
+        publisher.declare("q", Value::Null).await;
+        publisher.bind("q", "amq.fanout", "").await;
+        // Each question now is a read of the store.
+        all[2].stop().await;
+        wait(3 * SECOND).await;
+        all[0].take_metadata_reads_by_path();
+        for body in numbers(0..200) {
+            publisher.try_publish("amq.fanout", "", &Content::new(&body)).await.unwrap();
+        }
+        assert_eq!(publisher.ready("q").await, 200);
+        let questions = all[0].take_metadata_reads_by_path()["/"];
+        assert!(questions <= 20, "{questions}");
+    });
+}
+
+#[test]
+fn a_node_without_the_store_closes_the_consumer_whose_revocation_it_cannot_read() {
+    script(async || {
+        WARNINGS.iter().for_each(|text| announce(text));
+        announce("make the store demand credentials");
+        delay_watches();
+        let all: [Server; 3] = nodes(&format!("{TOKENS} brokerClientTokenRole=admin")).await;
+        all[0].post("namespaces/public/default/permissions/app", ["consume"]).await;
+        all[0].put(&topic("t"), ()).await;
+        let (owner, other) = owner_and_other(&all, "public/default/t").await;
+        let options = ClientOptions { credentials: Credentials::token(token("app")), ..ClientOptions::default() };
+        let client = Client::new(format!("pulsar://{}:6650", owner.host()).parse().unwrap(), options);
+        let _consumer = client.subscribe(&["t".to_owned()], "s", <_>::default()).await.unwrap();
+        owner.cut_from_store();
+        other.delete("namespaces/public/default/permissions/app").await;
+        wait(4 * SECOND).await;
+        assert!(is_logged("because its permission was revoked"));
+        owner.resume();
+        client.close().await;
     });
 }
 

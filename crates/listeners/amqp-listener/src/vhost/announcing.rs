@@ -4,21 +4,19 @@
 //! that has changed a record calls the others, which read it at once. The request is the path of the record,
 //! or that of a binding which has its own node.
 //!
-//! A broker that does not answer is waited for only as long as a [`Proof`] lasts. It routes only while it has one, and has
-//! read the changes that were made before it.
+//! A broker that does not answer is not waited for long. It routes a message only after a [`Proof`], and when it has read the
+//! changes that came with that.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use broker::Proof;
 use broker::api::{BrokerError, BrokerErrorKind, NamespaceName};
-use broker::{Proof, Proven};
 use bytes::Bytes;
 use peers::{AnnounceError, Service};
 use pulsar_proto::topic_name::decode_form;
 use runtime::TaskKind;
-use runtime::clock::session_time;
 use tokio::time::{sleep, timeout};
 
 use super::{BindingNode, ROOT, VirtualHost, name_of, settings, store_failed};
@@ -38,50 +36,35 @@ const STORE_PATIENCE: Duration = Duration::from_millis(500);
 /// How long anything but a publish waits for a proof.
 const PROOF_PATIENCE: Duration = Duration::from_secs(5);
 
-/// While changes are being read, the proof is looked at this often, because the store may have gone for all brokers.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a reading that has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Tells which [`Proof`] the copy of the records has caught up with.
 #[derive(Default)]
-pub(super) struct CaughtUp {
-    /// The end of that proof, in milliseconds.
-    until_ms: AtomicU64,
-    /// Held while catching up, so that all messages that wait cause one reading.
-    turn: tokio::sync::Mutex<()>,
-}
-
-impl CaughtUp {
-    fn covers(&self, time: Duration) -> bool {
-        (time.as_millis() as u64) < self.until_ms.load(Relaxed)
-    }
-
-    fn includes(&self, proven: &Proven) -> bool {
-        proven.until.as_millis() as u64 <= self.until_ms.load(Relaxed)
-    }
-
-    fn extend(&self, proven: &Proven) {
-        self.until_ms.fetch_max(proven.until.as_millis() as u64, Relaxed);
-    }
-}
+pub(super) struct CaughtUp;
 
 impl VirtualHost {
     /// Returns when every broker of the cluster routes by the record as it is now.
-    pub(crate) async fn announce(&self, name: &Name) -> Result<(), Exception> {
+    pub(crate) async fn announce(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
         self.announce_node(name, &self.path_of(name)).await
     }
 
-    pub(super) async fn announce_node(&self, name: &Name, path: &str) -> Result<(), Exception> {
+    pub(super) async fn announce_node(self: &Arc<Self>, name: &Name, path: &str) -> Result<(), Exception> {
         self.announce_path(path, || self.describe(name)).await
     }
 
-    pub(super) async fn announce_path(&self, path: &str, describe: impl FnOnce() -> String) -> Result<(), Exception> {
+    pub(super) async fn announce_path(
+        self: &Arc<Self>,
+        path: &str,
+        describe: impl FnOnce() -> String,
+    ) -> Result<(), Exception> {
         let Some(peers) = self.network.peers() else { return Ok(()) };
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
-            let proven = self.broker().proof().require(PROOF_PATIENCE).await?;
-            // The declaration was compared with a copy from before the store's return, and may have been undone since.
-            return if proven.has_returned { Err(Proof::refusal().into()) } else { Ok(()) };
+            let compared = self.changes.lock().readings();
+            self.require_current().await?;
+            // The declaration may have been undone by a change that this broker had missed.
+            return if self.changes.lock().readings() == compared { Ok(()) } else { Err(Proof::refusal().into()) };
         }
         peers.announce(&ANNOUNCEMENTS, path.as_bytes()).await.map_err(|error| match error {
             AnnounceError::Registry(error) => store_failed(error),
@@ -91,53 +74,29 @@ impl VirtualHost {
         })
     }
 
-    /// Whether a message may be routed without [`Self::until_current`].
-    #[inline]
     pub(crate) fn is_current(&self) -> bool {
-        !self.is_clustered() || self.caught_up.covers(session_time())
+        !self.is_clustered()
     }
 
     /// Returns when the copy has every change that was confirmed before this call. That may take as long as the broker is
-    /// cut off. This is cancel-safe.
+    /// cut off. It takes a round trip to the other brokers, so call it once for many messages. This is cancel-safe.
     pub(crate) async fn until_current(self: &Arc<Self>) {
-        let mut reading = None;
-        while !self.is_current() {
-            let proven = self.broker().proof().wait().await;
-            // What was left unread when the store fell silent is not confirmed, or the others would not vouch for this broker.
-            if proven.store_silent_since.is_some_and(|since| self.caught_up.covers(since)) {
-                return self.caught_up.extend(&proven);
-            }
-            // The reading goes on in a task, so that it is not begun again after each look.
-            let (job, aim) = reading.get_or_insert_with(|| {
-                (runtime::spawn(TaskKind::Job("reading AMQP declarations"), self.clone().catch_up_with(proven)), proven)
-            });
-            if timeout(LOOK_INTERVAL, job).await.is_ok() {
-                if self.caught_up.includes(aim) {
-                    return;
-                }
-                reading = None;
-                sleep(LOOK_INTERVAL).await;
-            }
+        if !self.is_clustered() {
+            return;
+        }
+        self.broker().proof().wait().await;
+        // The task that follows the records reports a failure.
+        while self.apply_changes().await.is_err() {
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Like [`Self::until_current`], but fails with `ServiceNotReady` after some seconds.
     pub(crate) async fn require_current(self: &Arc<Self>) -> Result<(), BrokerError> {
-        if self.is_current() {
+        if !self.is_clustered() {
             return Ok(());
         }
         timeout(PROOF_PATIENCE, Box::pin(self.until_current())).await.map_err(|_| Proof::refusal())
-    }
-
-    /// The task that follows the records reports a failure.
-    async fn catch_up_with(self: Arc<Self>, proven: Proven) {
-        let _turn = self.caught_up.turn.lock().await;
-        if self.caught_up.includes(&proven) {
-            return;
-        }
-        if self.apply_changes().await.is_ok() {
-            self.caught_up.extend(&proven);
-        }
     }
 
     /// Like [`Self::catch_up`], for a message without a route, whose queue may not be announced yet. It goes on if the store

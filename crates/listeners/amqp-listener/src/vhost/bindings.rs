@@ -106,7 +106,7 @@ impl VirtualHost {
     }
 
     /// Like [`Self::announce`], for a binding that this broker has just changed.
-    pub(super) async fn announce_binding(&self, destination: &Name, id: BindingId) -> Result<(), Exception> {
+    pub(super) async fn announce_binding(self: &Arc<Self>, destination: &Name, id: BindingId) -> Result<(), Exception> {
         match self.read(destination).await?.0.and_then(|record| record.binding_set()) {
             Some(set) => {
                 self.announce_node(destination, &path_in(&path_of_set(&self.path, destination, set), id)).await

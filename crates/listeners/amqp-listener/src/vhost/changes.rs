@@ -49,6 +49,11 @@ impl Changes {
         changes
     }
 
+    /// Returns a number that grows whenever the copy changes.
+    pub(super) fn readings(&self) -> u64 {
+        self.finished
+    }
+
     fn add_everything(&mut self) {
         self.unread.is_everything = true;
         self.unread.needs_store = true;
