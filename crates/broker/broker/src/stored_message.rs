@@ -16,6 +16,8 @@ use schemas::Translator;
 #[derive(Clone, Debug)]
 pub struct StoredMessage {
     pub position: Position,
+    /// The entry as it is stored, which also has the fields that `metadata` does not know.
+    pub entry: Bytes,
     pub metadata: MessageMetadata,
     /// The broker's timestamp, in Unix milliseconds.
     pub broker_timestamp_ms: Option<u64>,
@@ -66,6 +68,7 @@ impl StoredMessage {
         let metadata = MessageMetadata::decode(&*metadata).map_err(|error| corrupt(error.to_string()))?;
         Ok(Self {
             position: entry.position,
+            entry: entry.data.clone(),
             broker_timestamp_ms: broker.as_ref().and_then(|broker| broker.broker_timestamp),
             index: broker.and_then(|broker| broker.index),
             metadata,

@@ -9,6 +9,9 @@
 //! | 1 + n | exchange |
 //! | 1 + n | routing key |
 //! | rest | the properties, as in a content header |
+//!
+//! A dead letter also has the property [`names::AMQP_DEAD_LETTER`]. No client can copy both: AMQP clients do not see that
+//! property and cannot set it, and the others do not see the native data.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use base64::Engine as _;
@@ -23,6 +26,12 @@ use crate::exception::{Code, Exception};
 use crate::properties::{Field, Properties};
 
 const VERSION: u8 = 1;
+
+/// The value of [`names::AMQP_DEAD_LETTER`].
+const DEAD_LETTER_VERSION: &str = "1";
+
+/// The header with the Unix time, in milliseconds, before which a quorum queue does not deliver a message.
+const DELIVERY_TIME: &str = "x-opt-delivery-time";
 
 /// The header that is the key of a message.
 const KEY: &str = "key";
@@ -48,12 +57,19 @@ pub(crate) struct Content {
     /// Valid properties, as in a content header.
     pub(crate) properties: Bytes,
     pub(crate) body: Bytes,
+    /// Whether a broker has written the header `x-death`. Otherwise that is an application's header like any other.
+    pub(crate) is_dead_letter: bool,
 }
 
 impl Content {
+    /// Returns what a client publishes.
+    pub(crate) fn new(exchange: String, routing_key: String, properties: Bytes, body: Bytes) -> Content {
+        Content { exchange, routing_key, properties, body, is_dead_letter: false }
+    }
+
     /// Returns the view of a message that has been read from `queue`.
     pub(crate) fn of(message: &Message, queue: &str) -> Content {
-        let native = message.native(Protocol::Amqp).and_then(|native| Self::of_native(native.clone(), &message.body));
+        let native = message.native(Protocol::Amqp).and_then(|native| Self::of_native(native.clone(), message));
         native.unwrap_or_else(|| Self::of_other_protocol(message, queue))
     }
 
@@ -105,13 +121,8 @@ impl Content {
     pub(crate) fn to_message(&self, headers: &FieldTable, now_ms: u64) -> Result<Message, Exception> {
         let properties = self.properties();
         let seconds = properties.get(Field::Timestamp).and_then(|mut bytes| bytes.try_get_u64().ok());
-        let mut message = Message {
-            body: self.body.clone(),
-            event_time_ms: seconds.and_then(|seconds| seconds.checked_mul(1000)),
-            publish_time_ms: now_ms,
-            native: Some(self.to_native()),
-            ..Message::default()
-        };
+        let event_time_ms = seconds.and_then(|seconds| seconds.checked_mul(1000));
+        let mut message = Message { event_time_ms, ..self.to_bare_message(now_ms) };
         for (field, name) in PLAIN {
             if let Some(value) = properties.get(field) {
                 message.push(name, self.properties.slice_ref(value));
@@ -127,16 +138,27 @@ impl Content {
         for (name, value) in headers {
             match name.as_str() {
                 KEY => message.key = Some(plain_value(value)),
-                // An application's header of this name must not make the message expire.
-                names::EXPIRES_AT => {}
+                // An application's header must not make the message expire, or pass for the broker's record.
+                names::EXPIRES_AT | names::AMQP_DEAD_LETTER => {}
                 name => message.push(name, plain_value(value)),
             }
         }
         Ok(message)
     }
 
+    /// Returns a message with only what [`Self::of`] reads.
     #[inline]
-    pub(crate) fn to_native(&self) -> Native {
+    pub(crate) fn to_bare_message(&self, now_ms: u64) -> Message {
+        let native = Some(self.to_native());
+        let mut message = Message { body: self.body.clone(), publish_time_ms: now_ms, native, ..Message::default() };
+        if self.is_dead_letter {
+            message.push(names::AMQP_DEAD_LETTER, DEAD_LETTER_VERSION);
+        }
+        message
+    }
+
+    #[inline]
+    fn to_native(&self) -> Native {
         let mut native = Vec::with_capacity(3 + self.exchange.len() + self.routing_key.len() + self.properties.len());
         native.put_u8(VERSION);
         for text in [&self.exchange, &self.routing_key] {
@@ -148,7 +170,7 @@ impl Content {
     }
 
     /// Any Pulsar producer can write native data, so it is checked like a client's input.
-    fn of_native(mut native: Bytes, body: &Bytes) -> Option<Content> {
+    fn of_native(mut native: Bytes, message: &Message) -> Option<Content> {
         native.try_get_u8().ok().filter(|version| *version == VERSION)?;
         let mut text = || {
             let len = native.try_get_u8().ok().map(usize::from).filter(|len| *len <= native.len())?;
@@ -156,7 +178,8 @@ impl Content {
         };
         let (exchange, routing_key) = (text()?, text()?);
         Properties::parse(&native)?;
-        Some(Content { exchange, routing_key, properties: native, body: body.clone() })
+        let is_dead_letter = message.text(names::AMQP_DEAD_LETTER) == Some(DEAD_LETTER_VERSION);
+        Some(Content { exchange, routing_key, properties: native, body: message.body.clone(), is_dead_letter })
     }
 
     fn of_other_protocol(message: &Message, queue: &str) -> Content {
@@ -190,12 +213,8 @@ impl Content {
             .with(Field::Headers, headers.as_deref())
             .with(Field::Timestamp, timestamp.as_ref().map(|bytes| &bytes[..]))
             .with(Field::Expiration, expiration.as_ref().map(String::as_bytes));
-        Content {
-            exchange: String::new(),
-            routing_key: routing_key.unwrap_or(queue).to_owned(),
-            properties: properties.encode().into(),
-            body: message.body.clone(),
-        }
+        let routing_key = routing_key.unwrap_or(queue).to_owned();
+        Content::new(String::new(), routing_key, properties.encode().into(), message.body.clone())
     }
 }
 
@@ -203,6 +222,16 @@ impl Content {
 pub(crate) fn deliver_at_ms(headers: &FieldTable, now_ms: u64) -> Option<u64> {
     let delay_ms = u64::try_from(as_integer(headers.inner().get("x-delay")?)?).ok();
     delay_ms.filter(|ms| *ms > 0).map(|ms| now_ms.saturating_add(ms))
+}
+
+/// Returns the time that the header [`DELIVERY_TIME`] names. As in RabbitMQ, it must be an integer or a timestamp.
+pub(crate) fn delivery_time_ms(message: &Message) -> Option<u64> {
+    // This spares all other messages the decoding of their headers.
+    message.property(DELIVERY_TIME)?;
+    match Content::of(message, "").headers().inner().get(DELIVERY_TIME)? {
+        AMQPValue::Timestamp(seconds) => Some(seconds.saturating_mul(1000)),
+        other => as_integer(other)?.try_into().ok(),
+    }
 }
 
 /// Strings are themselves, and everything else is JSON.
@@ -255,6 +284,36 @@ mod tests {
         assert_eq!((&*content.exchange, &*content.routing_key), ("x", "a.b"));
         assert_eq!(content.headers(), table([("key", text_value("k")), ("n", AMQPValue::ShortInt(7))]));
         assert_eq!(content.to_message(&content.headers(), 1000), Ok(stored));
+    }
+
+    fn published(headers: FieldTable) -> Message {
+        let mut content = Content::of(&Message::default(), "q");
+        content.set(Field::Headers, Some(&codec::encode_table(&headers)));
+        content.accept(0).unwrap().1
+    }
+
+    #[test]
+    fn only_the_broker_marks_a_dead_letter() {
+        let letter = Content { is_dead_letter: true, ..Content::of(&Message::default(), "q") };
+        let stored = letter.to_message(&FieldTable::default(), 0).unwrap();
+        assert_eq!(stored.properties, plain(&[("hulse.amqp-dead-letter", "1"), ("routing-key", "q")]));
+        let copied_by_pulsar = Message { native: None, ..stored.clone() };
+        let forged = published(table([("hulse.amqp-dead-letter", text_value("1"))]));
+        let all = [stored, letter.to_bare_message(0), copied_by_pulsar, forged];
+        assert_eq!(all.map(|message| Content::of(&message, "q").is_dead_letter), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_delivery_time_is_an_integer_or_a_timestamp() {
+        for (value, expected) in [
+            (AMQPValue::LongLongInt(7), Some(7)),
+            (AMQPValue::Timestamp(7), Some(7000)),
+            (AMQPValue::LongInt(-7), None),
+            (AMQPValue::Double(7.0), None),
+            (text_value("7"), None),
+        ] {
+            assert_eq!(delivery_time_ms(&published(table([(DELIVERY_TIME, value)]))), expected);
+        }
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! Makes the dead letter of a message, with RabbitMQ's `x-death` headers. No I/O.
+//!
+//! As in RabbitMQ 4, the history of a message begins when a client publishes it. A worker that publishes a received job
+//! again also copies these headers. They reach consumers as they are, and the job's first death replaces them.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use gateway::Message;
@@ -51,7 +54,8 @@ impl DeadLetter {
         let mut content = Content::of(message, queue);
         let mut headers = content.headers();
         let is_same = |death: &FieldTable| (text(death, "queue"), text(death, "reason")) == (queue, reason.name());
-        let (same, others): (Vec<_>, Vec<_>) = deaths(&headers).cloned().partition(is_same);
+        let is_first = !std::mem::replace(&mut content.is_dead_letter, true);
+        let (same, others): (Vec<_>, Vec<_>) = deaths(&headers).filter(|_| !is_first).cloned().partition(is_same);
         let mut death = same.into_iter().next().unwrap_or_else(|| {
             let keys = routing_keys(&content.routing_key, &headers).into_iter().map(text_value).collect::<Vec<_>>();
             let mut death = table([
@@ -71,9 +75,8 @@ impl DeadLetter {
         let all: Vec<_> = [death].into_iter().chain(others).map(AMQPValue::FieldTable).collect();
         headers.insert(short("x-death"), AMQPValue::FieldArray(all.into()));
         for (name, value) in [("reason", reason.name()), ("queue", queue), ("exchange", &content.exchange)] {
-            let first = short(&format!("x-first-death-{name}"));
-            if !headers.contains_key(first.as_str()) {
-                headers.insert(first, text_value(value));
+            if is_first {
+                headers.insert(short(&format!("x-first-death-{name}")), text_value(value));
             }
             headers.insert(short(&format!("x-last-death-{name}")), text_value(value));
         }
@@ -89,7 +92,11 @@ impl DeadLetter {
         Some(DeadLetter { content, headers })
     }
 
-    /// Returns the queues in which the message has died, the last one first. A producer may have added to their end.
+    pub(crate) fn to_message(&self, now_ms: u64) -> Message {
+        self.content.to_message(&self.headers, now_ms).expect("a dead letter has no expiration")
+    }
+
+    /// Returns the queues in which the message has died, the last one first.
     pub(crate) fn queues(&self) -> impl Iterator<Item = &str> {
         deaths(&self.headers).map(|death| text(death, "queue"))
     }
@@ -139,7 +146,7 @@ mod tests {
         let mut message = Message::default();
         let letters = history.iter().map(|(queue, reason)| {
             let letter = DeadLetter::of(&message, queue, &arguments, *reason, 0).unwrap();
-            message = letter.content.to_message(&letter.headers, 0).unwrap();
+            message = letter.to_message(0);
             letter
         });
         letters.collect::<Vec<_>>().pop().unwrap()
@@ -168,6 +175,18 @@ mod tests {
         let message = content.to_message(&headers, 0).unwrap();
         let letter = DeadLetter::of(&message, "q", &arguments, Reason::Expired, 0).unwrap();
         assert_eq!(routing_keys(&letter.content.routing_key, &letter.headers), ["dead"]);
+    }
+
+    #[test]
+    fn the_deaths_that_a_client_has_copied_are_replaced() {
+        let Content { properties, body, .. } = die(&[("a", Reason::Expired), ("b", Reason::Expired)]).content;
+        let (_, again) = Content::new(String::new(), "b".into(), properties, body).accept(0).unwrap();
+        let arguments = QueueArguments { dead_letter_exchange: Some("dlx".into()), ..QueueArguments::default() };
+        let letter = DeadLetter::of(&again, "b", &arguments, Reason::Expired, 0).unwrap();
+        let counts = deaths(&letter.headers).map(|death| (text(death, "queue"), as_integer(&death.inner()["count"])));
+        assert_eq!(counts.collect::<Vec<_>>(), [("b", Some(1))]);
+        assert_eq!(text(&letter.headers, "x-first-death-queue"), "b");
+        assert!(!letter.would_cycle("a"));
     }
 
     #[test]

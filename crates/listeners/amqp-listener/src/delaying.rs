@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::{Access, BrokerError, Domain, NamespaceName, Session, TopicName};
-use gateway::{Message, Property, now_ms};
+use gateway::{Message, now_ms};
 use runtime::TaskKind;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -94,14 +94,8 @@ impl Delays {
 
     /// Returns what must be stored to make a message wait.
     fn copies(&self, content: &Content, route: &DelayedRoute, due_ms: u64) -> Copies {
-        let message = Message {
-            body: content.body.clone(),
-            properties: vec![Property::new(ROUTE, route.encode())],
-            publish_time_ms: now_ms(),
-            deliver_at_ms: Some(due_ms),
-            native: Some(content.to_native()),
-            ..Message::default()
-        };
+        let mut message = Message { deliver_at_ms: Some(due_ms), ..content.to_bare_message(now_ms()) };
+        message.push(ROUTE, route.encode());
         Copies { message, queues: vec![self.waiting.clone()] }
     }
 }

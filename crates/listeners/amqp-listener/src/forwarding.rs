@@ -2,6 +2,7 @@
 //! the management API.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use broker::api::{Access, BrokerError, Peer, Session};
@@ -9,6 +10,7 @@ use gateway::{LinkEvent, Links, Message, ProducerId, now_ms};
 use network::{Lease, PublishAccount};
 use runtime::{HashMap, HashSet};
 use tokio::time::timeout;
+use tracing::warn;
 
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::exchange_rights::covering;
@@ -167,7 +169,7 @@ pub(crate) async fn route_dead_letter(
     letter: &DeadLetter,
 ) -> Result<Vec<Copies>, BrokerError> {
     vhost.require_current().await?;
-    let mut copies = copies_of(vhost, letter);
+    let mut copies = copies_of(vhost, source, letter);
     let session = &session.through(covering(vhost, &Routed::of(&letter.content, &letter.headers)));
     for queue in &copies.queues {
         session.authorize(&Access::produce(queue.topic.clone())).await?;
@@ -180,12 +182,15 @@ pub(crate) async fn route_dead_letter(
     Ok(all)
 }
 
-/// Returns the copies of a dead letter if no exchange delays it.
-pub(crate) fn copies_of(vhost: &VirtualHost, letter: &DeadLetter) -> Copies {
+/// Returns the copies of a dead letter of `source` if no exchange delays it. It counts those that a cycle ends.
+pub(crate) fn copies_of(vhost: &VirtualHost, source: &Queue, letter: &DeadLetter) -> Copies {
     let mut queues = vhost.route(&Routed::of(&letter.content, &letter.headers));
-    queues.retain(|target| !letter.would_cycle(&target.name));
-    Copies {
-        message: letter.content.to_message(&letter.headers, now_ms()).expect("a dead letter has no expiration"),
-        queues,
+    for target in queues.extract_if(.., |target| letter.would_cycle(&target.name)) {
+        vhost.cycles.fetch_add(1, Relaxed);
+        if !source.has_logged_cycle.swap(true, Relaxed) {
+            warn!(topic = %source.topic, queue = target.name,
+                "dead letters return to a queue in which they have died, and no client has rejected them: they are dropped");
+        }
     }
+    Copies { message: letter.to_message(now_ms()), queues }
 }

@@ -127,6 +127,7 @@ impl AmqpListener {
                 Sample::counter("hulse_amqp_sent_bytes_total", stats.bytes_out),
                 Sample::counter("hulse_amqp_published_total", shared.published.load(Relaxed)),
                 Sample::counter("hulse_amqp_unroutable_total", shared.unroutable.load(Relaxed) + unroutable_later),
+                Sample::counter("hulse_amqp_dead_letter_cycles_total", shared.vhosts.cycles.load(Relaxed)),
                 Sample::counter("hulse_amqp_delivered_total", shared.delivered.load(Relaxed)),
             ]
         }

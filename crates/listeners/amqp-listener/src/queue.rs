@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use crate::content::Content;
+use crate::content::{Content, delivery_time_ms};
 use crate::exception::{Code, Exception};
 use crate::policies::Applied;
 use crate::properties::Field;
@@ -94,6 +94,8 @@ pub(crate) struct Queue {
     published_priorities: AtomicU32,
     /// Whether an auto-delete queue has had a consumer.
     pub(crate) was_consumed: AtomicBool,
+    /// Whether the log has warned that its dead letters go round in a cycle.
+    pub(crate) has_logged_cycle: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
     /// subscription for the sake of its unacknowledged messages.
     cancelled: Mutex<HashMap<String, Option<u64>>>,
@@ -109,6 +111,16 @@ pub(crate) struct Changed {
 pub(crate) enum Current<'a> {
     Unchanged(&'a QueueSpec),
     Changed(Arc<Changed>),
+}
+
+/// What the expiry of a message follows from, whatever TTL its queue has. No producer's clock has a part in it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Times {
+    /// See [`Message::arrival_ms`]. A message without it does not expire.
+    arrival_ms: Option<u64>,
+    /// The Unix time at which its delay ends.
+    due_ms: Option<u64>,
+    own_ttl_ms: Option<u64>,
 }
 
 /// What a queue that rejects its overflow accepts before its depth is read again.
@@ -164,6 +176,7 @@ impl Queue {
             has_chunks: AtomicBool::new(false),
             published_priorities: AtomicU32::new(0),
             was_consumed: AtomicBool::new(false),
+            has_logged_cycle: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
     }
@@ -265,13 +278,15 @@ impl Queue {
         Ok(fits)
     }
 
-    /// Returns what the limits leave now. The ready messages count with the average stored size of the backlog.
+    /// Returns what the limits leave now. The messages count with the average stored size of the backlog.
     async fn measure_room(&self, broker: &Broker) -> Result<Room, BrokerError> {
         let (arguments, (_, subscription)) = (&self.current().arguments, self.stats(broker).await?);
-        let ready = Depth::of(&subscription).ready();
-        let bytes = ready * (subscription.backlog_size.max(0) as u64 / subscription.msg_backlog.max(1));
+        let depth = Depth::of(&subscription);
+        // As in RabbitMQ 4.3, the messages that wait for their time in a quorum queue take room too.
+        let messages = depth.ready() + if arguments.quorum { depth.delayed } else { 0 };
+        let bytes = messages * (subscription.backlog_size.max(0) as u64 / subscription.msg_backlog.max(1));
         let left = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
-        Ok(Room { messages: left(arguments.max_length, ready), bytes: left(arguments.reject_above_bytes, bytes) })
+        Ok(Room { messages: left(arguments.max_length, messages), bytes: left(arguments.reject_above_bytes, bytes) })
     }
 
     /// Whether the owner knows a consumer, and has no permit of it.
@@ -308,7 +323,11 @@ impl Queue {
         };
         NewConsumer {
             metadata: [(PURPOSE.to_owned(), purpose.to_owned())].into(),
-            options: SubscribeOptions { worker: Some(worker), ..SubscribeOptions::default() },
+            options: SubscribeOptions {
+                worker: Some(worker),
+                wants_entry_metadata: true,
+                ..SubscribeOptions::default()
+            },
             ..new_consumer(self.topic.clone(), SUBSCRIPTION, outbox)
         }
     }
@@ -329,7 +348,7 @@ impl Queue {
 
     /// Like [`Links::publish`], with a producer of [`Self::open_producer`].
     pub(crate) fn publish<T>(&self, links: &mut Links<T>, producer: ProducerId, message: &Message, token: T) {
-        let message = self.with_priority(links.session().broker(), message);
+        let message = self.as_stored(links.session().broker(), message);
         if may_need_chunks(links.session().broker(), &message) || self.name == delaying::TOPIC {
             links.publish_in_chunks(producer, &message, token);
         } else {
@@ -338,10 +357,16 @@ impl Queue {
     }
 
     /// Returns a message as this queue stores it.
-    fn with_priority<'a>(&self, broker: &Broker, message: &'a Message) -> Cow<'a, Message> {
+    fn as_stored<'a>(&self, broker: &Broker, message: &'a Message) -> Cow<'a, Message> {
         let mut message = Cow::Borrowed(message);
         if let Some(priority) = self.priority_of(broker, &message) {
             message.to_mut().properties.insert(0, Property::new(PRIORITY, priority.to_string()));
+        }
+        if self.spec.arguments.quorum
+            && let Some(due_ms) = delivery_time_ms(&message)
+            && due_ms > message.deliver_at_ms.unwrap_or(message.publish_time_ms)
+        {
+            message.to_mut().deliver_at_ms = Some(due_ms);
         }
         message
     }
@@ -411,17 +436,16 @@ impl Queue {
     }
 
     /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.
-    pub(crate) fn expiry_ms(&self, published_ms: u64, due_ms: Option<u64>, own_expiry_ms: Option<u64>) -> Option<u64> {
+    pub(crate) fn expiry_ms(&self, times: Times) -> Option<u64> {
+        let arrival_ms = times.arrival_ms?;
         let spec = self.current();
-        let ttl_ms = spec.earlier_ttls.at(published_ms, spec.arguments.message_ttl_ms);
-        let by_queue = ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
-        let delay_ms = due_ms.map_or(0, |due_ms| due_ms.saturating_sub(published_ms));
-        by_queue.into_iter().chain(own_expiry_ms).min().map(|expiry| expiry.saturating_add(delay_ms))
+        let by_queue = spec.earlier_ttls.at(arrival_ms, spec.arguments.message_ttl_ms);
+        let ttl_ms = by_queue.into_iter().chain(times.own_ttl_ms).min()?;
+        Some(arrival_ms.max(times.due_ms.unwrap_or(0)).saturating_add(ttl_ms))
     }
 
     pub(crate) fn has_expired(&self, message: &Message, at_ms: u64) -> bool {
-        let expiry = self.expiry_ms(message.publish_time_ms, message.deliver_at_ms, message.expires_at_ms());
-        expiry.is_some_and(|expiry| expiry < at_ms) && self.may_discard()
+        self.expiry_ms(Times::of(message)).is_some_and(|expiry| expiry < at_ms) && self.may_discard()
     }
 
     /// Whether a message that has failed so many times is delivered no more.
@@ -477,6 +501,16 @@ impl Deref for Current<'_> {
         match self {
             Current::Unchanged(spec) => spec,
             Current::Changed(changed) => changed.by_policy.as_ref().map_or(&changed.stored, |applied| &applied.spec),
+        }
+    }
+}
+
+impl Times {
+    pub(crate) fn of(message: &Message) -> Times {
+        Times {
+            arrival_ms: message.arrival_ms(),
+            due_ms: message.deliver_at_ms,
+            own_ttl_ms: message.expires_at_ms().map(|at_ms| at_ms.saturating_sub(message.publish_time_ms)),
         }
     }
 }
@@ -588,9 +622,10 @@ mod tests {
         let mut spec = QueueSpec::default();
         spec.arguments.message_ttl_ms = Some(50);
         let queue = Queue::new("q".to_owned(), TopicName::parse("q").unwrap(), spec);
-        for (due_ms, own_ms, expected) in [(None, None, 1050), (Some(3000), None, 3050), (Some(3000), Some(1020), 3020)]
+        for (due_ms, own_ttl_ms, expected) in
+            [(None, None, 1050), (Some(7), None, 1050), (Some(3000), None, 3050), (Some(3000), Some(20), 3020)]
         {
-            assert_eq!(queue.expiry_ms(1000, due_ms, own_ms), Some(expected));
+            assert_eq!(queue.expiry_ms(Times { arrival_ms: Some(1000), due_ms, own_ttl_ms }), Some(expected));
         }
     }
 }

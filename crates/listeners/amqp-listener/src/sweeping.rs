@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use broker::api::discarding::{self, Unit};
 use broker::api::{Ack, AckId, AckIds, Charge, NewConsumer, Peer, Position, Purpose, StoredMessage};
-use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
+use gateway::{ConsumerId, LinkEvent, Links, now_ms};
 use pulsar_proto::EntryFacts;
 use runtime::{BackgroundJob, TaskKind};
 use tokio::sync::{Mutex, Notify};
@@ -24,7 +24,7 @@ use crate::exception::{Code, Exception};
 use crate::feed::{Feed, Item, MessageId, WINDOW};
 use crate::forwarding::{Copies, Forwarder, route_dead_letter};
 use crate::listener::max_unpacked_bytes;
-use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
+use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP, Times};
 use crate::records::{Overflow, QueueArguments, QueueSpec};
 use crate::routing::Routed;
 use crate::streams::retention::{self, Progress};
@@ -87,14 +87,6 @@ pub(crate) struct Sweeper {
     stored: Mutex<BTreeSet<(MessageId, u64)>>,
     /// The times of the first ready message, with the [`activity`] of the queue before it was read.
     head: parking_lot::Mutex<Option<([u64; 4], Times)>>,
-}
-
-/// What the expiry of a message follows from, whatever TTL its queue has. All are Unix milliseconds.
-#[derive(Clone, Copy)]
-struct Times {
-    published_ms: u64,
-    due_ms: Option<u64>,
-    own_expiry_ms: Option<u64>,
 }
 
 /// The body sizes of the newest entries, oldest first, as far as they fit into the queue's limits.
@@ -297,7 +289,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
         let allowed = allowed_length(vhost, queue, &spec.arguments, depth, sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
         let head = queue.sweeper.head.lock().filter(|(seen, _)| due == 0 && *seen == activity(depth));
-        if let Some(overdue_ms) = head.map(|(_, times)| times.overdue_ms(queue))
+        if let Some(overdue_ms) = head.map(|(_, times)| overdue_ms(queue, times))
             && overdue_ms.is_none_or(|overdue_ms| overdue_ms > now_ms())
         {
             return Ok(overdue_ms);
@@ -308,11 +300,11 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
             let Some(next) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + due + 1).await? else {
                 break;
             };
-            let times = Times::of(&next);
+            let times = gateway::without_unpacking(&next.entry).as_ref().map(Times::of).unwrap_or_default();
             if due == 0 {
                 *queue.sweeper.head.lock() = Some((activity(depth), times));
             }
-            next_ms = times.overdue_ms(queue);
+            next_ms = overdue_ms(queue, times);
             if next_ms.is_none_or(|due_ms| due_ms > now_ms()) {
                 break;
             }
@@ -360,20 +352,9 @@ fn activity(depth: Depth) -> [u64; 4] {
     [depth.backlog, depth.unacked, depth.topic_bytes, depth.traffic]
 }
 
-impl Times {
-    fn of(StoredMessage { metadata, .. }: &StoredMessage) -> Times {
-        let own = metadata.properties.iter().find(|property| property.key == names::EXPIRES_AT);
-        Times {
-            published_ms: metadata.publish_time,
-            due_ms: metadata.deliver_at_time.and_then(|time| time.try_into().ok()),
-            own_expiry_ms: own.and_then(|property| property.value.parse().ok()),
-        }
-    }
-
-    /// Returns the first moment at which the message has expired.
-    fn overdue_ms(self, queue: &Queue) -> Option<u64> {
-        queue.expiry_ms(self.published_ms, self.due_ms, self.own_expiry_ms).map(|expiry| expiry.saturating_add(1))
-    }
+/// Returns the first moment at which a message has expired.
+fn overdue_ms(queue: &Queue, times: Times) -> Option<u64> {
+    queue.expiry_ms(times).map(|expiry| expiry.saturating_add(1))
 }
 
 /// Returns how many of the newest entries the length limits let stay.

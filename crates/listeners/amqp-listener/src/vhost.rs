@@ -47,6 +47,8 @@ pub(crate) struct VirtualHost {
     pub(crate) gateway: Gateway,
     pub(crate) network: Network,
     pub(crate) delays: Delays,
+    /// See [`OpenHosts::cycles`].
+    pub(crate) cycles: Arc<AtomicU64>,
     store: Arc<dyn MetadataStore>,
     caught_up: CaughtUp,
     /// When this broker last changed a record, in Unix milliseconds.
@@ -86,6 +88,7 @@ impl VirtualHost {
         let vhost = Arc::new(VirtualHost {
             changes: Mutex::new(Changes::new(store.watch(&path))),
             delays: Delays::new(&namespace)?,
+            cycles: hosts.cycles.clone(),
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),

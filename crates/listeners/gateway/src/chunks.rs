@@ -1,6 +1,7 @@
 //! Collects the entries of the messages that Pulsar producers have split, because no other protocol has chunks.
 
 use bytes::Bytes;
+use pulsar_proto::entry_metadata;
 use pulsar_proto::proto::MessageMetadata;
 
 use crate::unpacking::{Messages, join_chunks};
@@ -82,7 +83,9 @@ impl<T> Reassembly<T> {
     ) -> Option<(Messages, Vec<T>)> {
         let mut found = self.incomplete.iter().position(|message| message.uuid == chunk.uuid);
         // A producer that restarts under its name gives another message the same id, and never completes the first.
-        let is_other = |at: &mut usize| self.incomplete[*at].entries.first().is_some_and(|first| *first != entry);
+        let sent = |entry: &Bytes| entry_metadata::strip(entry.clone());
+        let is_other =
+            |at: &mut usize| self.incomplete[*at].entries.first().is_some_and(|first| sent(first) != sent(&entry));
         if chunk.index == 0
             && let Some(at) = found.take_if(is_other)
         {

@@ -36,7 +36,7 @@ pub use properties::{Property, names};
 pub use relay::segment_spelling;
 pub use releasing::{Due, DueOf, Releaser, Schedule, Settlement};
 pub use unpacking::copying::MessageCopy;
-pub use unpacking::{Messages, Unpacked, join_chunks, unpack};
+pub use unpacking::{Messages, Unpacked, join_chunks, unpack, without_unpacking};
 
 /// The subscription that is an AMQP queue. It has the name that AMQP-on-Pulsar gives it.
 pub const QUEUE_SUBSCRIPTION: &str = "defaultSubscription";

@@ -25,14 +25,17 @@ pub struct Message {
     pub properties: Vec<Property>,
     pub event_time_ms: Option<u64>,
     pub deliver_at_ms: Option<u64>,
+    /// By the clock of the producer, unless the message has native data. See [`Self::arrival_ms`].
     pub publish_time_ms: u64,
+    /// The broker's timestamp of the entry, if that was read with its broker entry metadata.
+    pub stored_ms: Option<u64>,
     pub native: Option<Native>,
 }
 
 /// What only the protocol that wrote a message needs, such as MQTT's QoS.
 ///
-/// It is stored in a metadata field that Pulsar's clients skip. Any producer can write that field, so its content is
-/// untrusted input.
+/// It is stored in a metadata field that clients skip, so a client that publishes a received message again does not copy
+/// it. A producer that builds its own frames can write that field, so its content is untrusted input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Native {
     pub protocol: Protocol,
@@ -44,6 +47,19 @@ pub struct Native {
 pub enum Protocol {
     Mqtt,
     Amqp,
+}
+
+impl Native {
+    /// The flag in the first byte of MQTT's data which says that the first [`names::EXPIRES_AT`] is no user property.
+    pub const MQTT_EXPIRY: u8 = 1 << 4;
+
+    /// Whether a property [`names::EXPIRES_AT`] is the listener's own. AMQP's stores no header under that name.
+    fn vouches_for_expiry(&self) -> bool {
+        match self.protocol {
+            Protocol::Mqtt => self.bytes.first().is_some_and(|flags| flags & Self::MQTT_EXPIRY != 0),
+            Protocol::Amqp => true,
+        }
+    }
 }
 
 impl Protocol {
@@ -88,8 +104,17 @@ impl Message {
     }
 
     /// Returns the time after which the message must not be delivered.
+    ///
+    /// Only a time that a listener has computed counts. The property alone may be an application's own, come from a wrong
+    /// clock, or have been copied into a retry or a dead letter.
     pub fn expires_at_ms(&self) -> Option<u64> {
+        self.native.as_ref().filter(|native| native.vouches_for_expiry())?;
         self.text(names::EXPIRES_AT)?.parse().ok()
+    }
+
+    /// Returns when the message has reached its topic, by the clock of a broker. It is `None` if only the producer tells.
+    pub fn arrival_ms(&self) -> Option<u64> {
+        self.stored_ms.or_else(|| self.native.is_some().then_some(self.publish_time_ms))
     }
 
     /// Builds the entry of this message: neither batched nor compressed, so that any client can read it.

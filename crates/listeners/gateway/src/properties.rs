@@ -12,8 +12,10 @@ use pulsar_proto::proto::KeyValue;
 
 /// The names of the properties that mean the same in every protocol.
 pub mod names {
-    /// The time after which the message is not delivered, in Unix milliseconds.
+    /// When the message expires, in Unix milliseconds. See [`Message::expires_at_ms`](crate::Message::expires_at_ms).
     pub const EXPIRES_AT: &str = "expires-at";
+    /// Says that a broker has written the header `x-death` in the message's native data. The value is the version, 1.
+    pub const AMQP_DEAD_LETTER: &str = "hulse.amqp-dead-letter";
     pub const CONTENT_TYPE: &str = "content-type";
     pub const CORRELATION_ID: &str = "correlation-id";
     pub const REPLY_TO: &str = "reply-to";

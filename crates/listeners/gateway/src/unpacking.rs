@@ -38,12 +38,13 @@ pub struct Messages {
 #[derive(Debug)]
 enum Rest {
     One(Option<Message>),
-    Batch { reader: BatchReader, next: u32, publish_time_ms: u64, deliver_at_ms: Option<u64> },
+    Batch { reader: BatchReader, next: u32, publish_time_ms: u64, stored_ms: Option<u64>, deliver_at_ms: Option<u64> },
 }
 
 /// An entry whose payload is not decoded yet.
 struct Stored {
     metadata: MessageMetadata,
+    stored_ms: Option<u64>,
     native: Option<Native>,
     payload: Bytes,
 }
@@ -58,6 +59,11 @@ pub fn unpack(entry: &Bytes, limit_bytes: usize) -> Unpacked {
         Some(chunk) => Unpacked::Chunk(chunk),
         None => Unpacked::Messages(stored.into_messages(limit_bytes)),
     }
+}
+
+/// Returns an entry as one message with the stored payload, for a caller that needs only its times and properties.
+pub fn without_unpacking(entry: &Bytes) -> Option<Message> {
+    Stored::parse(entry).map(Stored::into_message)
 }
 
 /// Joins the entries of a chunked message, which must be in order. If some are missing, the last one is delivered
@@ -102,10 +108,10 @@ impl Iterator for Messages {
     type Item = (u32, Message);
 
     fn next(&mut self) -> Option<(u32, Message)> {
-        let (reader, next, publish_time_ms, deliver_at_ms) = match &mut self.rest {
+        let (reader, next, publish_time_ms, stored_ms, deliver_at_ms) = match &mut self.rest {
             Rest::One(message) => return message.take().map(|message| (0, message)),
-            Rest::Batch { reader, next, publish_time_ms, deliver_at_ms } => {
-                (reader, next, *publish_time_ms, *deliver_at_ms)
+            Rest::Batch { reader, next, publish_time_ms, stored_ms, deliver_at_ms } => {
+                (reader, next, *publish_time_ms, *stored_ms, *deliver_at_ms)
             }
         };
         loop {
@@ -116,7 +122,7 @@ impl Iterator for Messages {
             };
             *next += 1;
             if let Some(message) = message {
-                return Some((*next - 1, Message { publish_time_ms, deliver_at_ms, ..message }));
+                return Some((*next - 1, Message { publish_time_ms, stored_ms, deliver_at_ms, ..message }));
             }
         }
     }
@@ -134,7 +140,8 @@ impl Stored {
                 native = Some(Native { protocol, bytes: block.bytes().slice_ref(bytes) });
             }
         }
-        Some(Stored { metadata, native, payload: block.payload().ok()? })
+        let stored_ms = entry_metadata::peek(entry).ok().flatten().and_then(|broker| broker.broker_timestamp);
+        Some(Stored { metadata, stored_ms, native, payload: block.payload().ok()? })
     }
 
     fn into_messages(self, limit_bytes: usize) -> Messages {
@@ -147,6 +154,7 @@ impl Stored {
                 reader: BatchReader::new(plain, batch_size),
                 next: 0,
                 publish_time_ms: metadata.publish_time,
+                stored_ms: self.stored_ms,
                 deliver_at_ms: metadata.deliver_at_time.and_then(|ms| u64::try_from(ms).ok()),
             },
             Ok(plain) => Rest::One(Some(Stored { payload: plain, ..self }.into_message())),
@@ -176,7 +184,7 @@ impl Stored {
     }
 
     fn into_message(self) -> Message {
-        let Stored { metadata, native, payload } = self;
+        let Stored { metadata, stored_ms, native, payload } = self;
         let (is_base64, has_key) = (metadata.partition_key_b64_encoded(), !metadata.null_partition_key());
         Message {
             body: payload,
@@ -185,6 +193,7 @@ impl Stored {
             event_time_ms: metadata.event_time.filter(is_event_time),
             deliver_at_ms: metadata.deliver_at_time.and_then(|ms| u64::try_from(ms).ok()),
             publish_time_ms: metadata.publish_time,
+            stored_ms,
             native,
         }
     }
@@ -264,6 +273,44 @@ mod tests {
             \x12\x06base64\x32\x04/w==\x48\x01\x88\x01\x01\xda\x3e\x01n";
         assert_eq!(block.metadata().unwrap(), expected);
         assert_eq!(messages(block), [(0, message)]);
+    }
+
+    #[test]
+    fn a_message_arrives_by_the_clock_of_a_broker() {
+        let mut batch = BatchBuilder::new();
+        batch.push(SingleMessageMetadata::default(), b"x");
+        let metadata = MessageMetadata { publish_time: 3, num_messages_in_batch: Some(1), ..Default::default() };
+        let plain = Message { publish_time_ms: 3, ..Message::default() };
+        let native = Message { native: Some(Native { protocol: Protocol::Amqp, bytes: "n".into() }), ..plain.clone() };
+        let blocks = [PayloadBlock::build(&metadata, &batch.finish()), plain.pack("p", 0), native.pack("p", 0)];
+        assert_eq!(blocks.clone().map(|block| messages(block)[0].1.arrival_ms()), [None, None, Some(3)]);
+        for block in blocks {
+            let entry = Bytes::from([entry_metadata::EntryPrefix::new(9, 0).as_bytes(), block.bytes()].concat());
+            assert_eq!(without_unpacking(&entry).unwrap().arrival_ms(), Some(9));
+            assert_eq!(messages(PayloadBlock::parse(entry).unwrap())[0].1.arrival_ms(), Some(9));
+        }
+    }
+
+    #[test]
+    fn only_the_expiry_that_a_listener_has_written_counts() {
+        let native = |protocol, flags: u8| Some(Native { protocol, bytes: vec![flags].into() });
+        for (native, expected) in [
+            (None, None),
+            (native(Protocol::Mqtt, 0), None),
+            (native(Protocol::Mqtt, 0x10), Some(5)),
+            (native(Protocol::Amqp, 1), Some(5)),
+        ] {
+            let message = Message { properties: vec![Property::new("expires-at", "5")], native, ..Message::default() };
+            assert_eq!(messages(message.pack("p", 0))[0].1.expires_at_ms(), expected, "{message:?}");
+        }
+    }
+
+    #[test]
+    fn a_copy_of_a_dead_letter_is_a_new_message() {
+        let properties = vec![Property::new(names::AMQP_DEAD_LETTER, "1"), Property::new("a", "b")];
+        let entry = Message { properties, ..Message::default() }.pack("p", 0);
+        let copy = crate::MessageCopy::all_of(entry.bytes(), LIMIT).unwrap().remove(0);
+        assert_eq!(shown(copy.pack("p", 1)), "0:=[a=b]");
     }
 
     #[test]

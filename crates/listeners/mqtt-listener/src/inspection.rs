@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::calls::{self, RetainedMessage};
 use crate::listener::Shared;
-use crate::mapping::expiry_of;
 use crate::names::Scope;
 use crate::partition::{Address, Slot, index_of};
 use crate::records::SessionKey;
@@ -307,13 +306,14 @@ async fn one_retained(shared: &Arc<Shared>, question: &Question) -> Result<Value
 }
 
 fn retained_view(shared: &Shared, scope: &Scope, retained: &RetainedMessage) -> Option<(Value, Message)> {
-    let message = message_of(&retained.entry).filter(|message| expiry_of(message).is_none_or(|ms| ms > now_ms()))?;
+    let message =
+        message_of(&retained.entry).filter(|message| message.expires_at_ms().is_none_or(|ms| ms > now_ms()))?;
     let view = json!({
         "name": retained.path,
         "topic": shared.rules().topic(scope, &retained.path).map(|topic| topic.to_string()),
         "bytes": message.body.len(),
         "publishedAt": message.publish_time_ms,
-        "expiresAt": expiry_of(&message),
+        "expiresAt": message.expires_at_ms(),
     });
     Some((view, message))
 }

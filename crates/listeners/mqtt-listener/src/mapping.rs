@@ -22,14 +22,14 @@ const UTF8: u8 = 1 << 3;
 
 /// The properties that other protocols have too, with their flags and names.
 const SHARED: [(Id, u8, &str); 4] = [
-    (Id::MessageExpiry, 1 << 4, names::EXPIRES_AT),
+    (Id::MessageExpiry, Native::MQTT_EXPIRY, names::EXPIRES_AT),
     (Id::ContentType, 1 << 5, names::CONTENT_TYPE),
     (Id::ResponseTopic, 1 << 6, names::REPLY_TO),
     (Id::CorrelationData, 1 << 7, names::CORRELATION_ID),
 ];
 
 /// The flags of a message of another protocol. It is durable, so a subscription gets it at its own QoS.
-const FOREIGN: u8 = 0xf0 | QoS::ExactlyOnce as u8;
+const FOREIGN: u8 = 0xe0 | QoS::ExactlyOnce as u8;
 
 /// The user properties that stand for a message's key and event time.
 #[derive(Clone, Debug, Default)]
@@ -140,11 +140,6 @@ impl Mapping {
     }
 }
 
-/// Returns when a message expires, in Unix milliseconds.
-pub(crate) fn expiry_of(message: &Message) -> Option<u64> {
-    message.expires_at_ms().filter(|_| native_of(message).0 & SHARED[0].1 != 0)
-}
-
 /// Returns the reason to drop a message that expires at this time, if that has come.
 pub(crate) fn expiry_reason(expires_ms: Option<u64>, now_ms: u64) -> Option<Reason> {
     Reason::Expired { at_ms: expires_ms?, now_ms }.if_due()
@@ -158,6 +153,7 @@ pub(crate) fn has_stated_format(properties: &Properties, payload: &[u8]) -> bool
 fn native_of(message: &Message) -> (u8, Option<u64>) {
     match message.native(Protocol::Mqtt).and_then(|native| native.split_first()) {
         Some((flags, origin)) => (*flags, origin.first_chunk().map(|origin| u64::from_be_bytes(*origin))),
+        None if message.expires_at_ms().is_some() => (FOREIGN | Native::MQTT_EXPIRY, None),
         None => (FOREIGN, None),
     }
 }
@@ -213,7 +209,10 @@ mod tests {
         let subscriptions = [subscription(0x0a, None)];
         let at = |now_ms| mapping.to_publish(message.clone(), "t", subscriptions.iter(), RECIPIENT, now_ms);
         assert_eq!(at(5500), Some(Publish { properties: properties(56), ..sent }));
-        assert_eq!([60_999, 61_000].map(|now_ms| expiry_reason(expiry_of(&message), now_ms).is_some()), [false, true]);
+        assert_eq!(
+            [60_999, 61_000].map(|now_ms| expiry_reason(message.expires_at_ms(), now_ms).is_some()),
+            [false, true]
+        );
     }
 
     #[test]
@@ -224,6 +223,18 @@ mod tests {
             let publish = mapping.to_publish(message, "t", subscriptions.iter(), RECIPIENT, 0).unwrap();
             let expected: Vec<_> = identifiers.iter().map(|id| (Id::SubscriptionId, Value::Number(*id))).collect();
             assert_eq!((publish.qos, publish.properties.0), (qos, expected));
+        }
+    }
+
+    #[test]
+    fn a_copied_expiry_is_a_user_property() {
+        let amqp = Native { protocol: Protocol::Amqp, bytes: Bytes::new() };
+        let expiry = (Id::MessageExpiry, Value::Number(5));
+        for (native, expected) in [(None, pair("expires-at", "5000")), (Some(amqp), expiry)] {
+            let mut message = Message { native, ..Message::default() };
+            message.push("expires-at", "5000");
+            let publish = Mapping::default().to_publish(message, "t", [subscription(2, None)].iter(), RECIPIENT, 0);
+            assert_eq!(publish.unwrap().properties.0, [expected]);
         }
     }
 

@@ -10,7 +10,7 @@ use gateway::{Message, Unpacked};
 use mqtt_proto::topic;
 use runtime::HashMap;
 
-use crate::mapping::{expiry_of, expiry_reason};
+use crate::mapping::expiry_reason;
 use crate::names::{self, Scope};
 
 /// What a message counts for against the limit besides its path and its entry.
@@ -55,7 +55,7 @@ impl Retained {
         }
         match entry {
             Some(entry) => {
-                let expires_ms = message_of(&entry).as_ref().and_then(expiry_of);
+                let expires_ms = message_of(&entry).as_ref().and_then(Message::expires_at_ms);
                 messages.by_path.insert(path.to_owned(), (entry, expires_ms))
             }
             None => messages.by_path.remove(path),

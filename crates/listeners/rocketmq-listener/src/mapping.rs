@@ -7,6 +7,7 @@ use pulsar_proto::batch::BatchBuilder;
 use pulsar_proto::proto::{KeyValue, MessageMetadata, SingleMessageMetadata};
 use runtime::HashSet;
 
+use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use crate::wire::{Malformed, Message, Properties};
 
 pub(crate) const UNIQUE_KEY: &str = "UNIQ_KEY";
@@ -97,6 +98,16 @@ pub(crate) fn message(stored: gateway::Message) -> Message {
         properties,
         body: stored.body,
     }
+}
+
+/// Like [`message`], for a consumer of `topic`. Only retries and dead letters have failed before. In any other topic, a
+/// producer has copied the count, which would cost the message its retries.
+pub(crate) fn message_in(topic: &str, stored: gateway::Message) -> Message {
+    let mut message = message(stored);
+    if !topic.starts_with(RETRY_PREFIX) && !topic.starts_with(DEAD_LETTER_PREFIX) {
+        message.reconsume_times = 0;
+    }
+    message
 }
 
 fn key_of(properties: &Properties) -> Option<&str> {

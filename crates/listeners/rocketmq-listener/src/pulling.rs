@@ -298,7 +298,7 @@ fn response(code: i32, next_offset: u64, offsets: LogOffsets) -> Command {
 fn encode(client: &Client, topic: &str, queue_id: u32, Stored { offset, stored_ms, message }: Stored) -> Vec<u8> {
     let physical_offset = PhysicalOffset { is_retry: topic.starts_with(RETRY_PREFIX), queue_id, offset }.encode();
     let at = Placement { topic, queue_id, offset, physical_offset, stored_ms, host: client.origin.host };
-    mapping::message(message).encode(&at)
+    mapping::message_in(topic, message).encode(&at)
 }
 
 impl Filter {
@@ -349,9 +349,7 @@ impl Filter {
 
 /// Returns the reason to skip a message that has expired.
 fn expiry_reason(message: &gateway::Message, now_ms: u64) -> Option<Reason> {
-    // A time long before the message is the application's own property of that name, such as one in seconds.
-    let at_ms = message.expires_at_ms().filter(|expiry_ms| *expiry_ms >= message.publish_time_ms / 2)?;
-    Reason::Expired { at_ms, now_ms }.if_due()
+    Reason::Expired { at_ms: message.expires_at_ms()?, now_ms }.if_due()
 }
 
 #[cfg(test)]
@@ -374,13 +372,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_plausible_expiry_hides_a_message() {
-        let published_ms = 1_800_000_000_000;
-        for (expires_at, is_delivered) in [(published_ms + 5, false), (published_ms + 15, true), (1_900_000_000, true)]
-        {
-            let mut message = gateway::Message { publish_time_ms: published_ms, ..Default::default() };
-            message.push(gateway::names::EXPIRES_AT, expires_at.to_string());
-            assert_eq!(expiry_reason(&message, published_ms + 10).is_none(), is_delivered);
+    fn only_the_expiry_that_a_listener_has_written_hides_a_message() {
+        let amqp = Some(gateway::Native { protocol: gateway::Protocol::Amqp, bytes: Default::default() });
+        for (native, expires_at, is_delivered) in [(&amqp, "5", false), (&amqp, "15", true), (&None, "5", true)] {
+            let mut message = gateway::Message { native: native.clone(), ..Default::default() };
+            message.push(gateway::names::EXPIRES_AT, expires_at);
+            assert_eq!(expiry_reason(&message, 10).is_none(), is_delivered);
         }
     }
 }

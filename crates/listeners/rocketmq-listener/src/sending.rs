@@ -159,8 +159,8 @@ pub(crate) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     let (group, physical_offset) = (names::group(request.text("group")?)?, request.number("offset")?);
     let (at, origin) = (PhysicalOffset::decode(physical_offset), request.text("originTopic")?);
     let retry_topic = format!("{RETRY_PREFIX}{group}");
-    let source = if at.is_retry && !origin.starts_with(RETRY_PREFIX) { &retry_topic } else { origin };
-    let source = client.partition(source, at.queue_id, IfMissing::Refuse).await?;
+    let topic = if at.is_retry && !origin.starts_with(RETRY_PREFIX) { &retry_topic } else { origin };
+    let source = client.partition(topic, at.queue_id, IfMissing::Refuse).await?;
     if let Some(owner) = client.other_owner(&source).await? {
         return client.forward(&owner, request).await;
     }
@@ -168,7 +168,7 @@ pub(crate) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     let (level, max_retries) = (request.number::<i64>("delayLevel")?, request.optional_number("maxReconsumeTimes")?);
     // Waiting for the turn first limits the messages that are in memory.
     let order = client.send_order.lock().await;
-    let mut message = mapping::message(reader::read_one(client, &source, at.offset).await?.message);
+    let mut message = mapping::message_in(topic, reader::read_one(client, &source, at.offset).await?.message);
 
     let (settings, times) = (&client.shared.settings, i64::from(message.reconsume_times));
     let (target, route) = if level < 0 || times >= max_retries.unwrap_or(MAX_RETRIES) {

@@ -34,6 +34,8 @@ pub(super) struct Channel {
     pub(super) prefetched: u32,
     pub(super) last_tag: u64,
     pub(super) unacked: BTreeMap<u64, Unacked>,
+    /// The highest tag that a consumer timeout has taken back. The client may still settle such tags, without an effect.
+    pub(super) last_timed_out_tag: u64,
     /// In the order in which they get the room that `shared_prefetch` leaves.
     pub(super) consumers: VecDeque<ConsumerId>,
     pub(super) replies: Option<Replies>,

@@ -419,6 +419,10 @@ impl Connection {
         // Opening it again would create the subscription again.
         self.links.close_consumer(id);
         self.commit.iter_mut().for_each(|commit| _ = commit.awaited.remove(&id));
+        self.cancel_and_notify(id);
+    }
+
+    pub(super) fn cancel_and_notify(&mut self, id: ConsumerId) {
         if let Some((number, consumer_tag)) = self.cancel(id).filter(|_| self.terms.takes_cancel) {
             self.send_basic(number, Method::Cancel(basic::Cancel { consumer_tag, nowait: true }));
         }
@@ -509,7 +513,7 @@ impl Connection {
             for (_, message) in messages {
                 let channel = self.channel(number);
                 let Some(Replies { address, tag, .. }) = &channel.replies else { break };
-                let Content { exchange, routing_key, properties, body } = Content::of(&message, address);
+                let Content { exchange, routing_key, properties, body, .. } = Content::of(&message, address);
                 channel.last_tag += 1;
                 let deliver = basic::Deliver {
                     consumer_tag: tag.clone(),

@@ -11,6 +11,7 @@ use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, unpinned};
 use bytes::Bytes;
 use gateway::{ConsumerId, Message, now_ms};
 use network::{OUTPUT_HIGH_WATERMARK, Transport};
+use runtime::HashSet;
 
 use super::Connection;
 use super::channels::Mode;
@@ -290,7 +291,7 @@ impl Connection {
         if is_stream && let Some(offset) = item.offset {
             content.set_header(streams::OFFSET, AMQPValue::LongLongInt(offset as i64));
         }
-        let Content { exchange, routing_key, properties, body } = content;
+        let Content { exchange, routing_key, properties, body, .. } = content;
         self.channel(number).last_tag += 1;
         let tag = self.channel(number).last_tag;
         self.send_content(
@@ -351,7 +352,7 @@ impl Connection {
         });
     }
 
-    /// Closes the channels that have held a message for longer than its queue allows.
+    /// Takes back the messages that clients have held for longer than their queues allow.
     pub(super) fn enforce_consumer_timeouts(&mut self) {
         let now = now_ms();
         if now < self.next_timeout_ms {
@@ -361,15 +362,34 @@ impl Connection {
             Some((*number, channel.unacked.values().filter_map(|unacked| unacked.deadline_ms).min()?))
         }));
         self.next_timeout_ms = earliest.iter().map(|(_, deadline)| *deadline).min().unwrap_or(u64::MAX);
+        let mut late = HashSet::default();
         for (number, _) in earliest.into_iter().filter(|(_, deadline)| *deadline <= now) {
-            let text = format!("delivery acknowledgement on channel {number} timed out: see x-consumer-timeout");
-            self.fail_channel(number, Code::PreconditionFailed.because(text));
             let is_overdue =
                 |_: &u64, unacked: &mut Unacked| unacked.deadline_ms.is_some_and(|deadline| deadline <= now);
-            for (_, unacked) in Vec::from_iter(self.channel(number).unacked.extract_if(.., is_overdue)) {
+            let overdue = Vec::from_iter(self.channel(number).unacked.extract_if(.., is_overdue));
+            if overdue.iter().all(|(_, unacked)| self.times_out_alone(unacked)) {
+                late.extend(overdue.iter().map(|(_, unacked)| unacked.consumer));
+            } else {
+                let text = format!("delivery acknowledgement on channel {number} timed out: see x-consumer-timeout");
+                self.fail_channel(number, Code::PreconditionFailed.because(text));
+            }
+            for (tag, unacked) in overdue {
+                let channel = self.channel(number);
+                channel.last_timed_out_tag = channel.last_timed_out_tag.max(tag);
                 self.settle(number, unacked, Fate::Requeued(Cause::Release));
             }
         }
+        late.iter().for_each(|id| self.cancel_and_notify(*id));
+        // The messages must be back in their places before a single active consumer gives up its turn.
+        self.serve_consumers();
+        late.into_iter().for_each(|id| self.links.redeliver(id, Notice::Cancelled.about([])));
+    }
+
+    /// Whether a timeout cancels the consumer and leaves its channel open. As in RabbitMQ 4.3, that takes a quorum queue,
+    /// and a client that can be told.
+    fn times_out_alone(&self, unacked: &Unacked) -> bool {
+        let is_quorum = self.consumers.get(&unacked.consumer).is_some_and(|one| one.queue.spec.arguments.quorum);
+        is_quorum && unacked.is_prefetched && self.terms.takes_cancel
     }
 
     pub(super) fn perform_effects(&mut self, id: ConsumerId, consumer: &mut Consumer) {
@@ -403,9 +423,10 @@ impl Connection {
 
     /// With `multiple`, all tags up to `tag` are meant, and 0 means all.
     pub(super) fn on_settle(&mut self, number: u16, tag: u64, multiple: bool, fate: Fate) -> Result<(), Exception> {
+        let channel = self.channel(number);
         let tags = match (tag, multiple) {
             (0, true) => 0..=u64::MAX,
-            _ if !self.channel(number).unacked.contains_key(&tag) => {
+            _ if !channel.unacked.contains_key(&tag) && !(1..=channel.last_timed_out_tag).contains(&tag) => {
                 return Err(Code::PreconditionFailed.because(format!("unknown delivery tag {tag}")));
             }
             (_, true) => 0..=tag,

@@ -114,7 +114,7 @@ pub(super) struct Origin {
 #[derive(Clone)]
 pub(super) struct Unchecked {
     number: u64,
-    /// Its queue, if it must be routed again.
+    /// Its queue, if it must still be routed.
     outdated: Option<Arc<Queue>>,
     steering: Option<Steering>,
     body: Option<StoredBody>,
@@ -217,7 +217,7 @@ impl Connection {
             return Vec::new();
         };
         let (exchange, routing_key) = (publish.exchange.as_str().to_owned(), publish.routing_key.as_str().to_owned());
-        let content = Content { exchange, routing_key, properties: properties.clone(), body: Bytes::new() };
+        let content = Content::new(exchange, routing_key, properties.clone(), Bytes::new());
         self.vhost().route(&Routed::of(&content, &content.headers()))
     }
 
@@ -247,7 +247,7 @@ impl Connection {
             body.freeze()
         };
         let (exchange, routing_key) = (publish.exchange.into(), publish.routing_key.into());
-        let content = Content { exchange, routing_key, properties: header.unwrap_or_default().1, body };
+        let content = Content::new(exchange, routing_key, header.unwrap_or_default().1, body);
         if !self.may_publish_to(&content.exchange) {
             Box::pin(self.check_exchange(&content.exchange)).await?;
         }
@@ -455,7 +455,10 @@ impl Connection {
             return false;
         };
         let outdated = (!self.vhost().is_current()).then(|| queue.clone());
-        let copies = copies_of(self.vhost(), &letter);
+        let copies = match outdated {
+            Some(_) => Copies { message: letter.to_message(now_ms()), queues: Vec::new() },
+            None => copies_of(self.vhost(), queue, &letter),
+        };
         let is_delayed = delaying::is_delayed(self.vhost(), &letter.content, &letter.headers);
         if copies.queues.is_empty() && !is_delayed && outdated.is_none() {
             return false;
@@ -498,7 +501,7 @@ impl Connection {
         let current = if is_any_outdated { self.while_serving(vhost.require_current()).await } else { Ok(()) };
         for one in self.unchecked.iter_mut().take(count).filter(|_| is_any_outdated && current.is_ok()) {
             if let Some(queue) = one.outdated.take() {
-                one.copies = copies_of(&vhost, &one.letter);
+                one.copies = copies_of(&vhost, &queue, &one.letter);
                 one.steering = Steering::of(&vhost, &queue, &one.letter);
             }
         }

@@ -112,12 +112,12 @@ impl Call {
             }
             _ => return Err(bad_request("payload_encoding must be string or base64")),
         };
-        let mut content = Content {
-            exchange: checked_name(exchange)?.into(),
-            routing_key: checked_name(&body.routing_key)?.into(),
-            properties: Properties::default().encode().into(),
-            body: payload.into(),
-        };
+        let mut content = Content::new(
+            checked_name(exchange)?.into(),
+            checked_name(&body.routing_key)?.into(),
+            Properties::default().encode().into(),
+            payload.into(),
+        );
         for (name, value) in object(body.properties)?.into_iter().filter(|(_, value)| !value.is_null()) {
             // RabbitMQ ignores other names too.
             if let Some((_, field)) = PROPERTIES.into_iter().find(|(known, _)| *known == name) {

@@ -19,6 +19,8 @@ pub(crate) struct OpenHosts {
     slots: Mutex<HashMap<NamespaceName, Slot>>,
     /// The delayed messages that have found no queue in the virtual hosts that are closed.
     unroutable_of_closed: AtomicU64,
+    /// Counts the dead letters of all virtual hosts that were dropped because they would go round for ever.
+    pub(crate) cycles: Arc<AtomicU64>,
 }
 
 impl OpenHosts {

@@ -9,6 +9,7 @@ use pulsar_proto::proto::MessageMetadata;
 
 use super::Stored;
 use crate::message::Native;
+use crate::properties::names;
 
 /// One message that is neither batched nor compressed.
 pub struct MessageCopy {
@@ -37,7 +38,9 @@ macro_rules! application_fields {
 impl MessageCopy {
     /// Returns the messages of an entry that is no chunk, or `None` if it cannot be decoded.
     pub fn all_of(entry: &Bytes, limit_bytes: usize) -> Option<Vec<MessageCopy>> {
-        let stored = Stored::parse(entry)?;
+        let mut stored = Stored::parse(entry)?;
+        // With the earlier deaths, the next one would look like a cycle.
+        stored.metadata.properties.retain(|property| property.key != names::AMQP_DEAD_LETTER);
         let count = u32::try_from(stored.metadata.num_messages_in_batch()).unwrap_or(1).max(1);
         let body = stored.plain_payload(count, limit_bytes).ok()?;
         if stored.metadata.num_messages_in_batch.is_none() {

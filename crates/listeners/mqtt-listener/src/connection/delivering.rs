@@ -21,7 +21,7 @@ use crate::appending::Incoming;
 use crate::calls::{self, Answer, RetainedMessage};
 use crate::flights::{Event, Feed, MessageId};
 use crate::listener::Shared;
-use crate::mapping::{Recipient, expiry_of, expiry_reason};
+use crate::mapping::{Recipient, expiry_reason};
 use crate::names::{self, Subscription};
 use crate::retained::message_of;
 use crate::router::Span;
@@ -400,7 +400,7 @@ impl Connection {
             let allowed = matching.clone().filter(|of| self.client.rights.may_read(&of.filter.scope, path));
             let (mut publish, mut dropped) = (None, None);
             if allowed.clone().any(is_due) {
-                dropped = expiry_reason(expiry_of(&message), self.now_ms);
+                dropped = expiry_reason(message.expires_at_ms(), self.now_ms);
                 if dropped.is_none() {
                     publish = settings.mapping.to_publish(message, path, allowed, recipient, self.now_ms);
                 }
@@ -430,7 +430,7 @@ impl Connection {
         let (mapping, rules, scope) = (&self.shared.settings.mapping, &self.rules, &subscription.filter.scope);
         let message = message_of(&retained.entry).filter(|_| self.client.rights.may_read(scope, &retained.path));
         // The owner of a retained message removes and counts it when it has expired.
-        let message = message.filter(|message| expiry_reason(expiry_of(message), self.now_ms).is_none());
+        let message = message.filter(|message| expiry_reason(message.expires_at_ms(), self.now_ms).is_none());
         let publish = message.and_then(|mut message| {
             message.key.take_if(|_| rules.of_path(scope, &retained.path).is_some());
             mapping.to_publish(message, &retained.path, std::iter::once(subscription), recipient, self.now_ms)

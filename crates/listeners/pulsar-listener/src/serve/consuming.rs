@@ -102,7 +102,9 @@ impl Connection {
         };
         // Another broker asks with the option, because only some of its consumers want it.
         new.options.wants_entry_metadata |= self.session.peer().is_some_and(|peer| peer.reads_entry_metadata);
-        new.options.wants_entry_metadata &= self.shared.broker.config().exposes_entry_metadata;
+        // The worker of a queue is on another broker, which needs the time of each entry for the queue's TTL.
+        new.options.wants_entry_metadata &=
+            self.shared.broker.config().exposes_entry_metadata || new.options.worker.is_some();
         let (attempt, spelling) = (self.consumers.begin(consumer_id), request.topic);
         let (session, shared) = (self.broker_session.clone(), Arc::clone(&self.shared));
         self.start(async move {
