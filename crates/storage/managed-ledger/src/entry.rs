@@ -39,6 +39,14 @@ impl Entry {
         Some(end.saturating_sub(u64::from(self.facts.messages))..end)
     }
 
+    /// When the broker stored the entry, in Unix milliseconds. Unlike the publish time, no client can set it. Pulsar
+    /// stores none by default.
+    #[must_use]
+    #[inline]
+    pub fn stored_ms(&self) -> Option<u64> {
+        self.broker_metadata()?.broker_timestamp
+    }
+
     /// Returns the broker entry metadata, or `None` if it is absent or cannot be decoded.
     ///
     /// This runs for every delivery, so it first tries the layout of all known writers: a timestamp of six bytes, and

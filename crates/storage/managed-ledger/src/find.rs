@@ -1,4 +1,4 @@
-//! Background searches that read entries: finding an entry by publish time, and counting messages.
+//! Background searches that read entries: finding an entry by time, and counting messages.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
@@ -102,51 +102,35 @@ pub(crate) async fn last_published_before(
     span: &Span,
     time_ms: u64,
 ) -> Result<Option<Position>, ReadError> {
-    let count = count_before(context, locations, span, time_ms, |entry| entry.facts.publish_time_ms).await?;
-    Ok(count.checked_sub(1).map(|last| span.at(last)))
+    let is_earlier = |entry: &Entry| entry.facts.publish_time_ms.is_some_and(|published_ms| published_ms < time_ms);
+    last_earlier(context, locations, span, is_earlier).await
 }
 
-/// Like [`last_published_before`], but stops before the first entry that was neither published nor stored before
-/// `time_ms`. The times of storage are in order, so only the entries that were stored later are read one by one.
+/// Returns the last entry of the span that the broker stored before `time_ms`.
+///
+/// An entry without the broker's timestamp is only known to be as old as the end of its ledger. `last_closed` is the
+/// last ledger that was closed before `time_ms`.
 pub(crate) async fn last_expired(
     context: &Context,
     locations: &LedgerLocations,
     span: &Span,
     time_ms: u64,
+    last_closed: Option<LedgerId>,
 ) -> Result<Option<Position>, ReadError> {
-    let published_ms = |entry: &Entry| entry.facts.publish_time_ms;
-    let end = count_before(context, locations, span, time_ms, published_ms).await?;
-    if end == 0 {
-        return Ok(None);
-    }
-    let stored_ms = |entry: &Entry| entry.broker_metadata()?.broker_timestamp;
-    let mut count = count_before(context, locations, span, time_ms, stored_ms).await?.min(end);
-    while count < end {
-        let (first, last) = (span.at(count), span.at(span.after_ledger_of(count).min(end) - 1));
-        let entries = match locations.read(context, first.ledger, first.entry, last.entry, READ_BYTES).await {
-            Err(error) if error.lost() == Some(Lost::Entry) => {
-                count += 1;
-                continue;
-            }
-            entries => entries?,
-        };
-        let old = entries.iter().take_while(|entry| published_ms(entry).is_some_and(|ms| ms < time_ms)).count();
-        count += old as u64;
-        if old < entries.len().max(1) {
-            break;
-        }
-    }
-    Ok(count.checked_sub(1).map(|last| span.at(last)))
+    let is_earlier = |entry: &Entry| match entry.stored_ms() {
+        Some(stored_ms) => stored_ms < time_ms,
+        None => last_closed.is_some_and(|last| entry.position.ledger <= last),
+    };
+    last_earlier(context, locations, span, is_earlier).await
 }
 
-/// Counts the entries whose time is before `time_ms`, assuming that these times are in order.
-async fn count_before(
+/// Returns the last entry that `is_earlier`, assuming that all such entries precede the others.
+async fn last_earlier(
     context: &Context,
     locations: &LedgerLocations,
     span: &Span,
-    time_ms: u64,
-    time_of: fn(&Entry) -> Option<u64>,
-) -> Result<u64, ReadError> {
+    is_earlier: impl Fn(&Entry) -> bool,
+) -> Result<Option<Position>, ReadError> {
     let earlier = async |number| {
         // A lost entry counts as having the time of the next readable one.
         for number in number..span.len {
@@ -154,12 +138,12 @@ async fn count_before(
             match locations.read(context, at.ledger, at.entry, at.entry, 0).await {
                 Err(error) if error.lost() == Some(Lost::Entry) => {}
                 Err(error) => return Err(error),
-                Ok(entries) => return Ok(entries.first().and_then(time_of).is_some_and(|ms| ms < time_ms)),
+                Ok(entries) => return Ok(entries.first().is_some_and(&is_earlier)),
             }
         }
         Ok(false)
     };
-    partition(span.len, earlier).await
+    Ok(partition(span.len, earlier).await?.checked_sub(1).map(|last| span.at(last)))
 }
 
 /// The entry and message counts found by a scan.

@@ -160,11 +160,13 @@ pub(crate) enum Work {
         span: Span,
         time_ms: u64,
     },
-    /// Finds the entry up to which the whole span is older than `time_ms`.
+    /// Finds the last entry of the span that was stored before `time_ms`.
     FindExpired {
         locations: LedgerLocations,
         span: Span,
         time_ms: u64,
+        /// The last ledger that was closed before that time.
+        last_closed: Option<LedgerId>,
     },
     /// Finds the first marker of a transaction in the ledger that ends with `last`.
     FindMarker {
@@ -278,8 +280,8 @@ impl Task {
             Work::Find { locations, span, time_ms } => {
                 Outcome::Found(find::last_published_before(context, &locations, &span, time_ms).await)
             }
-            Work::FindExpired { locations, span, time_ms } => {
-                Outcome::Found(Box::pin(find::last_expired(context, &locations, &span, time_ms)).await)
+            Work::FindExpired { locations, span, time_ms, last_closed } => {
+                Outcome::Found(Box::pin(find::last_expired(context, &locations, &span, time_ms, last_closed)).await)
             }
             Work::FindMarker { locations, last } => Outcome::Found(find::first_marker(context, &locations, last).await),
             Work::Scan { locations, span, max_entries, read_bytes } => {

@@ -84,8 +84,8 @@ pub struct UnloadedCursor {
 pub struct UnloadedBacklog {
     pub mark_delete: Position,
     pub entries: u64,
-    /// When the first of them was published, in Unix milliseconds. If it is not readable on the bookies, this is when its
-    /// ledger was closed.
+    /// When the first of them was stored, in Unix milliseconds. If it is not readable on the bookies or has no timestamp,
+    /// this is when its ledger was closed.
     pub since_ms: u64,
 }
 
@@ -283,12 +283,12 @@ impl UnloadedLog {
     ) -> Result<Option<UnloadedBacklog>, OpenError> {
         let (acks, _) = self.state_of(context, cursor, WithoutLac::Estimate).await?;
         let Some(first) = acks.nth_unacked(1, &self.ledgers) else { return Ok(None) };
-        let published_ms = self.entry(context, first).await.and_then(|entry| entry.facts.publish_time_ms);
+        let stored_ms = self.entry(context, first).await.and_then(|entry| entry.stored_ms());
         let closed_ms = self.ledgers.get(first.ledger).and_then(|part| part.closed_ms);
         Ok(Some(UnloadedBacklog {
             mark_delete: acks.mark_delete(),
             entries: self.entries_after(acks.mark_delete()).saturating_sub(acks.acked_entries()),
-            since_ms: published_ms.or(closed_ms).unwrap_or(self.written_ms),
+            since_ms: stored_ms.or(closed_ms).unwrap_or(self.written_ms),
         }))
     }
 

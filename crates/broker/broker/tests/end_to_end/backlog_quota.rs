@@ -7,7 +7,7 @@ use broker::api::{BacklogPolicy, BacklogQuota, Broker, Outgoing, SubscriptionTyp
 use broker::{BrokerConfig, BrokerErrorKind};
 
 use crate::TOPIC;
-use crate::test_env::{Client, TestEnv, ack, publish, publish_at, send, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, send, stored_at, topic};
 
 /// Starts a broker that checks quotas only on request, and reads messages for their precise age if there is a time
 /// limit.
@@ -57,12 +57,12 @@ async fn producers_get_their_receipts_before_being_closed_and_reconnect_below_th
     broker.shutdown().await;
 }
 
-/// Publishes two very old messages and one whose publish time is far in the future.
+/// Stores two very old messages and one whose timestamp is far in the future.
 async fn send_old(client: &mut Client) -> Vec<broker::api::Position> {
     let producer = client.produce_to(TOPIC).await.unwrap();
     let mut positions = Vec::new();
     for (sequence_id, time_ms) in [(0, 1000), (1, 2000), (2, u64::MAX >> 2)] {
-        producer.send(publish_at(time_ms, sequence_id, b"x", None));
+        producer.send(stored_at(time_ms, publish(sequence_id, b"x", None)));
         positions.push(client.receipt().await.1);
     }
     positions
@@ -70,7 +70,7 @@ async fn send_old(client: &mut Client) -> Vec<broker::api::Position> {
 
 #[tokio::test]
 async fn a_new_producer_is_refused_by_the_current_age_of_the_backlog() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = start(&env, -1, 60, BacklogPolicy::ProducerRequestHold).await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
@@ -90,26 +90,31 @@ async fn a_new_producer_is_refused_by_the_current_age_of_the_backlog() {
 }
 
 #[tokio::test]
-async fn without_precise_backlog_age_a_publish_time_neither_evicts_nor_refuses() {
-    for policy in [BacklogPolicy::ProducerException, BacklogPolicy::ConsumerBacklogEviction] {
+async fn a_publish_time_neither_evicts_nor_refuses() {
+    let policies = [BacklogPolicy::ProducerException, BacklogPolicy::ConsumerBacklogEviction];
+    for (policy, precise_backlog_age) in policies.into_iter().flat_map(|policy| [(policy, false), (policy, true)]) {
         let env = TestEnv::new();
         let config = BrokerConfig {
             shards: Some(1),
             default_backlog_quota: BacklogQuota { limit_bytes: -1, limit_seconds: 60, policy },
             backlog_quota_check_interval: None,
-            precise_backlog_age: false,
+            precise_backlog_age,
             ..BrokerConfig::default()
         };
         let broker = env.start_with(config).await;
         let mut client = Client::new(&broker);
         let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
-        send_old(&mut client).await;
+        // The publish times of these messages lie in 1970.
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        send(&mut client, &producer, "x x x").await;
+        let age = async || broker.topic_stats(&topic(TOPIC)).await.unwrap().oldest_backlog_message_age_seconds;
         let checked = async {
-            while broker.topic_stats(&topic(TOPIC)).await.unwrap().oldest_backlog_message_age_seconds <= 60 {
+            while age().await < 0 {
                 broker.backlog_quotas().check_backlog_quotas().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(20), checked).await.expect("statistics show the age");
+        assert!(age().await < 60);
         client.produce_to(TOPIC).await.unwrap();
         consumer.flow(10);
         assert_eq!(client.messages(3).await, "x x x");
@@ -119,7 +124,7 @@ async fn without_precise_backlog_age_a_publish_time_neither_evicts_nor_refuses()
 
 #[tokio::test]
 async fn only_what_is_too_old_is_evicted() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = start(&env, -1, 60, BacklogPolicy::ConsumerBacklogEviction).await;
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();

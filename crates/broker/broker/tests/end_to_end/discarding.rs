@@ -11,7 +11,7 @@ use metadata::{Expected, MetadataStore};
 use pulsar_proto::proto::MessageMetadata;
 
 use crate::TOPIC;
-use crate::test_env::{Client, TestEnv, publish_at, publish_with, topic};
+use crate::test_env::{Client, TestEnv, publish, publish_with, stored_at, topic};
 
 const EVENTS: &str = "persistent://public/default/__change_events";
 
@@ -63,7 +63,7 @@ async fn check_kept(broker: &Broker, damage: impl Future, repair: impl Future) {
     let before = consumer.last_message_id().await.unwrap().mark_delete;
     let mut last = before;
     for sequence_id in 0..3 {
-        producer.send(publish_at(1000, sequence_id, b"x", None));
+        producer.send(stored_at(1000, publish(sequence_id, b"x", None)));
         client.receipt().await;
         last = consumer.last_message_id().await.unwrap().position;
     }
@@ -83,13 +83,13 @@ async fn check_kept_without_node(env: &TestEnv, broker: &Broker, path: &str) {
 
 #[tokio::test]
 async fn unreadable_policies_of_the_namespace() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     check_kept_without_node(&env, &start(&env).await, "/admin/policies/public/default").await;
 }
 
 #[tokio::test]
 async fn an_unreadable_record_of_kafka_configs() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = start(&env).await;
     broker.log_rules().receive(&topic(TOPIC), &LogConfigs::default()).await.unwrap();
     let (id, _) = broker.log_rules().records().identify(&topic(TOPIC)).await.unwrap().unwrap();
@@ -98,7 +98,7 @@ async fn an_unreadable_record_of_kafka_configs() {
 
 #[tokio::test]
 async fn an_unreadable_event_of_the_topic() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = start(&env).await;
     let damage = async {
         let mut client = Client::new(&broker);
@@ -112,7 +112,7 @@ async fn an_unreadable_event_of_the_topic() {
 
 #[tokio::test]
 async fn events_that_can_no_longer_be_followed() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = start(&env).await;
     let path = format!("/managed-ledgers/{}", topic(EVENTS).managed_ledger_name());
     let damage = async {
@@ -125,7 +125,7 @@ async fn events_that_can_no_longer_be_followed() {
 
 #[tokio::test]
 async fn the_owner_obeys_a_record_whose_copy_is_behind() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let (broker, name) = (start(&env).await, topic(TOPIC));
     broker.log_rules().receive(&name, &LogConfigs::default()).await.unwrap();
     let (id, _) = broker.log_rules().records().identify(&name).await.unwrap().unwrap();

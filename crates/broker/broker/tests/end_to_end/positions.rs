@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bookkeeper_proto::EntryId;
 use broker::api::{
-    Ack, AckId, AckRequest, Broker, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ResetTo, SeekTo,
-    SubscriptionStart, SubscriptionType,
+    Ack, AckId, AckRequest, Broker, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, Publish, ResetTo,
+    SeekTo, SubscriptionStart, SubscriptionType,
 };
 use broker::{BrokerError, BrokerErrorKind};
 
 use crate::TOPIC;
-use crate::test_env::{Client, TestEnv, ack, publish, publish_at, send, text, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, publish_at, send, stored_at, text, topic};
 
 const EXCLUSIVE: SubscriptionType = SubscriptionType::Exclusive;
 
@@ -22,11 +22,20 @@ fn now_ms() -> u64 {
 
 /// Publishes `a` with the first publish time, `b` with the second, and so on.
 async fn published_at(client: &mut Client, times: &[u64]) -> Vec<Position> {
+    send_timed(client, times, |_, publish| publish).await
+}
+
+/// Like [`published_at`], but the entries are also [`stored_at`] these times.
+async fn published_and_stored_at(client: &mut Client, times: &[u64]) -> Vec<Position> {
+    send_timed(client, times, stored_at).await
+}
+
+async fn send_timed(client: &mut Client, times: &[u64], finish: fn(u64, Publish) -> Publish) -> Vec<Position> {
     let producer = client.produce_to(TOPIC).await.unwrap();
     let mut positions = Vec::new();
     for (index, time_ms) in times.iter().enumerate() {
         let payload = [b'a' + index as u8];
-        producer.send(publish_at(*time_ms, index as u64, &payload, None));
+        producer.send(finish(*time_ms, publish_at(*time_ms, index as u64, &payload, None)));
         positions.push(client.receipt().await.1);
     }
     positions
@@ -287,12 +296,14 @@ async fn an_empty_topic_has_no_last_message_and_a_batch_has_a_last_index() {
 
 #[tokio::test]
 async fn operators_skip_expire_and_reset() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
     let now = now_ms();
-    let sent = published_at(&mut client, &[now - 50_000, now - 40_000, now - 30_000, now - 20_000, now - 10_000]).await;
+    let sent =
+        published_and_stored_at(&mut client, &[now - 50_000, now - 40_000, now - 30_000, now - 20_000, now - 10_000])
+            .await;
     let start = |position| SubscriptionStart { position, properties: [("a".into(), "b".into())].into() };
     broker.create_subscription_with(&name, "s", start(sent[1])).await.unwrap();
     let again = broker.create_subscription_with(&name, "s", start(sent[1])).await;
@@ -371,12 +382,12 @@ async fn operators_skip_expire_and_reset() {
 
 #[tokio::test]
 async fn a_connected_subscription_with_little_backlog_expires_only_old_messages() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
     let now = now_ms();
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
-    published_at(&mut client, &[now - 50_000, now - 1000]).await;
+    published_and_stored_at(&mut client, &[now - 50_000, now - 1000]).await;
     let older = |seconds| Expiry::OlderThan(Duration::from_secs(seconds));
     assert_eq!(
         kind(broker.expire_messages(&broker.find().subscription(&topic(TOPIC), "s").await.unwrap(), older(60)).await),
@@ -603,7 +614,7 @@ async fn internal_stats_report_the_actual_state() {
 
 #[tokio::test]
 async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_one() {
-    let env = TestEnv::new();
+    let env = TestEnv::without_timestamps();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic("persistent://public/default/parted");
@@ -613,7 +624,10 @@ async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_on
     assert_eq!(kind(broker.create_subscription(&name, "s", Position::LATEST).await), BrokerErrorKind::AlreadyExists);
     for index in 0..3 {
         let producer = client.produce_to(&format!("{name}-partition-{index}")).await.unwrap();
-        send(&mut client, &producer, "a b").await;
+        for sequence_id in 0..2 {
+            producer.send(stored_at(1000, publish(sequence_id, b"x", None)));
+            client.receipt().await;
+        }
         drop(producer);
     }
     let backlogs = async || {

@@ -16,6 +16,7 @@ use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
 use parking_lot::Mutex;
 use pulsar_proto::TxnId;
+use pulsar_proto::entry_metadata::EntryPrefix;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 use rand::SeedableRng;
@@ -38,6 +39,14 @@ impl TestEnv {
             ledger_config: ManagedLedgerConfig::default(),
             session: Mutex::default(),
         }
+    }
+
+    /// Returns an environment whose brokers add no timestamp and no index to an entry, like Pulsar by default. A test can
+    /// then date its entries with [`stored_at`].
+    pub(crate) fn without_timestamps() -> Self {
+        let mut env = Self::new();
+        env.ledger_config.adds_entry_metadata = false;
+        env
     }
 
     pub(crate) fn lose_session(&self) {
@@ -254,6 +263,12 @@ pub(crate) fn publish_at(publish_time: u64, sequence_id: u64, payload: &[u8], ba
         ..MessageMetadata::default()
     };
     publish_with(metadata, payload)
+}
+
+/// Makes a publish look as if a broker had stored it at that time. It needs [`TestEnv::without_timestamps`].
+pub(crate) fn stored_at(time_ms: u64, publish: Publish) -> Publish {
+    let payload = [EntryPrefix::new(time_ms, publish.sequence_id).as_bytes(), &publish.payload].concat();
+    Publish { payload_crc: crc32c::crc32c(&payload), payload: payload.into(), ..publish }
 }
 
 pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish {

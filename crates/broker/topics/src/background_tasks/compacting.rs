@@ -289,7 +289,7 @@ impl CompactionJob {
                 let Some(kept) = second.process(id, &entry.data)?.or_else(as_marker) else { continue };
                 if oldest.is_none() && entry.indexes().is_some() {
                     let (position, bytes) = (entry.position, kept.len() as u64);
-                    oldest = stored_ms(entry).map(|stored_ms| OldestEntry { position, stored_ms, bytes });
+                    oldest = entry.stored_ms().map(|stored_ms| OldestEntry { position, stored_ms, bytes });
                 }
                 unconfirmed_bytes += kept.len();
                 copied_bytes += kept.len() as u64;
@@ -341,10 +341,6 @@ impl CompactionJob {
         let reserve = (is_small && self.uses_reserve).then(ledger::reserve::request);
         fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(groups).chain(reserve).collect()
     }
-}
-
-pub(super) fn stored_ms(entry: &Entry) -> Option<u64> {
-    entry.broker_metadata()?.broker_timestamp
 }
 
 /// Reads the input entries of a job in order. Each pass creates its own.

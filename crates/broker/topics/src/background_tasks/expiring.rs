@@ -11,7 +11,7 @@ use ledger::ErrorChain;
 use managed_ledger::{Entry, LedgerLocations, Lost, Position};
 
 use super::compacted::{self, CompactedLedger};
-use super::compacting::{CancellationToken, CompactingError, IO_WINDOW_BYTES, stored_ms};
+use super::compacting::{CancellationToken, CompactingError, IO_WINDOW_BYTES};
 use super::pool::Turn;
 use crate::cleaning::{ExpiryPlan, Unexpired};
 
@@ -129,6 +129,6 @@ impl ExpiryJob {
             return 0;
         }
         let largest = kafka_records::largest_timestamp(&entry.data, self.max_batch_bytes);
-        largest.and_then(|ms| u64::try_from(ms).ok()).max(stored_ms(entry)).unwrap_or(0)
+        largest.and_then(|ms| u64::try_from(ms).ok()).max(entry.stored_ms()).unwrap_or(0)
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct BacklogAges(OnDemand<BTreeMap<Arc<str>, OldestMessage>>);
 #[derive(Clone, Copy)]
 struct OldestMessage {
     position: Position,
-    published_ms: u64,
+    since_ms: u64,
     checked_ms: u64,
 }
 
@@ -35,9 +35,9 @@ impl BacklogAges {
 
     /// An unreadable entry has no age.
     pub(super) fn on_read(&mut self, name: Arc<str>, entry: Option<Entry>, now: Now) {
-        match entry.and_then(|entry| Some((entry.position, entry.facts.publish_time_ms?))) {
-            Some((position, published_ms)) => {
-                self.0.insert(name, OldestMessage { position, published_ms, checked_ms: now.unix_ms })
+        match entry.and_then(|entry| Some((entry.position, entry.stored_ms().or(entry.facts.publish_time_ms)?))) {
+            Some((position, since_ms)) => {
+                self.0.insert(name, OldestMessage { position, since_ms, checked_ms: now.unix_ms })
             }
             None => self.0.remove(&name),
         };
@@ -47,6 +47,6 @@ impl BacklogAges {
     pub(super) fn seconds(&self, backlogs: Backlogs<'_>, subscription: &Subscription, now: Now) -> Option<u64> {
         let known = self.0.get(&subscription.name)?;
         let until_ms = if backlogs.oldest(subscription)? == known.position { now.unix_ms } else { known.checked_ms };
-        Some(until_ms.saturating_sub(known.published_ms) / 1000)
+        Some(until_ms.saturating_sub(known.since_ms) / 1000)
     }
 }

@@ -41,10 +41,9 @@ pub(super) struct Backlog<'a> {
 /// The time from which the age of a backlog's first message is measured, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AgeReference {
-    Published(u64),
     /// The broker's timestamp of the message.
     Stored(u64),
-    /// The message has not been read. Its ledger was closed at this time, so the message is at least that old.
+    /// The message has not been read, or has no timestamp. Its ledger was closed at this time, so the message is at least that old.
     LedgerClosed(u64),
 }
 
@@ -54,16 +53,14 @@ pub(super) enum QuotaAction {
     DisconnectProducers,
     /// Acknowledge everything up to and including this position.
     EvictThrough(Position),
-    /// Acknowledge everything published longer ago than this.
+    /// Acknowledge everything that was stored longer ago than this.
     EvictOlderThan(Duration),
 }
 
 impl AgeReference {
     pub(super) fn unix_ms(self) -> u64 {
         match self {
-            AgeReference::Published(since_ms)
-            | AgeReference::Stored(since_ms)
-            | AgeReference::LedgerClosed(since_ms) => since_ms,
+            AgeReference::Stored(since_ms) | AgeReference::LedgerClosed(since_ms) => since_ms,
         }
     }
 }
@@ -131,14 +128,10 @@ impl Quotas {
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Size, _) => {
                 QuotaAction::EvictThrough(backlog.end_of_surplus((self.size.limit_bytes as f64 * TARGET) as u64)?)
             }
-            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::Published(_))) => {
+            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::Stored(_))) => {
                 QuotaAction::EvictOlderThan(Duration::from_secs(self.age.limit_seconds.unsigned_abs()).mul_f64(TARGET))
             }
-            (
-                BacklogPolicy::ConsumerBacklogEviction,
-                QuotaType::Age,
-                Some(AgeReference::Stored(_) | AgeReference::LedgerClosed(_)) | None,
-            ) => {
+            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::LedgerClosed(_)) | None) => {
                 let limit_ms = self.age.limit_seconds.unsigned_abs().saturating_mul(1000);
                 QuotaAction::EvictThrough(backlog.end_of_ledgers_closed_before(unix_ms.saturating_sub(limit_ms))?)
             }
@@ -241,11 +234,11 @@ mod tests {
         ledgers: &'a [Ledger],
         mark_delete: Option<Position>,
         /// The age of the first message of the backlog, if it has been read.
-        published_seconds_ago: Option<u64>,
+        stored_seconds_ago: Option<u64>,
     }
 
     fn unread(ledgers: &[Ledger]) -> Stored<'_> {
-        Stored { ledgers, mark_delete: Some(Position::new(1, -1)), published_seconds_ago: None }
+        Stored { ledgers, mark_delete: Some(Position::new(1, -1)), stored_seconds_ago: None }
     }
 
     impl Stored<'_> {
@@ -263,8 +256,8 @@ mod tests {
                 LedgerStats { ledger: LedgerId(id), entries, bytes: entries * 100, closed_ms }
             };
             let ledgers: Vec<LedgerStats> = (1..).zip(self.ledgers).map(stats).collect();
-            let since = match self.published_seconds_ago {
-                Some(seconds) => Some(AgeReference::Published(NOW_MS - seconds * 1000)),
+            let since = match self.stored_seconds_ago {
+                Some(seconds) => Some(AgeReference::Stored(NOW_MS - seconds * 1000)),
                 None => self.mark_delete.and_then(|at| closed_ms_after(&ledgers, at)).map(AgeReference::LedgerClosed),
             };
             let backlog = Backlog { ledgers: &ledgers, mark_delete: self.mark_delete, since };
@@ -354,7 +347,7 @@ mod tests {
     #[test]
     fn a_precise_age_is_the_time_since_the_message_was_published() {
         let topic = unread(&[Open { entries: 5 }]).acked_through(1, 2);
-        let seconds_old = |seconds| Stored { published_seconds_ago: Some(seconds), ..topic };
+        let seconds_old = |seconds| Stored { stored_seconds_ago: Some(seconds), ..topic };
         assert_eq!(seconds_old(10).under(age(10, ProducerException)), "nothing");
         assert_eq!(seconds_old(11).under(age(10, ProducerException)), "Age: disconnect, producers fail");
         assert_eq!(seconds_old(11).under(age(10, ConsumerBacklogEviction)), "Age: evict older than 9s");

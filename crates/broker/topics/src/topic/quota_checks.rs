@@ -21,8 +21,8 @@ use crate::stats::BacklogQuotaMetrics;
 #[derive(Default)]
 pub(super) struct QuotaChecking {
     quotas: Quotas,
-    /// The age quota goes by the publish time of the backlog's first message. Otherwise only statistics do, because
-    /// that time comes from a producer's clock, and producers are blocked by the broker's timestamp of that message.
+    /// The age quota evicts single messages by the broker's timestamps. Otherwise it evicts whole ledgers, and only
+    /// statistics and the blocking of producers go by the timestamp of the backlog's first message.
     is_precise: bool,
     /// The last read of the backlog's first message, which gives the backlog's age.
     first: Option<Box<FirstMessage>>,
@@ -35,9 +35,8 @@ pub(super) struct QuotaChecking {
 struct FirstMessage {
     /// The mark-delete position of the slowest subscription at that time.
     mark_delete: Position,
-    /// `None` if there was no readable message.
-    published_ms: Option<u64>,
-    /// `None` also if it was stored without a timestamp.
+    is_readable: bool,
+    /// `None` if the message is unreadable, or was stored without a timestamp.
     stored_ms: Option<u64>,
     /// The request that triggered the read is being handled, so the result counts even if the subscription has moved
     /// on.
@@ -47,7 +46,7 @@ struct FirstMessage {
 impl FirstMessage {
     /// Whether this describes the backlog that begins after `mark_delete`.
     fn applies_to(self, mark_delete: Position) -> bool {
-        self.is_fresh || self.mark_delete == mark_delete && self.published_ms.is_some()
+        self.is_fresh || self.mark_delete == mark_delete && self.is_readable
     }
 }
 
@@ -128,7 +127,7 @@ impl QuotaChecking {
         self.start(backlogs).filter(|start| !self.first.as_ref().is_some_and(|first| first.applies_to(*start)))
     }
 
-    /// Describes the backlog after `start`. Its age goes by the producer's clock if `is_precise`, or else by the broker's.
+    /// Describes the backlog after `start`. With `is_precise`, its age is that of its first message if that is known.
     fn backlog<'a>(
         &self,
         backlogs: Backlogs<'_>,
@@ -140,8 +139,9 @@ impl QuotaChecking {
         let since = start.filter(|start| *start < backlogs.log.last_confirmed()).and_then(|start| {
             let closed = || closed_ms_after(&storage.ledgers, start).map(AgeReference::LedgerClosed);
             match self.first.as_deref().filter(|first| first.applies_to(start)) {
-                Some(first) if is_precise => first.published_ms.map(AgeReference::Published),
-                Some(first) if self.quotas.blocks_by_age() => first.stored_ms.map(AgeReference::Stored).or_else(closed),
+                Some(first) if is_precise || self.quotas.blocks_by_age() => {
+                    first.stored_ms.map(AgeReference::Stored).or_else(closed)
+                }
                 Some(_) | None => closed(),
             }
         });
@@ -203,16 +203,19 @@ impl Topic {
         self.start_peek(first, Peek::First(FirstMessagePeek { mark_delete, joining }), ctx);
     }
 
-    /// Records the times of the backlog's first message and continues the check. An unreadable entry has no age.
+    /// Records the time of the backlog's first message and continues the check.
     pub(super) fn first_message_read(
         &mut self,
         peek: FirstMessagePeek,
         entry: Option<&Entry>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
-        let stored_ms = entry.and_then(|entry| entry.broker_metadata()?.broker_timestamp);
-        let first = FirstMessage { mark_delete: peek.mark_delete, published_ms, stored_ms, is_fresh: true };
+        let first = FirstMessage {
+            mark_delete: peek.mark_delete,
+            is_readable: entry.is_some(),
+            stored_ms: entry.and_then(Entry::stored_ms),
+            is_fresh: true,
+        };
         self.maintenance.quota.first = Some(Box::new(first));
         match peek.joining {
             Some(joining) => joining.resume(self, ctx),

@@ -36,7 +36,8 @@ impl ManagedLedger {
         self.searches.start(&self.log, &self.cursors, SearchQuery::Published { before_ms, after }, token, out);
     }
 
-    /// Like [`Self::find_published`], but every entry up to the result was published or stored before `before_ms`.
+    /// Like [`Self::find_published`], but by the broker's clock, which alone may decide that entries are discarded. An
+    /// entry without the broker's timestamp counts as stored when its ledger was closed.
     pub fn find_expired(&mut self, before_ms: u64, after: Position, token: u64, out: &mut Effects) {
         self.searches.start(&self.log, &self.cursors, SearchQuery::Expired { before_ms, after }, token, out);
     }
@@ -73,7 +74,9 @@ impl Searches {
             SearchQuery::Expired { before_ms, after } => {
                 let span = log.ledger_list.span(after);
                 let locations = log.locations(span.ledgers());
-                (span.clone(), Work::FindExpired { locations, span, time_ms: before_ms })
+                let is_old = |one: &LedgerStats| one.closed_ms.is_some_and(|closed_ms| closed_ms < before_ms);
+                let last_closed = log.ledger_list.stats().take_while(is_old).last().map(|one| one.ledger);
+                (span.clone(), Work::FindExpired { locations, span, time_ms: before_ms, last_closed })
             }
             SearchQuery::Contents { cursor, from, max_entries } => {
                 let acks = cursors.acks(cursor);
