@@ -127,7 +127,7 @@ impl ClosedTopics {
         // Unlike the offsets, the size needs no proof.
         let mut log = UnloadedLog::read(&self.storage, &topic.managed_ledger_name()).await.ok()??;
         log.measure(&self.storage).await.ok()?;
-        Some(log.bytes())
+        Some(topics::closed::storage_bytes(&log, &self.storage).await)
     }
 
     /// Returns the ledgers of a topic that are expected to leave the bookies within hours, whichever broker owns it.

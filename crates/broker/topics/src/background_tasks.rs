@@ -12,11 +12,15 @@ pub(crate) mod expiring;
 pub(crate) mod pool;
 
 use bookkeeper_proto::LedgerId;
+use broker_types::BrokerError;
 use ledger::LedgerError;
 use managed_ledger::{Context, Position};
 use tenant_budget::Pool;
 
-use self::compacted::{CompactedEntries, CompactedError, CompactedLedger, CountCompacted, Counted, ReadCompacted};
+use self::compacted::{
+    CompactedEntries, CompactedError, CompactedLedger, CountCompacted, Counted, FindTrimmed, ReadCompacted,
+    TimeBoundary,
+};
 use self::compacting::{CompactingError, CompactionJob, CompactionResult};
 use self::delayed::{DelayTask, DelayTaskResult};
 use self::expiring::{ExpiryJob, ExpiryResult};
@@ -42,6 +46,8 @@ pub(crate) enum BackgroundTask {
     Read(ReadCompacted),
     /// Counts entries of a compacted ledger.
     Count(Box<CountCompacted>),
+    /// Searches a compacted ledger by publish time.
+    Find(FindTrimmed),
     /// Deletes an obsolete compacted ledger.
     Delete { ledger: LedgerId },
 }
@@ -55,6 +61,7 @@ pub(crate) enum BackgroundTaskResult {
     Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
     Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },
     Counted { task: Box<CountCompacted>, result: Result<Vec<Counted>, CompactedError> },
+    Found { token: u64, result: Result<TimeBoundary, BrokerError> },
     Deleted { ledger: LedgerId, result: Result<(), LedgerError> },
 }
 
@@ -96,6 +103,9 @@ impl BackgroundTask {
                 BackgroundTaskResult::Read { reader: read.reader, from: read.from, result: read.run(ledgers).await }
             }
             BackgroundTask::Count(task) => BackgroundTaskResult::Counted { result: task.run(ledgers).await, task },
+            BackgroundTask::Find(find) => {
+                BackgroundTaskResult::Found { token: find.token, result: find.run(ledgers).await }
+            }
             BackgroundTask::Delete { ledger } => {
                 BackgroundTaskResult::Deleted { ledger, result: ledgers.delete(ledger).await }
             }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bookkeeper_proto::LedgerState;
 use broker_types::COMPACTION_CURSOR;
 use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::unloaded::UnloadedLog;
@@ -123,7 +124,7 @@ impl ClosedOffsets {
             unexpired_start: start.map(|start| expired.map_or(0, |all| all.offset).clamp(start, indexes.end)),
             end: indexes.end,
             history: log.history(),
-            storage_bytes: log.bytes(),
+            storage_bytes: storage_bytes(log, storage).await,
         };
         let is_read_by_offset = log.property(READ_BY_OFFSET).is_some();
         Ok(Some(Self { ends, oldest, has_offsets: log.has_offsets, is_read_by_offset }))
@@ -225,6 +226,16 @@ impl ClosedBacklog {
     pub(crate) fn memory_bytes(&self) -> usize {
         let subscription = |one: &SubscriptionBacklog| size_of_val(one) + 32 + one.name.len();
         size_of::<Self>() + 160 + self.subscriptions.iter().map(subscription).sum::<usize>()
+    }
+}
+
+/// Returns the size of a closed topic. It includes the compacted ledger, unless the size of that cannot be read.
+pub async fn storage_bytes(log: &UnloadedLog, storage: &Context) -> u64 {
+    let compacted = compaction_of(log).and_then(|record| record.ledger).filter(|id| *id != CompactedLedger::NOT_STORED);
+    let Some(compacted) = compacted else { return log.bytes() };
+    match storage.ledgers.metadata(compacted).await.ok().flatten().map(|metadata| metadata.state) {
+        Some(LedgerState::Closed { length, .. }) => log.bytes() + length,
+        Some(LedgerState::Open | LedgerState::InRecovery) | None => log.bytes(),
     }
 }
 

@@ -107,6 +107,7 @@ mod subscription;
 mod topic;
 mod traffic;
 
+pub use self::background_tasks::compacted::TrimmedEntries;
 pub use self::background_tasks::pool::CompactionPool;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, Expiry, HashRange, InitialPosition,

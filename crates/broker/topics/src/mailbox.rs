@@ -268,6 +268,12 @@ pub enum TopicRequest {
         which: EntryChoice,
         reply: Reply<Option<Entry>>,
     },
+    /// Returns the entries before the log, or `None` without a compacted ledger. If the topic has the `subscription`,
+    /// they are limited to its backlog.
+    Trimmed {
+        subscription: Option<String>,
+        reply: Reply<Option<crate::TrimmedEntries>>,
+    },
     /// Returns the position of the first entry published at or after `at_ms` (Unix milliseconds).
     FindPublished {
         at_ms: u64,
@@ -504,6 +510,7 @@ impl TopicRequest {
             | TopicRequest::Properties { .. }
             | TopicRequest::ChangeProperties { .. }
             | TopicRequest::Entry { .. }
+            | TopicRequest::Trimmed { .. }
             | TopicRequest::FindPublished { .. }
             | TopicRequest::Trim { .. }
             | TopicRequest::RollOver { .. }
@@ -533,6 +540,7 @@ impl TopicRequest {
             TopicRequest::LastMessageId { reply } => drop(reply.send(Err(error))),
             TopicRequest::Subscription { request, .. } => request.refuse(error),
             TopicRequest::Entry { reply, .. } => drop(reply.send(Err(error))),
+            TopicRequest::Trimmed { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::FindPublished { reply, .. } | TopicRequest::Terminate { reply } => {
                 drop(reply.send(Err(error)));
             }

@@ -67,6 +67,10 @@ pub struct TopicStats {
     pub average_msg_size: f64,
     pub msg_chunk_published: bool,
     pub storage_size: u64,
+    /// The size of the compacted ledger, which `storage_size` leaves out as in Pulsar. This is a Hulse extension, and
+    /// only present if there is such a ledger.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub compacted_storage_size: u64,
     pub backlog_size: u64,
     pub backlog_quota_limit_size: i64,
     pub backlog_quota_limit_time: i64,
@@ -592,6 +596,10 @@ fn add_rate(sum: &mut Option<f64>, other: Option<f64>) {
     }
 }
 
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 /// The earlier of two timestamps, where 0 means unset.
 fn earlier(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
@@ -612,6 +620,7 @@ impl TopicStats {
         self.average_msg_size = if self.msg_rate_in > 0.0 { self.msg_throughput_in / self.msg_rate_in } else { 0.0 };
         self.msg_chunk_published |= other.msg_chunk_published;
         self.storage_size += other.storage_size;
+        self.compacted_storage_size += other.compacted_storage_size;
         self.backlog_size += other.backlog_size;
         self.backlog_quota_limit_size = other.backlog_quota_limit_size;
         self.backlog_quota_limit_time = other.backlog_quota_limit_time;

@@ -31,7 +31,7 @@ impl ScalableTopics {
         for segment in self.existing_layout(topic).await?.topics(topic) {
             if segment.is_segment() {
                 let stats = self.host.stats(&segment, COUNTS_ONLY).await?;
-                if stats.storage_size > 0 || stats.msg_in_counter > 0 {
+                if stats.storage_size + stats.compacted_storage_size > 0 || stats.msg_in_counter > 0 {
                     return Ok(true);
                 }
             }

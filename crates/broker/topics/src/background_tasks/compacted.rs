@@ -3,6 +3,8 @@
 //! Entries that `hulse node abandon` has given up do not count: the entry ids of this module number the others without
 //! gaps. If the last entries are lost, the compacted range ends before them, so that the topic's log takes their place.
 
+mod trimmed_entries;
+
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,6 +15,8 @@ use ledger::{LedgerError, Ledgers};
 use managed_ledger::{CursorId, Entry, Position};
 use pulsar_proto::MessageId;
 
+pub use self::trimmed_entries::TrimmedEntries;
+pub(crate) use self::trimmed_entries::{FindTrimmed, TimeBoundary};
 use crate::topic::CountedQuery;
 
 /// Maximum decompressed size of a batch whose messages compaction inspects.

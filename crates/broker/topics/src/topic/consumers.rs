@@ -6,7 +6,7 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind};
 use cluster_version::Feature;
 use managed_ledger::discarding::Reason;
-use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
+use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position};
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
@@ -14,7 +14,7 @@ use super::dead_letters::forget_missed;
 use super::delayed::user_properties;
 use super::followers::Followers;
 use super::followers::compaction::trimmed;
-use super::peeks::{TimeSearch, read_error};
+use super::peeks::TimeSearch;
 use super::subscriptions::{PendingJoin, PendingOperation, cursor_error, refused};
 use super::tokens::TokenOwner;
 use super::traced::taken_back;
@@ -222,7 +222,7 @@ impl Topic {
         }
         let begin_ms = ctx.now.unix_ms.saturating_sub(u64::try_from(rollback.as_millis()).unwrap_or(u64::MAX));
         let begin_ms = request.options.subscribed_since_ms.unwrap_or(begin_ms);
-        let token = self.token(PendingOperation::Find(TimeSearch::Join { request, reply }));
+        let token = self.token(PendingOperation::Find(TimeSearch::Join { at_ms: begin_ms, request, reply }));
         self.ledger.find_published(begin_ms, Position::EARLIEST, token, ctx.effects);
     }
 
@@ -231,7 +231,7 @@ impl Topic {
         &mut self,
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
-        found: Result<Option<Position>, ReadError>,
+        found: Result<Option<Position>, BrokerError>,
         ctx: &mut ShardContext<'_>,
     ) {
         let name: Arc<str> = request.subscription.as_str().into();
@@ -243,17 +243,21 @@ impl Topic {
             Ok(last) if !subscription.resetting => last,
             Ok(_) => return self.finish_pending_join(&name, request, reply, ctx),
             Err(error) => {
-                let error = read_error(&error);
                 tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
                 return self.finish_pending_join(&name, request, reply, ctx);
             }
         };
         subscription.resetting = true;
         subscription.discard_delays();
+        let start = self.ledger.start();
+        // The cursor cannot represent a position that only the compacted ledger has.
+        if let Some(trimmed) = last.filter(|last| *last < start) {
+            subscription.seek_target = Some(trimmed.next_entry());
+        }
         let cursor = subscription.cursor;
         self.close_consumers(&name, ctx);
         let token = self.token(PendingOperation::Join { request, reply });
-        let mark_delete = last.unwrap_or_else(|| self.ledger.start());
+        let mark_delete = last.map_or(start, |last| last.max(start));
         forget_missed(&mut self.ledger, cursor, ctx);
         self.ledger.reset_cursor(ctx.now, cursor, mark_delete, Some(token), ctx.effects);
     }

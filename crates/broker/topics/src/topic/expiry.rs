@@ -1,14 +1,15 @@
-//! Message expiry: acknowledges a subscription's messages by age or up to a position.
+//! Message expiry: acknowledges a subscription's messages by age or up to a position. The age of a message
+//! counts from when the broker stored it, whatever its publish time says.
 
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Position;
 use managed_ledger::discarding::{Reason, ReasonKind};
-use managed_ledger::{Position, ReadError};
 use pulsar_proto::TopicName;
 
 use super::confirming::Decision;
-use super::peeks::{TimeSearch, no_subscription, read_error};
+use super::peeks::{TimeSearch, no_subscription};
 use super::subscriptions::{PendingOperation, refused};
 use super::{ShardContext, State, Topic};
 use crate::consuming::Expiry;
@@ -73,7 +74,7 @@ impl Topic {
     pub(super) fn expire_found(
         &mut self,
         name: &Arc<str>,
-        found: Result<Option<Position>, ReadError>,
+        found: Result<Option<Position>, BrokerError>,
         reason: Reason,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
@@ -97,7 +98,7 @@ impl Topic {
                 subscription.counters.last_expire_ms = ctx.now.unix_ms;
                 drop(reply.send(Ok(())));
             }
-            Err(error) => drop(reply.send(Err(read_error(&error)))),
+            Err(error) => drop(reply.send(Err(error))),
         }
     }
 

@@ -10,12 +10,15 @@ use ledger::ErrorChain;
 use managed_ledger::discarding::Reason;
 use managed_ledger::{CursorId, Entry, Position, Read, ReadError, ReadLimit, Scanned};
 
+use super::followers::compaction::CountedQuery;
 use super::followers::transactions::{DeferredQuery, Visibility};
 use super::followers::{Follower, Followers, LastMessageQuery};
 use super::quota_checks::FirstMessagePeek;
 use super::subscriptions::PendingOperation;
 use super::tokens::TokenOwner;
 use super::{ShardContext, Topic, client_position};
+use crate::background_tasks::BackgroundTask;
+use crate::background_tasks::compacted::{FindTrimmed, TimeBoundary, TrimmedEntries};
 use crate::consuming::LastMessageId;
 use crate::mailbox::{EntryChoice, Reply, Unacked};
 
@@ -115,6 +118,20 @@ impl Topic {
             }
         };
         self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
+    }
+
+    /// Replies with the entries that only the compacted ledger has, once that is open.
+    pub(super) fn trimmed_entries(
+        &mut self,
+        subscription: Option<String>,
+        reply: Reply<Option<TrimmedEntries>>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        if !self.followers.compaction.has_ledger() {
+            return drop(reply.send(Ok(None)));
+        }
+        let query = CountedQuery::Trimmed { subscription, reply };
+        self.follow(Followers::compaction, ctx, |one, topic, ctx| one.count_for(query, topic, ctx));
     }
 
     /// The `n`th entry that the subscription has neither acknowledged nor postponed, counted from 1.
@@ -267,7 +284,7 @@ impl Topic {
     /// Replies with the position of the first entry published at or after `at_ms`, or with the next position to be
     /// written if there is none.
     pub(super) fn find_published(&mut self, at_ms: u64, reply: Reply<Position>, ctx: &mut ShardContext<'_>) {
-        let token = self.token(PendingOperation::Find(TimeSearch::Position { reply }));
+        let token = self.token(PendingOperation::Find(TimeSearch::Position { at_ms, reply }));
         self.ledger.find_published(at_ms, Position::EARLIEST, token, ctx.effects);
     }
 
@@ -291,43 +308,66 @@ impl Topic {
         drop(reply.send(result.map_err(|error| read_error(&error))));
     }
 
+    /// Handles the result of a search of the log. If no entry is earlier there, the compacted ledger is searched too.
     pub(super) fn on_search_result(
         &mut self,
         token: u64,
         result: Result<Option<Position>, ReadError>,
         ctx: &mut ShardContext<'_>,
     ) {
+        if let (Ok(None), Some(PendingOperation::Find(find))) = (&result, self.waiting.get(&token))
+            && let Some(at_ms) = find.time_to_find_in_compacted()
+            && self.followers.compaction.has_ledger()
+        {
+            let (reply, entries) = tokio::sync::oneshot::channel();
+            self.trimmed_entries(None, reply, ctx);
+            return ctx.background_tasks.push(BackgroundTask::Find(FindTrimmed { token, at_ms, entries }));
+        }
+        let found = result.map(|last| TimeBoundary { last, next_trimmed: None });
+        self.finish_search(token, found.map_err(|error| read_error(&error)), ctx);
+    }
+
+    pub(super) fn finish_search(
+        &mut self,
+        token: u64,
+        found: Result<TimeBoundary, BrokerError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let Some(PendingOperation::Find(find)) = self.waiting.remove(&token) else { return };
+        let last = |found: TimeBoundary| found.last;
         match find {
-            TimeSearch::Position { reply } => {
-                let first = |last: Option<Position>| match last {
-                    Some(last) => self.ledger.at_or_after(last.next_entry()),
-                    None => self.ledger.at_or_after(self.ledger.start()),
+            TimeSearch::Position { reply, .. } => {
+                let first = |TimeBoundary { last, next_trimmed }| {
+                    let in_log = last.map_or(self.ledger.start(), Position::next_entry);
+                    next_trimmed.unwrap_or_else(|| self.ledger.at_or_after(in_log))
                 };
-                drop(reply.send(result.map(first).map_err(|error| read_error(&error))));
+                drop(reply.send(found.map(first)));
             }
-            TimeSearch::Seek { name, reply } => match result {
+            TimeSearch::Seek { name, reply, .. } => match found.map(last) {
                 // If no entry is earlier, seek to the start of the topic.
                 Ok(last) => self.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, ctx),
-                Err(error) => drop(reply.send(Err(read_error(&error)))),
+                Err(error) => drop(reply.send(Err(error))),
             },
-            TimeSearch::Join { request, reply } => self.on_rollback_found(request, reply, result, ctx),
-            TimeSearch::Expire { name, reason, reply } => self.expire_found(&name, result, reason, reply, ctx),
+            TimeSearch::Join { request, reply, .. } => self.on_rollback_found(request, reply, found.map(last), ctx),
+            TimeSearch::Expire { name, reason, reply } => self.expire_found(&name, found.map(last), reason, reply, ctx),
         }
     }
 }
 
-/// The purpose of a search by publish time.
+/// The purpose of a search by time. `at_ms` is a publish time, in Unix milliseconds.
 pub(super) enum TimeSearch {
     Position {
+        at_ms: u64,
         reply: Reply<Position>,
     },
     Seek {
+        at_ms: u64,
         name: Arc<str>,
         reply: Reply<()>,
     },
     /// A consumer that asked to start at a time in the past.
     Join {
+        at_ms: u64,
         request: Box<crate::consuming::NewConsumer>,
         reply: Reply<crate::consuming::ConsumerHandle>,
     },
@@ -336,6 +376,18 @@ pub(super) enum TimeSearch {
         reason: Reason,
         reply: Reply<()>,
     },
+}
+
+impl TimeSearch {
+    fn time_to_find_in_compacted(&self) -> Option<u64> {
+        match self {
+            // A rewind needs no read of that ledger, and an expiry covers it with the first entry of the log.
+            TimeSearch::Seek { at_ms: 0, .. } | TimeSearch::Expire { .. } => None,
+            TimeSearch::Position { at_ms, .. } | TimeSearch::Seek { at_ms, .. } | TimeSearch::Join { at_ms, .. } => {
+                Some(*at_ms)
+            }
+        }
+    }
 }
 
 pub(super) fn read_error(error: &ReadError) -> BrokerError {

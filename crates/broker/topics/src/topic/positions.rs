@@ -173,9 +173,9 @@ impl Topic {
     pub(super) fn seek(&mut self, name: &Arc<str>, to: SeekTo, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         match to {
             SeekTo::Position { position, ack_set } => self.reset(name, position, ack_set, reply, ctx),
-            SeekTo::PublishTime(time_ms) => {
-                let token = self.token(PendingOperation::Find(TimeSearch::Seek { name: name.clone(), reply }));
-                self.ledger.find_published(time_ms, Position::EARLIEST, token, ctx.effects);
+            SeekTo::PublishTime(at_ms) => {
+                let token = self.token(PendingOperation::Find(TimeSearch::Seek { at_ms, name: name.clone(), reply }));
+                self.ledger.find_published(at_ms, Position::EARLIEST, token, ctx.effects);
             }
         }
     }

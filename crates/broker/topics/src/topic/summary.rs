@@ -26,6 +26,7 @@ pub struct TopicSummary {
     pub kafka_readers: u64,
     /// For a partition, the connections to its broker that read any partition of its topic. Sums leave it out.
     pub kafka_topic_readers: u64,
+    /// Unlike in the statistics, this includes the compacted ledger.
     pub storage_size: u64,
     pub producers: u64,
     pub subscriptions: u64,
@@ -87,7 +88,7 @@ impl Topic {
             bytes_in_counter: self.meters.counters.bytes_in,
             bytes_out_counter: bytes_out,
             msg_backlog: subscriptions.values().map(|one| self.backlogs().entries(one)).sum(),
-            storage_size: self.ledger.stats().bytes,
+            storage_size: self.ledger.stats().bytes + self.followers.compaction.bytes(),
             producers: self.publishing.local_producers().count() as u64,
             subscriptions: subscriptions.len() as u64,
             consumers: self.consuming.consumers.len() as u64,

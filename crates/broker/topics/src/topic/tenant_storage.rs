@@ -52,8 +52,7 @@ impl Topic {
         if tenant.limit(LimitedResource::StorageBytes).is_none() {
             return;
         }
-        let compacted = self.followers.compaction.readable_ledger().and_then(|ledger| ledger.ok()?);
-        notes.note(&self.name, log, compacted.map_or(0, |ledger| ledger.bytes), ctx);
+        notes.note(&self.name, log, self.followers.compaction.bytes(), ctx);
         let (fullness, producers) = (tenant.fullness(), &self.publishing.producers);
         if fullness == Fullness::Below || !matches!(self.state, State::Open) {
             return;

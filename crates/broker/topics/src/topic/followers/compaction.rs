@@ -232,6 +232,7 @@ impl Follower for OnDemand<Compaction> {
 
     fn add_stats(&self, _log: &TopicLog, stats: &mut TopicStats) {
         stats.compaction = self.stats.clone();
+        stats.compacted_storage_size = self.bytes();
     }
 
     fn add_internal_stats(&self, stats: &mut TopicInternalStats) {
@@ -260,6 +261,11 @@ impl Compaction {
     #[inline]
     pub(crate) fn has_ledger(&self) -> bool {
         self.stored_ledger().is_some()
+    }
+
+    /// The size of the compacted ledger, or 0 until that is open.
+    pub(crate) fn bytes(&self) -> u64 {
+        if let CompactedLedgerState::Open(compacted) = &self.latest { compacted.bytes } else { 0 }
     }
 
     /// The compacted ledger if there is one, or why it cannot be read. Returns `None` while it is being opened.
@@ -630,7 +636,10 @@ impl Compaction {
             return;
         }
         match (done, &self.step) {
-            (BackgroundTaskResult::Delays(_) | BackgroundTaskResult::Expired(_), _) => {
+            (
+                BackgroundTaskResult::Delays(_) | BackgroundTaskResult::Expired(_) | BackgroundTaskResult::Found { .. },
+                _,
+            ) => {
                 unreachable!("the topic handles these")
             }
             (BackgroundTaskResult::LedgerIdAllocated(Ok(ledger)), Step::AllocatingId) => {

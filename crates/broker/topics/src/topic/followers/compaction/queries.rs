@@ -1,4 +1,5 @@
-//! Requests whose answer depends on the compacted ledger: statistics, and skipping messages of a trimmed backlog.
+//! Requests whose answer depends on the compacted ledger: statistics, the entries before the log, and skipping messages
+//! of a trimmed backlog.
 //!
 //! They wait while that ledger is being opened. Only the ledger knows how many messages a trimmed backlog has, so a
 //! background task counts them.
@@ -7,9 +8,11 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
+use managed_ledger::Position;
 
 use super::trimmed::Count;
 use super::{CompactedLedgerState, Compaction};
+use crate::TrimmedEntries;
 use crate::background_tasks::BackgroundTask;
 use crate::background_tasks::compacted::{CompactedError, CountCompacted, Counted, CountedBacklog};
 use crate::mailbox::Reply;
@@ -28,6 +31,11 @@ pub(crate) enum CountedQuery {
         subscription: Arc<str>,
         entries: u64,
         reply: Reply<()>,
+    },
+    /// See [`crate::TopicRequest::Trimmed`]. It needs no count.
+    Trimmed {
+        subscription: Option<String>,
+        reply: Reply<Option<TrimmedEntries>>,
     },
 }
 
@@ -52,6 +60,7 @@ impl Compaction {
             let revision = match &query {
                 CountedQuery::Skip { subscription: name, .. } => (*name == subscription.name).then_some(0),
                 CountedQuery::Refresh | CountedQuery::Stats(_) => backlog.revision_to_count(ledger),
+                CountedQuery::Trimmed { .. } => None,
             };
             backlogs.extend(revision.map(|revision| CountedBacklog {
                 subscription: subscription.name.clone(),
@@ -111,9 +120,10 @@ impl Compaction {
             (CountedQuery::Refresh, _) => self.is_refreshing = false,
             // After a failure the statistics show the last count.
             (CountedQuery::Stats(query), _) => topic.ask(Request::Stats(query)),
-            (CountedQuery::Skip { reply, .. }, Err(error)) => {
-                let message = format!("cannot read the compacted ledger of topic {}: {error}", topic.name);
-                drop(reply.send(Err(BrokerError::new(BrokerErrorKind::Persistence, message))));
+            (CountedQuery::Skip { reply, .. }, Err(error)) => drop(reply.send(Err(unreadable(topic, &error)))),
+            (CountedQuery::Trimmed { reply, .. }, Err(error)) => drop(reply.send(Err(unreadable(topic, &error)))),
+            (CountedQuery::Trimmed { subscription, reply }, Ok(_)) => {
+                drop(reply.send(Ok(self.trimmed_entries(subscription.as_deref(), topic))));
             }
             (CountedQuery::Skip { subscription, entries, reply }, Ok(counted)) => {
                 let Some(cursor) = topic.consuming.subscriptions.get(&subscription).map(|found| found.cursor) else {
@@ -125,4 +135,22 @@ impl Compaction {
             }
         }
     }
+
+    fn trimmed_entries(&self, subscription: Option<&str>, topic: &FollowedTopic<'_>) -> Option<TrimmedEntries> {
+        let compacted = self.readable_ledger()?.ok()??;
+        let log_start = topic.log.start();
+        let ranges = match subscription.filter(|name| topic.log.cursor_named(name).is_some()) {
+            Some(name) => {
+                let backlog = topic.consuming.subscriptions.get(name)?.trimmed.as_ref();
+                backlog.filter(|backlog| backlog.is_pending())?.stored_ranges()
+            }
+            None => vec![Position::EARLIEST..log_start],
+        };
+        Some(TrimmedEntries { compacted, ranges, log_start, log_entries: topic.log.stats().entries })
+    }
+}
+
+fn unreadable(topic: &FollowedTopic<'_>, error: &str) -> BrokerError {
+    let message = format!("cannot read the compacted ledger of topic {}: {error}", topic.name);
+    BrokerError::new(BrokerErrorKind::Persistence, message)
 }
