@@ -18,6 +18,7 @@ use broker::api::{
 };
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
+use lenient_json::Document;
 use network::{Lease, PublishAccount};
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
@@ -51,7 +52,7 @@ pub(crate) fn routes() -> Routes {
         .route(&format!("{topic}/partitions/{{number}}"), post(permission, produce))
 }
 
-/// The JSON body of a publish request.
+/// The JSON body of a publish request, without its `messages`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PublishRequest {
@@ -60,7 +61,6 @@ struct PublishRequest {
     key_schema: Option<String>,
     value_schema: Option<String>,
     producer_name: Option<String>,
-    messages: Vec<Value>,
 }
 
 /// One message of a [`PublishRequest`].
@@ -94,10 +94,12 @@ async fn produce(
     body: Body,
 ) -> Answer {
     let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
-    let publish: PublishRequest =
-        body.parse()?.ok_or_else(|| bad(r#"expected {"messages":[{"payload":"…"}]}"#.to_owned()))?;
+    let expected = || bad(r#"expected {"messages":[{"payload":"…"}]}"#.to_owned());
+    let mut body = body.document().ok_or_else(expected)?;
+    let given = body.take_items("messages").ok_or_else(expected)?;
+    let publish: PublishRequest = body.read().map_err(Refusal::malformed)?;
     let name = publish.producer_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "RestProducer".to_owned());
-    if publish.messages.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
+    if given.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
         return Err(bad(format!(
             "expected at most {MAX_MESSAGES} messages and a producerName of at most {MAX_NAME_BYTES} bytes"
         )));
@@ -113,8 +115,8 @@ async fn produce(
     };
     // Validate all messages and their schema before anything is stored.
     let encoding = Encoding::of(&schema).map_err(bad)?;
-    let mut messages: Vec<EncodedMessage> = Vec::with_capacity(publish.messages.len());
-    for (index, message) in publish.messages.into_iter().enumerate() {
+    let mut messages: Vec<EncodedMessage> = Vec::with_capacity(given.len());
+    for (index, message) in given.into_iter().enumerate() {
         let next_id = messages.last().map_or(0, |(before, _)| before.sequence_id + 1);
         let built = build(message, &name, next_id, &encoding, admin.broker.config().max_message_bytes);
         messages.push(built.map_err(|why| bad(format!("message {index}: {why}")))?);
@@ -201,13 +203,13 @@ type EncodedMessage = (MessageMetadata, Vec<u8>);
 
 /// Validates and encodes one message. `next_id` is the lowest sequence id that it may have.
 fn build(
-    message: Value,
+    message: Document,
     producer: &str,
     next_id: u64,
     encoding: &Encoding,
     max_bytes: usize,
 ) -> Result<EncodedMessage, String> {
-    let message: Message = lenient_json::from_value(message).map_err(|error| error.to_string())?;
+    let message: Message = message.read().map_err(|error| error.to_string())?;
     let (key, payload) = encoding.encode(message.key, &message.payload)?;
     let event_time = message.event_time.filter(|time| time != "").map(|time| {
         whole_number(&time)

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use broker::api::discarding::{Reason, ReasonKind};
 use broker::api::{BrokerError, Found, FoundSubscription, Incarnation, TopicName};
 use bytes::Bytes;
+use lenient_json::Document;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ use crate::reply::{self, Refusal};
 ///
 /// Extraction fails with 415 for another content type (an empty body needs none), and with a plain-text 400 for
 /// malformed JSON.
-pub struct Body(Option<Value>);
+pub struct Body(Option<Document>);
 
 impl<S: Send + Sync> FromRequest<S> for Body {
     type Rejection = Response;
@@ -35,9 +36,8 @@ impl<S: Send + Sync> FromRequest<S> for Body {
             let reason = "the body has to be JSON: send the header `Content-Type: application/json`";
             return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason).into_response());
         }
-        match lenient_json::parse(&bytes) {
-            Ok(Value::Null) => Ok(Self(None)),
-            Ok(value) => Ok(Self(Some(value))),
+        match Document::parse(&bytes) {
+            Ok(document) => Ok(Self(Some(document).filter(|document| !document.value.is_null()))),
             Err(error) => Err(Refusal::malformed(error).into_response()),
         }
     }
@@ -53,17 +53,21 @@ fn is_json(headers: &HeaderMap) -> bool {
 impl Body {
     #[cfg(test)]
     pub(crate) fn of(value: Value) -> Self {
-        Self(Some(value))
+        Self(Some(value.into()))
     }
 
     pub(crate) fn value(self) -> Option<Value> {
+        self.0.map(|document| document.value)
+    }
+
+    pub(crate) fn document(self) -> Option<Document> {
         self.0
     }
 
     /// Normalizes a body that holds either a namespace's bundles or all of its policies to the latter form.
     pub(crate) fn or_bundles(self) -> Self {
         let is_bundles = |value: &Value| value.get("numBundles").is_some() || value.get("boundaries").is_some();
-        Self(self.0.map(|value| if is_bundles(&value) { json!({ "bundles": value }) } else { value }))
+        Self(self.0.map(|body| if is_bundles(&body.value) { json!({ "bundles": body.value }).into() } else { body }))
     }
 
     /// Parses a body that must not be empty. `what` describes the expected content in the 400 response.
@@ -74,7 +78,7 @@ impl Body {
 
     /// Parses the body. Returns `None` if it is empty, and 400 if it has the wrong shape. Unknown fields are ignored.
     pub(crate) fn parse<T: DeserializeOwned>(self) -> Result<Option<T>, Refusal> {
-        self.0.map(|value| lenient_json::from_value(value).map_err(Refusal::malformed)).transpose()
+        self.0.map(|document| document.read().map_err(Refusal::malformed)).transpose()
     }
 }
 

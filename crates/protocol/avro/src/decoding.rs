@@ -2,10 +2,10 @@
 
 use apache_avro::schema::Schema as Type;
 use apache_avro::types::Value as Datum;
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Value};
 
 use crate::definition::{Definition, map_values};
-use crate::{AvroError, bounds, invalid};
+use crate::{AvroError, bounds, invalid, numbers};
 
 /// What becomes of a record's null fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,8 +36,8 @@ fn to_json(definition: &Definition, kind: &Type, datum: Datum, nulls: Nulls) -> 
         (_, Datum::Boolean(flag)) => flag.into(),
         (_, Datum::Int(number)) => number.into(),
         (_, Datum::Long(number)) => number.into(),
-        (_, Datum::Float(number)) => finite(number.into())?,
-        (_, Datum::Double(number)) => finite(number)?,
+        (_, Datum::Float(number)) => numbers::of_float(number),
+        (_, Datum::Double(number)) => numbers::of_double(number),
         (_, Datum::String(text) | Datum::Enum(_, text)) => text.into(),
         (_, Datum::Bytes(bytes) | Datum::Fixed(_, bytes)) => Value::String(bytes.into_iter().map(char::from).collect()),
         (Type::Array(array), Datum::Array(items)) => {
@@ -64,10 +64,6 @@ fn to_json(definition: &Definition, kind: &Type, datum: Datum, nulls: Nulls) -> 
 fn fields<const N: usize>(record: Datum) -> Option<[Datum; N]> {
     let Datum::Record(fields) = record else { return None };
     <[_; N]>::try_from(fields).ok().map(|fields| fields.map(|(_, value)| value))
-}
-
-fn finite(number: f64) -> Result<Value, AvroError> {
-    Number::from_f64(number).map_or_else(|| invalid("a number is not finite"), |number| Ok(number.into()))
 }
 
 fn mismatch<T>() -> Result<T, AvroError> {

@@ -2,15 +2,15 @@
 
 use apache_avro::schema::{RecordSchema, Schema as Type, SchemaKind, UnionSchema};
 use apache_avro::types::Value as Datum;
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 use crate::definition::{Definition, map_values};
-use crate::{AvroError, invalid};
+use crate::{AvroError, invalid, numbers};
 
 /// How unions and records are written in JSON.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// A union takes the first branch that fits, and a missing field is null.
+    /// A union takes the first branch that changes the value least, and a missing field is null.
     Plain,
     /// Avro's JSON encoding.
     AvroJson,
@@ -48,8 +48,8 @@ impl Encoder<'_> {
                 Some(number) => Datum::Long(number),
                 None => return invalid(format!("{number} is not a 64-bit integer")),
             },
-            (Type::Float, Value::Number(number)) => Datum::Float(number.as_f64().unwrap_or_default() as f32),
-            (Type::Double, Value::Number(number)) => Datum::Double(number.as_f64().unwrap_or_default()),
+            (Type::Float, _) if let Some(number) = numbers::to_float(value) => Datum::Float(number),
+            (Type::Double, _) if let Some(number) = numbers::to_double(value) => Datum::Double(number),
             (Type::String, Value::String(text)) => Datum::String(text.clone()),
             (Type::Bytes, Value::String(text)) => Datum::Bytes(from_latin(text)?),
             (Type::Fixed(fixed), Value::String(text)) => match from_latin(text)? {
@@ -64,7 +64,7 @@ impl Encoder<'_> {
                 Datum::Array(items.iter().map(|item| self.datum(&array.items, item)).collect::<Result<_, _>>()?)
             }
             (Type::Record(record), Value::Object(members)) => self.record(record, members)?,
-            (Type::Union(union), _) if self.dialect == Dialect::Plain => self.first_branch(union, value)?,
+            (Type::Union(union), _) if self.dialect == Dialect::Plain => self.closest_branch(union, value)?,
             (Type::Union(union), _) => self.named_branch(union, value)?,
             _ => return invalid(format!("{value} is not of type {}", name_of(kind))),
         })
@@ -84,19 +84,22 @@ impl Encoder<'_> {
         Ok(Datum::Record(fields))
     }
 
-    fn first_branch(&self, union: &UnionSchema, value: &Value) -> Result<Datum, AvroError> {
-        let mut last = invalid("a union without types");
+    fn closest_branch(&self, union: &UnionSchema, value: &Value) -> Result<Datum, AvroError> {
+        let mut failure = invalid("a union without types");
+        let mut closest = None;
         for (kind, branch) in union.variants().iter().zip(0..) {
             // Most unions are optional values, whose error would be formatted for nothing.
             if matches!(kind, Type::Null) && !value.is_null() && union.variants().len() > 1 {
                 continue;
             }
-            last = self.datum(kind, value).map(|datum| Datum::Union(branch, Box::new(datum)));
-            if last.is_ok() {
-                break;
+            match self.datum(kind, value) {
+                Ok(datum) if holds(&datum, value) => return Ok(Datum::Union(branch, Box::new(datum))),
+                Ok(Datum::Float(_)) if closest.is_some() => {}
+                Ok(datum) => closest = Some(Datum::Union(branch, Box::new(datum))),
+                Err(error) => failure = Err(error),
             }
         }
-        last
+        closest.map_or(failure, Ok)
     }
 
     fn named_branch(&self, union: &UnionSchema, value: &Value) -> Result<Datum, AvroError> {
@@ -110,6 +113,19 @@ impl Encoder<'_> {
             Some((kind, branch)) => Ok(Datum::Union(branch, Box::new(self.datum(kind, value)?))),
             None => invalid(format!("the union has no type `{name}`")),
         }
+    }
+}
+
+/// Returns whether a datum is exactly the value from which it was made. A string is better kept as one.
+fn holds(datum: &Datum, value: &Value) -> bool {
+    let is_exact = |stored: f64| match value.as_number().and_then(Number::as_i128) {
+        Some(integer) => stored as i128 == integer,
+        None => value.as_f64() == Some(stored),
+    };
+    match datum {
+        Datum::Float(number) => is_exact(f64::from(*number)) || value.is_f64() && numbers::of_float(*number) == *value,
+        Datum::Double(number) => is_exact(*number),
+        _ => true,
     }
 }
 

@@ -13,6 +13,7 @@ mod bounds;
 mod decoding;
 mod definition;
 mod encoding;
+pub mod numbers;
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub struct AvroError(String);
 /// they were written with.
 ///
 /// In the JSON values, a union is the plain value of its branch, and bytes are a string with one character per byte.
+/// Floats and doubles are those of [`numbers`].
 #[derive(Clone)]
 pub struct Schema(Arc<Definition>);
 
@@ -160,6 +162,36 @@ mod tests {
             let bytes = parsed.encode(&value).unwrap();
             assert_eq!(hex(&bytes), expected, "{schema}");
             assert_eq!(parsed.decode(&bytes).unwrap(), value, "{schema}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_stored_exactly() {
+        let double = |number: f64| hex(&number.to_le_bytes());
+        let float = |number: f32| hex(&number.to_le_bytes());
+        for (schema, text, expected) in [
+            (json!("double"), "38.448624110701644", double(38.448_624_110_701_644)),
+            (json!("double"), "-0.0", double(-0.0)),
+            (json!("double"), r#""NaN""#, double(f64::NAN)),
+            (json!("float"), "0.1", float(0.1)),
+            (json!("float"), "7.038531e-26", float(7.038_531e-26)),
+            (json!("float"), "3.4028235e38", float(f32::MAX)),
+            (json!("float"), r#""-Infinity""#, float(f32::NEG_INFINITY)),
+            // A union takes the first branch that holds the value.
+            (json!(["float", "double"]), "0.1", format!("00{}", float(0.1))),
+            (json!(["float", "double"]), "38.448624110701644", format!("02{}", double(38.448_624_110_701_644))),
+            (json!(["float", "int"]), "16777217", "0282808010".to_owned()),
+            (json!(["double", "long"]), "9007199254740993", "028280808080808020".to_owned()),
+            (json!(["double", "string"]), r#""NaN""#, "02064e614e".to_owned()),
+            (json!(["null", "double"]), r#""Infinity""#, format!("02{}", double(f64::INFINITY))),
+        ] {
+            let value: Value = text.parse().unwrap();
+            let bytes = parse(&schema).encode(&value).unwrap();
+            assert_eq!(hex(&bytes), expected, "{schema} {text}");
+            assert_eq!(parse(&schema).decode(&bytes).unwrap(), value, "{schema} {text}");
+        }
+        for value in [json!(1e39), json!("1.5"), json!("nan")] {
+            parse(&json!("float")).encode(&value).unwrap_err();
         }
     }
 

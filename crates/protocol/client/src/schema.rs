@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use avro::numbers;
 pub use avro::{AvroError, AvroJson};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -43,7 +44,7 @@ pub enum SchemaError {
 }
 
 /// Converts between JSON values and payloads. Bytes are Base64 text, times are milliseconds, and a key-value pair is
-/// `{"key":…,"value":…}`.
+/// `{"key":…,"value":…}`. NaN and the infinities are the strings `"NaN"`, `"Infinity"` and `"-Infinity"`.
 #[derive(Debug)]
 pub struct Codec(Format);
 
@@ -103,8 +104,8 @@ impl Codec {
             (SchemaType::String, _) => value.as_str().map(|text| text.as_bytes().to_vec()),
             (SchemaType::Json, _) => Some(value.to_string().into_bytes()),
             (SchemaType::Bool, _) => value.as_bool().map(|flag| vec![u8::from(flag)]),
-            (SchemaType::Float, _) => value.as_f64().map(|number| (number as f32).to_be_bytes().to_vec()),
-            (SchemaType::Double, _) => value.as_f64().map(|number| number.to_be_bytes().to_vec()),
+            (SchemaType::Float, _) => numbers::to_float(value).map(|number| number.to_be_bytes().to_vec()),
+            (SchemaType::Double, _) => numbers::to_double(value).map(|number| number.to_be_bytes().to_vec()),
             _ => return Err(SchemaError::Unsupported(kind)),
         };
         bytes.map(Bytes::from).ok_or(SchemaError::Mismatch(kind))
@@ -131,8 +132,8 @@ impl Codec {
             (SchemaType::String, _) => std::str::from_utf8(payload).ok().map(Value::from),
             (SchemaType::Json, _) => serde_json::from_slice(payload).ok(),
             (SchemaType::Bool, _) => <[u8; 1]>::try_from(payload).ok().map(|[byte]| (byte != 0).into()),
-            (SchemaType::Float, _) => payload.try_into().ok().map(|bytes| f32::from_be_bytes(bytes).into()),
-            (SchemaType::Double, _) => payload.try_into().ok().map(|bytes| f64::from_be_bytes(bytes).into()),
+            (SchemaType::Float, _) => payload.try_into().ok().map(f32::from_be_bytes).map(numbers::of_float),
+            (SchemaType::Double, _) => payload.try_into().ok().map(f64::from_be_bytes).map(numbers::of_double),
             _ => return Err(SchemaError::Unsupported(kind)),
         };
         value.ok_or(SchemaError::Mismatch(kind))

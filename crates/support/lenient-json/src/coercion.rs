@@ -7,14 +7,16 @@ use serde::de::{Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Map, Value};
 
-pub(crate) struct Lenient(pub(crate) Value);
+use crate::document::{Document, items_of};
+
+pub(crate) struct Lenient(pub(crate) Document);
 
 /// From this magnitude on, a double no longer stands for a single integer.
 const FIRST_INEXACT: f64 = 9_007_199_254_740_992.0;
 
 impl Lenient {
     fn integer(self) -> Value {
-        let converted = match &self.0 {
+        let converted = match &self.0.value {
             Value::Number(number) if number.is_f64() => {
                 number.as_f64().filter(|number| number.abs() < FIRST_INEXACT).map(|number| Value::from(number as i64))
             }
@@ -24,19 +26,19 @@ impl Lenient {
             },
             _ => None,
         };
-        converted.unwrap_or(self.0)
+        converted.unwrap_or(self.0.value)
     }
 
     fn float(self) -> Value {
-        let converted = self.0.as_str().and_then(|text| match text.trim() {
+        let converted = self.0.value.as_str().and_then(|text| match text.trim() {
             "" => Some(0.0),
             text => text.parse::<f64>().ok().filter(|number| number.is_finite()),
         });
-        converted.map_or(self.0, Value::from)
+        converted.map_or(self.0.value, Value::from)
     }
 
     fn boolean(self) -> Value {
-        let converted = match &self.0 {
+        let converted = match &self.0.value {
             Value::Number(number) if !number.is_f64() => Some(number.as_u64() != Some(0)),
             Value::String(text) => match text.trim() {
                 text if text.eq_ignore_ascii_case("true") => Some(true),
@@ -45,11 +47,12 @@ impl Lenient {
             },
             _ => None,
         };
-        converted.map_or(self.0, Value::Bool)
+        converted.map_or(self.0.value, Value::Bool)
     }
 
     fn string(self) -> Value {
-        match self.0 {
+        match self.0.value {
+            Value::Number(_) if self.0.written.is_string() => self.0.written,
             scalar @ (Value::Number(_) | Value::Bool(_)) => Value::String(scalar.to_string()),
             other => other,
         }
@@ -57,9 +60,15 @@ impl Lenient {
 }
 
 /// The members that are not null. Names are lenient too, so that a map can have numbers as keys.
-fn members<'de>(object: Map<String, Value>) -> MapDeserializer<'de, impl Iterator<Item = (Lenient, Lenient)>, Error> {
+fn members<'de>(
+    object: Map<String, Value>,
+    mut written: Value,
+) -> MapDeserializer<'de, impl Iterator<Item = (Lenient, Lenient)>, Error> {
     let present = object.into_iter().filter(|(_, value)| !value.is_null());
-    MapDeserializer::new(present.map(|(name, value)| (Lenient(Value::String(name)), Lenient(value))))
+    MapDeserializer::new(present.map(move |(name, value)| {
+        let written = written.get_mut(&name).map(Value::take).unwrap_or_default();
+        (Lenient(Value::String(name).into()), Lenient(Document { value, written }))
+    }))
 }
 
 /// Defines methods that apply `$convert` and then call the same method of [`Value`].
@@ -82,7 +91,7 @@ impl<'de> Deserializer<'de> for Lenient {
     forward_to_deserialize_any!(bytes byte_buf unit unit_struct identifier);
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.0.deserialize_any(visitor)
+        self.0.value.deserialize_any(visitor)
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -90,7 +99,7 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.0.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
@@ -98,10 +107,9 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.0 {
-            Value::Array(mut items) => {
-                items.retain(|item| !item.is_null());
-                SeqDeserializer::<_, Error>::new(items.into_iter().map(Lenient)).deserialize_any(visitor)
+        match self.0.value {
+            Value::Array(items) => {
+                SeqDeserializer::<_, Error>::new(items_of(items, self.0.written).map(Lenient)).deserialize_any(visitor)
             }
             other => other.deserialize_seq(visitor),
         }
@@ -121,8 +129,8 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.0 {
-            Value::Object(object) => members(object).deserialize_any(visitor),
+        match self.0.value {
+            Value::Object(object) => members(object, self.0.written).deserialize_any(visitor),
             other => other.deserialize_map(visitor),
         }
     }
@@ -142,9 +150,9 @@ impl<'de> Deserializer<'de> for Lenient {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        match self.0 {
+        match self.0.value {
             Value::Object(object) if object.len() == 1 => {
-                visitor.visit_enum(MapAccessDeserializer::new(members(object)))
+                visitor.visit_enum(MapAccessDeserializer::new(members(object, self.0.written)))
             }
             other => other.deserialize_enum(name, variants, visitor),
         }

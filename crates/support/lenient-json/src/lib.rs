@@ -1,20 +1,21 @@
 //! Reads JSON as leniently as Pulsar's JSON library, Jackson, reads it, and in bounded memory.
 //!
 //! [`from_slice`], [`from_str`] and [`from_value`] replace the functions of `serde_json` for everything that a caller
-//! sends. Stored data is read strictly.
+//! sends. Stored data is read strictly. A [`Value`] has forgotten how its numbers were written, and a [`Document`] has not.
 //!
 //! | Expected | Also accepted |
 //! |---|---|
 //! | an integer | a number with a fraction, which is truncated; a string of digits; `""` as 0 |
 //! | a floating-point number | a string that holds a number; `""` as 0 |
 //! | a boolean | `"true"` and `"false"` in any letter case; an integer, of which only 0 is false; `""` as false |
-//! | a string | a boolean; a number, in its shortest notation |
+//! | a string | a boolean; a number, as it is written |
 //! | an object or an array | `null` members, which are treated as absent |
 //!
 //! Of two members with the same name the last counts. A [`Value`] is passed on unchanged, and so is whatever serde
 //! buffers before it knows the type: the contents of `untagged` and internally tagged enums, and of `flatten` fields.
 
 mod coercion;
+mod document;
 pub mod fuzz;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,8 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _, alphabet};
 use serde::de::{DeserializeOwned, Deserializer, Error as _};
 use serde_json::{Error, Value};
+
+pub use self::document::Document;
 
 /// The most names and values that a document may have, with an object counting as ten values.
 ///
@@ -45,7 +48,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// # Errors
 /// The text is not JSON, exceeds [`MAX_VALUES`] or 127 levels of nesting, or does not have the shape of `T`.
 pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
-    from_value(parse(text)?)
+    Document::parse(text)?.read()
 }
 
 /// Like [`from_slice`], for a string.
@@ -60,7 +63,7 @@ pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, Error> {
 
 /// Returns the deserializer that [`from_value`] uses.
 pub fn deserializer<'de>(value: Value) -> impl Deserializer<'de, Error = Error> {
-    coercion::Lenient(value)
+    coercion::Lenient(value.into())
 }
 
 /// Parses a document within the limits of [`from_slice`], without converting it.

@@ -40,6 +40,18 @@ fn strings() {
 }
 
 #[test]
+fn a_number_becomes_the_string_of_its_characters() {
+    for text in ["1.10", "1e3", "-0", "2.50E-7", "12345678901234567890123", "0.1234567890123456789"] {
+        check(&[(text, text.to_owned())], &[]);
+        let nested = format!(r#"{{"a\"1":[null,"2\\",{text},true,7]}}"#);
+        let items = Vec::from(["2\\", text, "true", "7"].map(String::from));
+        check(&[(&nested, BTreeMap::from([("a\"1".to_owned(), items.clone())]))], &[]);
+        let taken = Document::parse(nested.as_bytes()).unwrap().take_items("a\"1").unwrap();
+        assert_eq!(Vec::from_iter(taken.into_iter().map(|item| item.read::<String>().unwrap())), items);
+    }
+}
+
+#[test]
 fn nested_values_are_converted_and_nulls_are_absent() {
     #[derive(Debug, Default, PartialEq, Deserialize)]
     #[serde(default)]

@@ -95,6 +95,19 @@ impl ValueEncoder {
                 Self::Plain(|text| Some(text.parse::<$type>().ok()?.to_be_bytes().to_vec()), $expected)
             };
         }
+        // Digits that are out of range would be read as an infinity.
+        macro_rules! float {
+            ($type:ty, $expected:literal) => {
+                Self::Plain(
+                    |text| {
+                        let number = text.parse::<$type>().ok()?;
+                        let has_digits = text.bytes().any(|byte| byte.is_ascii_digit());
+                        (number.is_finite() || !has_digits).then(|| number.to_be_bytes().to_vec())
+                    },
+                    $expected,
+                )
+            };
+        }
         Ok(match kind {
             Type::None | Type::String => Self::Plain(|text| Some(text.into()), "text"),
             Type::Json => Self::Plain(
@@ -108,8 +121,8 @@ impl ValueEncoder {
             Type::Int16 => number!(i16, "a whole number of 16 bits"),
             Type::Int32 => number!(i32, "a whole number of 32 bits"),
             Type::Int64 => number!(i64, "a whole number of 64 bits"),
-            Type::Float => number!(f32, "a number"),
-            Type::Double => number!(f64, "a number"),
+            Type::Float => float!(f32, "a number within the range of a float"),
+            Type::Double => float!(f64, "a number within the range of a double"),
             Type::Date | Type::Time | Type::Timestamp => number!(i64, "milliseconds since 1970"),
             Type::Avro => Self::Avro(Box::new(AvroJson::parse(definition).map_err(|error| error.to_string())?)),
             Type::Protobuf
@@ -149,6 +162,8 @@ mod tests {
             ("INT8", "128", None),
             ("INT16", "-2", Some(b"\xff\xfe")),
             ("FLOAT", "1.5", Some(b"\x3f\xc0\0\0")),
+            ("FLOAT", "Infinity", Some(b"\x7f\x80\0\0")),
+            ("FLOAT", "1e39", None),
             ("JSON", "{", None),
             ("AVRO", r#"{"a":null}"#, Some(b"\0")),
             ("AVRO", r#"{"a":{"long":3}}"#, Some(b"\x04\x06")),
