@@ -14,12 +14,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("runtime", &[]),
     ("platform", &[]),
     ("java-properties", &[]),
+    ("control-characters", &[]),
+    ("iso-time", &[]),
+    ("yaml-file", &["java-properties"]),
     ("tls", &["java-properties"]),
     ("allocator", &[]),
     ("buffer-pool", &["allocator"]),
     ("lenient-json", &[]),
     ("proof", &[]),
-    ("telemetry", &[]),
+    ("telemetry", &["control-characters"]),
     ("disk", &[]),
     ("checksum", &[]),
     ("git-commit", &[]),
@@ -35,16 +38,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("traces", &["tls", "pulsar-proto", "http-client"]),
     ("avro", &[]),
     ("client", &["avro", "tls", "pulsar-proto", "http-client", "java-properties", "lenient-json", "tenant-budget"]),
-    ("cli-common", &["client"]),
-    ("json-record", &["client", "pulsar-proto"]),
+    ("cli-common", &["control-characters", "client"]),
+    ("json-record", &["control-characters", "iso-time", "client", "pulsar-proto"]),
     ("bookkeeper-proto", &["checksum"]),
     ("metadata", &["tls", "disk"]),
     ("cluster-features", &[]),
     ("cluster-version", &["bookkeeper-proto", "cluster-features", "metadata"]),
     ("audit-trail", &["metadata"]),
     ("authentication", &["tls", "pulsar-proto", "http-client", "java-properties", "metadata", "cluster-version"]),
-    ("cli-tools", &["pulsar-proto", "authentication", "client", "cli-common", "java-properties", "json-record"]),
-    ("metadata-remote", &["tls", "http-client", "java-properties", "metadata"]),
+    (
+        "cli-tools",
+        &["iso-time", "pulsar-proto", "authentication", "client", "cli-common", "java-properties", "json-record"],
+    ),
+    ("metadata-remote", &["yaml-file", "tls", "http-client", "java-properties", "metadata"]),
     ("bookie", &["buffer-pool", "checksum", "disk", "bookkeeper-proto"]),
     (
         "bookie-server",
@@ -79,7 +85,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("delayed-delivery", &["bookkeeper-proto", "managed-ledger"]),
     ("transactions", &["pulsar-proto"]),
     ("replication", &["checksum", "pulsar-proto", "managed-ledger"]),
-    ("broker-types", &["pulsar-proto", "policies", "authorization", "rate-limit"]),
+    ("broker-types", &["iso-time", "pulsar-proto", "policies", "authorization", "rate-limit"]),
     ("load-balancer", &["broker-types"]),
     ("scalable", &["pulsar-proto", "broker-types"]),
     (
@@ -90,6 +96,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "schemas",
         &[
+            "iso-time",
             "bookkeeper-proto",
             "pulsar-proto",
             "kafka-records",
@@ -187,6 +194,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "websocket",
         &[
+            "iso-time",
             "authorization",
             "lenient-json",
             "pulsar-proto",
@@ -305,6 +313,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "amqp-listener",
         &[
+            "java-properties",
             "admin",
             "lenient-json",
             "telemetry",
@@ -320,7 +329,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("function-model", &["lenient-json", "pulsar-proto"]),
     ("function-scheduler", &[]),
-    ("function-runtime", &["tls", "http-client", "metadata", "function-model"]),
+    ("function-runtime", &["yaml-file", "tls", "http-client", "metadata", "function-model"]),
     (
         "metadata-backup",
         &[
@@ -341,6 +350,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "admin-cli",
         &[
+            "yaml-file",
             "tls",
             "lenient-json",
             "pulsar-proto",

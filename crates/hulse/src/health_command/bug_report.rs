@@ -59,7 +59,7 @@ fn collect_and_write(args: &Args) -> Result<(), AnyError> {
     }
     let text = format!("{report:#}\n");
     if path.as_os_str() == "-" {
-        return Ok(std::io::stdout().write_all(text.as_bytes())?);
+        return Ok(cli_tools::ContentOutput::lock().write_all(text.as_bytes())?);
     }
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))

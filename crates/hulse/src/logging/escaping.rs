@@ -4,8 +4,9 @@
 use std::fmt::{self, Write as _};
 use std::io;
 
+use control_characters::escape_value;
 use serde_json::Value;
-use telemetry::{CUT, Escaped, needs_escape};
+use telemetry::{CUT, Escaped};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::debug_fn;
@@ -42,16 +43,7 @@ impl<W: io::Write> io::Write for JsonLines<W> {
             shorten(&mut event);
             event.to_string()
         });
-        let mut safe = String::with_capacity(line.len().min(MAX_VALUE_BYTES));
-        for character in shortened.as_deref().unwrap_or(&text).trim_end_matches('\n').chars() {
-            if needs_escape(character) {
-                // These characters occur only in strings, and all of them have 16 bits.
-                safe.push_str(&format!("\\u{:04x}", u32::from(character)));
-            } else {
-                safe.push(character);
-            }
-        }
-        safe.push('\n');
+        let safe = escape_value(shortened.as_deref().unwrap_or(&text).trim_end_matches('\n')).into_owned() + "\n";
         self.0.write_all(safe.as_bytes()).map(|()| line.len())
     }
 
@@ -115,7 +107,7 @@ mod tests {
         let [text, json] = logged(FORGED);
         let name = r"s\n INFO audit: x\r\u{1b}[2K\u{9b}\u{2028}\u{202e}ü";
         assert_eq!(text, format!(" INFO span{{of={name}}}: about {name} shown={name} count=5 quoted=\"a b\"\n"));
-        assert!(!json.strip_suffix('\n').unwrap().contains(needs_escape), "{json:?}");
+        assert!(!json.strip_suffix('\n').unwrap().contains(control_characters::needs_escape), "{json:?}");
         assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["shown"], FORGED);
     }
 

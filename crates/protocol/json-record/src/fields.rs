@@ -10,8 +10,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use sha2::{Digest as _, Sha256};
 
-use crate::time;
-
 /// Text, which the input may also give as a number or a boolean.
 #[derive(Debug, Serialize)]
 pub(crate) struct Scalar(pub(crate) String);
@@ -22,11 +20,11 @@ pub(crate) struct Headers(pub(crate) Vec<(String, String)>);
 
 impl Scalar {
     pub(crate) fn of_time(unix_ms: u64) -> Scalar {
-        Scalar(if unix_ms <= time::LAST_MS { time::text(unix_ms) } else { unix_ms.to_string() })
+        Scalar(if unix_ms <= iso_time::LAST_MS { iso_time::with_millis(unix_ms) } else { unix_ms.to_string() })
     }
 
     pub(crate) fn to_time(&self, field: &str) -> Result<u64, String> {
-        let unix_ms = self.0.parse().ok().or_else(|| u64::try_from(time::date(&self.0)?).ok());
+        let unix_ms = self.0.parse().ok().or_else(|| u64::try_from(iso_time::parse(&self.0)?).ok());
         unix_ms.ok_or_else(|| format!("`{field}` is neither Unix milliseconds nor a time such as 2030-06-28T16:53:08Z"))
     }
 }

@@ -22,7 +22,6 @@ mod record;
 mod schemas;
 #[cfg(test)]
 mod tests;
-pub mod time;
 
 pub use partitioner::{Key, KeySample, Partitioner};
 pub use payloads::{Payloads, ProtobufUse};

@@ -1,5 +1,6 @@
 //! Converts between payloads and the JSON of a record's `value`.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 
 use bytes::Bytes;
@@ -63,16 +64,16 @@ impl Payloads {
                 embeddable(text).or_else(|| to_raw_value(text).ok())
             }
         };
-        // JSON's null would be taken for a tombstone, and it also stands for a NaN.
-        Ok(value.filter(|value| value.get() != "null"))
+        // JSON's null would be taken for a tombstone.
+        Ok(value.filter(|value| value.get() != "null").and_then(escaped))
     }
 
     /// Returns whether publishing what [`Self::show`] has returned gives the same payload.
     ///
-    /// JSON does not tell the branch of a union or the order of a map, and a parser may round a number differently.
+    /// JSON does not tell the branch of a union or the order of a map, and an embedded document may have gained escapes.
     pub(crate) fn restores(&self, value: &RawValue, payload: &[u8]) -> bool {
         match self {
-            Payloads::Plain | Payloads::Text => true,
+            Payloads::Plain | Payloads::Text => value.get().starts_with('"') || value.get().as_bytes() == payload,
             Payloads::Json => self.encode(value).is_ok_and(|encoded| encoded == payload),
             Payloads::Encoded(codec) => {
                 parse(value).is_ok_and(|value| codec.encode(&value).is_ok_and(|encoded| encoded == payload))
@@ -176,6 +177,14 @@ fn lost_member<'a>(given: &'a Value, stored: &Value) -> Option<&'a str> {
 fn embeddable(text: &str) -> Option<Box<RawValue>> {
     let fits = text.starts_with(['{', '[']) && text.ends_with(['}', ']']) && !text.contains(['\n', '\r']);
     fits.then(|| RawValue::from_string(text.to_owned()).ok()).flatten()
+}
+
+/// Escapes the control characters that JSON allows in a string, such as U+009B.
+fn escaped(value: Box<RawValue>) -> Option<Box<RawValue>> {
+    match control_characters::escape_lines(value.get()) {
+        Cow::Owned(text) => RawValue::from_string(text).ok(),
+        Cow::Borrowed(_) => Some(value),
+    }
 }
 
 fn parse(value: &RawValue) -> Result<Value, String> {

@@ -13,7 +13,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::fields::{Headers, Scalar, from_base64, hash, present};
-use crate::{Payloads, SchemaName, time};
+use crate::{Payloads, SchemaName};
 
 /// A message as JSON. The names of the fields are a public interface.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -105,7 +105,7 @@ impl Record {
         Record {
             topic: Some(origin.topic),
             id: Some(Scalar(origin.id)),
-            time: Some(Scalar(time::text(origin.publish_time_ms))),
+            time: Some(Scalar::of_time(origin.publish_time_ms)),
             amqp: native(HulseField::Amqp).map(amqp),
             mqtt_flags: native(HulseField::Mqtt).and_then(|data| data.first().copied()),
             deliver_at: message.deliver_at_ms.map(Scalar::of_time),
@@ -147,6 +147,13 @@ impl Record {
     pub fn set_decoded_by_registry(&mut self) {
         self.decoded_by = Some(DecodedBy::Registry);
         self.schema = None;
+    }
+
+    /// Returns the record as one line, without its end. A terminal may get it through any pipe or file, so all control
+    /// characters are escaped, also those that JSON allows.
+    pub fn to_line(&self) -> String {
+        let line = serde_json::to_string(self).expect("a record has only strings as keys");
+        control_characters::escape_lines(&line).into_owned()
     }
 
     /// Parses a line of the input. The error describes what is wrong with it.

@@ -21,7 +21,7 @@ fn line(message: &OutgoingMessage, schema: Option<&Schema>) -> String {
     let mut record = Record::of(Origin { topic: "t".into(), id: "1:2".into(), publish_time_ms: 0 }, message);
     record.schema = schema.map(|schema| SchemaName::with_definition(schema, 3));
     let _ = record.set_value(message, &Payloads::of(schema, ProtobufUse::Json).unwrap());
-    serde_json::to_string(&record).unwrap()
+    record.to_line()
 }
 
 /// Reads a line for a topic whose schema is `latest`.
@@ -35,7 +35,8 @@ fn message(line: &str, latest: Option<&Schema>) -> Result<OutgoingMessage, Strin
 
 fn protobuf() -> Schema {
     let text = r#"syntax = "proto3"; import "google/protobuf/any.proto"; enum Size { S = 0; L = 1; }
-        message Order { string item_name = 1; int64 count = 2; Size size = 3; bytes code = 4; google.protobuf.Any more = 5; }"#;
+        message Order { string item_name = 1; int64 count = 2; Size size = 3; bytes code = 4; google.protobuf.Any more = 5;
+            double weight = 6; }"#;
     let any = GoogleFileResolver::new().open_file("google/protobuf/any.proto").unwrap();
     let files = FileDescriptorSet { file: vec![any.into(), File::from_source("o.proto", text).unwrap().into()] };
     let files = BASE64_STANDARD.encode(files.encode_to_vec());
@@ -189,6 +190,75 @@ fn payloads_come_back_byte_for_byte() {
         let back = message(&text, None).unwrap();
         assert_eq!((!back.is_null).then_some(&back.payload[..]), payload);
     }
+}
+
+#[test]
+fn a_line_has_no_control_characters() {
+    let text = "\x7f\u{9b}\u{200f}\u{202e}";
+    let schemas = [None, Some(of(SchemaType::String, "")), Some(of(SchemaType::Json, ""))];
+    for payload in [text.to_owned(), format!(r#"{{"a":"{text}"}}"#)] {
+        let properties = vec![(text.to_owned(), text.to_owned())];
+        let original = OutgoingMessage { key: Some(text.to_owned()), properties, ..Bytes::from(payload).into() };
+        for schema in &schemas {
+            let line = line(&original, schema.as_ref());
+            assert!(line.is_ascii() && line.contains(r#""key":"\u007f\u009b\u200f\u202e""#), "{line}");
+            assert_eq!(message(&line, None).unwrap(), original, "{line}");
+        }
+    }
+}
+
+/// Publishes the text of a number, and checks the stored bytes and what is printed of them.
+fn check_number(kind: SchemaType, definition: &str, text: &str, stored: &[u8]) {
+    let schema = of(kind, definition);
+    let published = message(&format!(r#"{{"value":{text}}}"#), Some(&schema)).unwrap();
+    assert_eq!(published.payload, stored, "{text} as {kind:?} {definition}");
+    let line = line(&published, Some(&schema));
+    assert!(line.ends_with(&format!(r#""value":{text}}}"#)), "{text}: {line}");
+    assert_eq!(message(&line, None).unwrap().payload, stored, "{line}");
+}
+
+#[test]
+fn drawn_numbers_survive_publishing_and_printing() {
+    let doubles = prop_oneof![-180.0..180.0_f64, any::<u64>().prop_map(f64::from_bits), Just(38.448_624_110_701_644)];
+    let floats =
+        prop_oneof![any::<u32>().prop_map(f32::from_bits), prop::sample::select(&[7.038_531e-26, f32::MAX, -0.0])];
+    let config = ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() };
+    proptest!(config, |(double in doubles, float in floats, long in any::<i64>())| {
+        prop_assume!(f64::is_finite(double) && f32::is_finite(float));
+        let text = serde_json::to_string(&double).unwrap();
+        check_number(SchemaType::Double, "", &text, &double.to_be_bytes());
+        check_number(SchemaType::Avro, r#""double""#, &text, &double.to_le_bytes());
+        // The digits are those of the float, and their layout is that of a double.
+        let text = serde_json::to_string(&float.to_string().parse::<f64>().unwrap()).unwrap();
+        check_number(SchemaType::Float, "", &text, &float.to_be_bytes());
+        check_number(SchemaType::Avro, r#""float""#, &text, &float.to_le_bytes());
+        let mut zigzag = Vec::new();
+        prost::encoding::encode_varint((long << 1 ^ long >> 63).cast_unsigned(), &mut zigzag);
+        check_number(SchemaType::Int64, "", &long.to_string(), &long.to_be_bytes());
+        check_number(SchemaType::Avro, r#""long""#, &long.to_string(), &zigzag);
+        let document = format!(r#"{{"a":{long}{}.10,"b":{double:e}}}"#, long.unsigned_abs());
+        check_number(SchemaType::Json, "", &document, document.as_bytes());
+    });
+    for (text, number) in [("NaN", f64::NAN), ("Infinity", f64::INFINITY), ("-Infinity", f64::NEG_INFINITY)] {
+        check_number(SchemaType::Double, "", &format!("{text:?}"), &number.to_be_bytes());
+        check_number(SchemaType::Avro, r#""double""#, &format!("{text:?}"), &number.to_le_bytes());
+    }
+}
+
+#[test]
+fn drawn_numbers_survive_protobuf() {
+    let schema = protobuf();
+    let config = ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() };
+    proptest!(config, |(count in 1..=i64::MAX, weight in prop_oneof![-180.0..180.0_f64, prop::num::f64::NORMAL])| {
+        let mut stored = Vec::new();
+        prost::encoding::int64::encode(2, &count, &mut stored);
+        prost::encoding::double::encode(6, &weight, &mut stored);
+        let typed = format!(r#"{{"value":{{"count":{count},"weight":{weight:e}}}}}"#);
+        let published = message(&typed, Some(&schema)).unwrap();
+        prop_assert_eq!(&published.payload, &stored, "{}", typed);
+        let printed: serde_json::Value = line(&published, Some(&schema)).parse().unwrap();
+        prop_assert_eq!(&printed["value"], &serde_json::json!({ "count": count.to_string(), "weight": weight }));
+    });
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Write as _};
 
+use control_characters::needs_escape;
+
 /// Marks the end of a value that was cut.
 pub const CUT: char = '…';
 
@@ -39,10 +41,4 @@ impl<W: fmt::Write> fmt::Write for Escaped<'_, W> {
         }
         Ok(())
     }
-}
-
-/// Whether a character ends a line, controls a terminal, or changes the direction in which text is displayed.
-pub fn needs_escape(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -14,7 +14,7 @@ mod readings;
 mod roles;
 
 pub use audit::{AuditKind, AuditRecord, AuditReport, AuditSink, audit_login, audit_refusal, set_audit_sink};
-pub use escaping::{CUT, Escaped, escaped, needs_escape};
+pub use escaping::{CUT, Escaped, escaped};
 pub use latencies::{Latencies, LocalLatencies};
 pub use page::{Labels, Number, Page, Sample};
 pub use readings::{LatencyCounts, Window};

@@ -1,11 +1,12 @@
 //! Prints to standard output and standard error without panicking when the pipe is closed, as in `hulse keys | head`.
 //!
 //! Names, properties and error messages come from a server, where any client may have chosen them. Their control
-//! characters are printed as `\u001b`, so that they cannot move the cursor or send commands to the terminal. That form
-//! is also valid inside a JSON string, so escaping a JSON document does not change its meaning.
+//! characters are escaped, so that they cannot move the cursor or send commands to the terminal.
 
-use std::borrow::Cow;
 use std::io::{self, IsTerminal as _, StdoutLock, Write};
+
+use control_characters::escape_lines;
+pub use control_characters::escape_value;
 
 /// Prints `text` and a newline to standard output, with control characters other than newline and tab escaped. Returns
 /// `false` if the write fails because the pipe is closed.
@@ -17,11 +18,6 @@ pub fn print_line(text: &str) -> bool {
 /// Prints like [`print_line`] to standard error. Write errors are ignored, because there is nowhere to report them.
 pub fn print_error(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", escape_lines(text));
-}
-
-/// Escapes all control characters, including newline and tab, so that a value stays within its line and column.
-pub fn escape_value(text: &str) -> Cow<'_, str> {
-    escape(text, is_control)
 }
 
 /// Standard output for the contents of messages: a file or pipe gets them unchanged, and a terminal gets them escaped
@@ -52,32 +48,6 @@ impl Write for ContentOutput {
     }
 }
 
-fn escape_lines(text: &str) -> Cow<'_, str> {
-    escape(text, |letter| is_control(letter) && !matches!(letter, '\n' | '\t'))
-}
-
-/// Besides Unicode's control characters, these are the line separators and the characters that reorder text.
-fn is_control(letter: char) -> bool {
-    letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
-    if !text.chars().any(&is_escaped) {
-        return Cow::Borrowed(text);
-    }
-    let mut out = String::with_capacity(text.len() + 16);
-    for letter in text.chars() {
-        match letter {
-            _ if !is_escaped(letter) => out.push(letter),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            _ => out.push_str(&format!("\\u{:04x}", u32::from(letter))),
-        }
-    }
-    Cow::Owned(out)
-}
-
 /// Formats rows of cells in aligned columns, with their control characters escaped.
 pub fn aligned(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(|cell| escape_value(cell)).collect()).collect();
@@ -106,15 +76,6 @@ pub fn shell_word(word: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn control_characters_are_escaped() {
-        let text = "a\x1b[2J\u{9b}\u{202e}\r\n\tü";
-        assert_eq!(escape_value(text), r"a\u001b[2J\u009b\u202e\r\n\tü");
-        assert_eq!(escape_lines(text), "a\\u001b[2J\\u009b\\u202e\\r\n\tü");
-        let json = serde_json::to_string(text).unwrap();
-        assert_eq!(serde_json::from_str::<String>(&escape_lines(&json)).unwrap(), text);
-    }
 
     #[test]
     fn words_are_quoted_for_a_shell() {

@@ -1,9 +1,10 @@
 //! The one syntax in which the tools take a point in time.
 
-use json_record::time::DAY_MS;
-pub use json_record::time::{date, text};
+pub use iso_time::{parse as date, with_millis as text};
 
 use crate::runtime::wall_clock_ms;
+
+const DAY_MS: i64 = 86_400_000;
 
 const UNITS: [(char, i64); 6] =
     [('s', 1000), ('m', 60_000), ('h', 3_600_000), ('d', DAY_MS), ('w', 7 * DAY_MS), ('y', 365 * DAY_MS)];

@@ -196,7 +196,7 @@ impl Stored {
             Ok(payloads) => drop(record.set_value(&message, &payloads)),
             Err(_) => record.set_bytes(&message.payload),
         }
-        Some((id, serde_json::to_string(&record).ok()?))
+        Some((id, record.to_line()))
     }
 }
 

@@ -308,7 +308,7 @@ impl Printer {
                 record.partition = Some(partition.unwrap_or(0));
                 record.offset = Some(offset);
             }
-            text.push_str(&serde_json::to_string(&record).expect("a record has only strings as keys"));
+            text.push_str(&record.to_line());
             text.push('\n');
             self.left -= 1;
         }
