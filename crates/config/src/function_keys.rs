@@ -8,7 +8,7 @@ use serde_json::Value as Yaml;
 use super::cluster_keys::Names;
 use super::table::{AtLeastOne, BindAddress, Host, keys};
 use super::tls_keys::{OptionalBool, OptionalPort};
-use super::{ConfigError, Source, Values, authorization};
+use super::{ConfigError, Source, Values, authorization, pulsar_keys};
 
 keys! {
     /// The keys of a functions worker, wherever it runs.
@@ -58,7 +58,8 @@ keys! {
 impl Values {
     /// Adds the keys of a `functions_worker.yml` that are not set yet, and returns those that have a value and no
     /// effect. A worker inside a broker takes its addresses and security from that broker, so it uses only
-    /// [`FunctionKeys`]. The caller brings the parser, so that a server without functions is built without one.
+    /// [`FunctionKeys`]. The caller brings the parser, so that a server without functions is built without one. It
+    /// gives every scalar as it is written, or else the number of the invalid line.
     ///
     /// # Errors
     /// The file is not a YAML mapping, or has a security key that cannot be enforced.
@@ -66,12 +67,12 @@ impl Values {
         &mut self,
         path: &Path,
         is_own_process: bool,
-        parse_yaml: fn(&str) -> Option<BTreeMap<String, Yaml>>,
+        parse_yaml: fn(&[u8]) -> Result<BTreeMap<String, Yaml>, u64>,
     ) -> Result<Vec<String>, ConfigError> {
         let unreadable = |source| ConfigError::Unreadable { path: path.to_owned(), source };
-        let text = java_properties::text(&std::fs::read(path).map_err(unreadable)?);
-        let not_yaml = || unreadable(std::io::Error::other("expected YAML with one `key: value` for each key"));
-        let mut file = parse_yaml(&text).ok_or_else(not_yaml)?;
+        let not_yaml = |line| format!("line {line}: expected YAML with one `key: value` for each key, in UTF-8");
+        let mut file = parse_yaml(&std::fs::read(path).map_err(unreadable)?)
+            .map_err(|line| unreadable(std::io::Error::other(not_yaml(line))))?;
         if let Some(Yaml::Object(properties)) = file.remove("properties") {
             file.extend(properties);
         }
@@ -83,9 +84,14 @@ impl Values {
             }
         }
         let mut unused = Vec::new();
-        for (key, text) in
-            file.into_iter().map(|(key, value)| (key, plain(&value))).filter(|(_, text)| !text.is_empty())
-        {
+        for (key, value) in file {
+            let text = plain(&value);
+            let text = match text.to_ascii_lowercase().as_str() {
+                "" => continue,
+                "true" | "yes" | "y" | "on" if is_flag(&key) => "true".to_owned(),
+                "false" | "no" | "n" | "off" if is_flag(&key) => "false".to_owned(),
+                _ => text,
+            };
             let is_used = FunctionKeys::is_known(&key)
                 || is_own_process && (WorkerKeys::is_known(&key) || super::is_common_broker_key(&key));
             if !is_used {
@@ -99,6 +105,13 @@ impl Values {
         authorization::check(self)?;
         Ok(unused)
     }
+}
+
+/// Whether a key is a boolean, for which YAML has more words than `true` and `false`.
+fn is_flag(key: &str) -> bool {
+    let own = FunctionKeys::rows().iter().find(|row| row[0] == key).map(|row| row[1]);
+    let mut defaults = own.into_iter().chain(pulsar_keys::neutral_values(key));
+    key.ends_with("Enabled") || defaults.any(|default| matches!(default, "true" | "false"))
 }
 
 fn plain(value: &Yaml) -> String {
@@ -115,6 +128,22 @@ mod tests {
     use super::*;
     use crate::ProcessKind;
 
+    fn parse_yaml(file: &[u8]) -> Result<BTreeMap<String, Yaml>, u64> {
+        yaml_file::read_as_written(file).map_err(|error| error.line)
+    }
+
+    #[test]
+    fn values_are_taken_as_they_are_written() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let yaml = "workerId: 007\npulsarFunctionsCluster: no\nfunctionsDirectory: 1.10\nconnectorAwsTenants: [0x10, 1e3, on]\n\
+            useCompactedMetadataTopic: yes\nauthenticationEnabled: off\ntlsAllowInsecureConnection: no\n";
+        std::fs::write(&file, yaml).unwrap();
+        let mut values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &[]).unwrap();
+        values.add_worker_file(file.path(), true, parse_yaml).unwrap();
+        let texts = yaml.lines().map(|line| values.text(line.split_once(':').unwrap().0).unwrap());
+        assert_eq!(Vec::from_iter(texts), ["007", "no", "1.10", "0x10,1e3,on", "true", "false", "false"]);
+    }
+
     #[test]
     fn a_worker_inside_a_broker_takes_only_its_own_keys_from_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -124,7 +153,7 @@ mod tests {
         let sets = ["functionsDirectory=set".to_owned()];
         let mut values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
         assert_eq!(
-            values.add_worker_file(file.path(), false, |text| serde_saphyr::from_str(text).ok()).unwrap(),
+            values.add_worker_file(file.path(), false, parse_yaml).unwrap(),
             ["functionRuntimeFactoryConfigs", "workerPort"]
         );
         let keys = FunctionKeys::parse(&values).unwrap();

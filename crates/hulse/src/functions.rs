@@ -329,9 +329,9 @@ pub(crate) fn web_apis(worker: Option<&Arc<Worker>>) -> Vec<Extension> {
     Vec::from_iter(worker.map(|worker| worker.clone() as Extension))
 }
 
-/// Drops the parser's message, because it quotes lines of the file, which may hold secrets.
-fn parse_yaml(text: &str) -> Option<BTreeMap<String, serde_json::Value>> {
-    serde_saphyr::from_str(text).ok()
+/// Keeps only the line of an error, because its message may quote a secret.
+fn parse_yaml(file: &[u8]) -> Result<BTreeMap<String, serde_json::Value>, u64> {
+    yaml_file::read_as_written(file).map_err(|error| error.line)
 }
 
 /// Metadata stores and bookies usually serve whoever connects, and they hold the key of the worker's tokens and the data

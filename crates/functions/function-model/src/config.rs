@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::proto::{CompressionType, FailureAction, ProcessingGuarantees, Runtime};
@@ -111,14 +111,17 @@ pub struct ConsumerConfig {
     pub schema_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serde_class_name: Option<String>,
+    #[serde(deserialize_with = "or_default")]
     pub schema_properties: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
     pub consumer_properties: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receiver_queue_size: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crypto_config: Option<CryptoConfig>,
+    #[serde(deserialize_with = "or_default")]
     pub pool_messages: bool,
-    #[serde(alias = "isRegexPattern")]
+    #[serde(alias = "isRegexPattern", deserialize_with = "or_default")]
     pub regex_pattern: bool,
 }
 
@@ -188,9 +191,9 @@ pub struct WindowConfig {
 pub struct Resources {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "bytes")]
     pub ram: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "bytes")]
     pub disk: Option<i64>,
 }
 
@@ -211,6 +214,16 @@ pub struct FunctionDefinition {
 pub enum InitialPosition {
     Latest,
     Earliest,
+}
+
+/// Reads a null, such as a YAML key without a value, like an absent field.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
+/// Reads a size, which may be written as `1e9`.
+fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<i64>, D::Error> {
+    lenient_json::from_value(Value::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
 /// Returns the text of a field, unless it is absent or empty.

@@ -31,14 +31,14 @@ pub(crate) enum ArchiveError {
 }
 
 /// Reads what a Java archive says about its function or connectors. It blocks, and loads no class.
-pub fn definition_in<T: DeserializeOwned>(archive: &Path) -> Option<T> {
-    let (mut archive, mut text) = (ZipArchive::new(BufReader::new(File::open(archive).ok()?)).ok()?, String::new());
-    archive.by_name("META-INF/services/pulsar-io.yaml").ok()?.take(64 << 10).read_to_string(&mut text).ok()?;
-    serde_saphyr::from_str(&text).ok()
+pub fn definition_in<T: DeserializeOwned + Default>(archive: &Path) -> Option<T> {
+    let (mut archive, mut text) = (ZipArchive::new(BufReader::new(File::open(archive).ok()?)).ok()?, Vec::new());
+    archive.by_name("META-INF/services/pulsar-io.yaml").ok()?.take(64 << 10).read_to_end(&mut text).ok()?;
+    yaml_file::read(&text).ok()
 }
 
 /// Returns the archives in `directory` that have a definition, in the order of their file names.
-pub async fn archives_in<T: DeserializeOwned + Send + 'static>(directory: &Path) -> Vec<(PathBuf, T)> {
+pub async fn archives_in<T: DeserializeOwned + Default + Send + 'static>(directory: &Path) -> Vec<(PathBuf, T)> {
     let directory = directory.to_owned();
     crate::blocking(move || {
         let mut paths: Vec<PathBuf> =

@@ -33,7 +33,7 @@ impl Drop for LocalPackage {
 
 impl LocalPackage {
     /// Reads what a Java archive says about its function or connectors. It loads no class.
-    pub(crate) async fn definition<T: DeserializeOwned + Send + 'static>(&self) -> Option<T> {
+    pub(crate) async fn definition<T: DeserializeOwned + Default + Send + 'static>(&self) -> Option<T> {
         let path = self.0.clone();
         runtime::blocking("reading a connector's definition", move || function_runtime::definition_in(&path))
             .await

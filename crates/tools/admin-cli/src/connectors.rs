@@ -1,13 +1,16 @@
 //! The verbs of `hulse admin sinks` and `sources` that send forms, run a connector here, or list the built-in ones. The
 //! table names them `sink-…` and `source-…`.
 
+use std::collections::BTreeMap;
+
 use function_model::{ConnectorConfig, ConnectorDefinition, FunctionDefinition, FunctionName, Kind, safe_file_name};
 use function_runtime::{Code, definition_in};
+use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::command_line::{Invocation, unknown};
 use crate::failure::Failure;
-use crate::functions::{Field, fields, send_definition, usage};
+use crate::functions::{Field, config_file, configured, send_definition, usage};
 use crate::local_run;
 use crate::print::{self, Format};
 use crate::request::Request;
@@ -62,18 +65,18 @@ pub(crate) async fn run<S: Server>(kind: Kind, verb: &str, context: &mut VerbCon
 
 /// Returns the connector that the options describe. A type becomes its `archive`.
 fn config(invocation: &Invocation, kind: Kind) -> Result<(FunctionName, ConnectorConfig), Failure> {
-    let (word, mut fields) = (kind.word(), fields(invocation, kind, FIELDS)?);
+    let word = kind.word();
     let known = ConnectorConfig::fields(kind);
-    if let Some(key) = fields.keys().find(|key| !known.clone().any(|field| field == *key)) {
+    let keys: BTreeMap<String, IgnoredAny> = config_file(invocation, kind)?;
+    if let Some(key) = keys.keys().find(|key| !known.clone().any(|field| field == *key)) {
         return Err(unknown("key", key, Some(invocation.text(&format!("{word}-config-file"))), known));
     }
+    let mut config: ConnectorConfig = configured(invocation, kind, FIELDS)?;
     match ["archive", &format!("{word}-type")].map(|option| invocation.values.contains_key(option)) {
         [true, true] => return Err(usage(format!("Cannot specify both archive and {word}-type"))),
-        [false, true] => _ = fields.remove("archive"),
+        [false, true] => config.archive = None,
         [_, false] => {}
     }
-    let mut config: ConnectorConfig =
-        lenient_json::from_value(fields.into()).map_err(|error| usage(format!("invalid {word} config: {error}")))?;
     config.infer_name();
     config.archive = config.builtin(kind).map(|name| format!("builtin://{name}")).or(config.archive.take());
     (config.sink_type, config.source_type) = (None, None);

@@ -4,7 +4,9 @@ use std::fs;
 
 use function_model::{FunctionConfig, FunctionName, Kind, Language, PackageUrl, safe_file_name};
 use function_runtime::Code;
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use crate::command_line::Invocation;
 use crate::failure::Failure;
@@ -55,38 +57,31 @@ fn json_option(option: &str, text: &str) -> Result<Value, Failure> {
     serde_json::from_str(text).map_err(|error| usage(format!("`--{option}` is not JSON: {error}")))
 }
 
-/// Returns the fields of the YAML file, overridden by the options of `table`.
-pub(crate) fn fields(invocation: &Invocation, kind: Kind, table: &[Field]) -> Result<Map<String, Value>, Failure> {
-    let mut fields: Map<String, Value> = match invocation.text(&format!("{}-config-file", kind.word())) {
-        "" => Map::new(),
-        file => {
-            let text = String::from_utf8(read(file)?);
-            let text = text.map_err(|_| usage(format!("cannot read {file}: save it with the encoding UTF-8")))?;
-            // The snippet is made of lines of the file, which may hold secrets.
-            serde_saphyr::from_str(&text)
-                .map_err(|error| usage(format!("cannot read {file}: {}", error.without_snippet())))?
-        }
-    };
+/// Reads the YAML file that the options name, if any.
+pub(crate) fn config_file<T: DeserializeOwned + Default>(invocation: &Invocation, kind: Kind) -> Result<T, Failure> {
+    match invocation.text(&format!("{}-config-file", kind.word())) {
+        "" => Ok(T::default()),
+        file => yaml_file::read(&read(file)?).map_err(|error| usage(format!("cannot read {file}: {error}"))),
+    }
+}
+
+/// Returns the configuration in the YAML file, overridden by the options of `table`.
+pub(crate) fn configured<T>(invocation: &Invocation, kind: Kind, table: &[Field]) -> Result<T, Failure>
+where
+    T: Serialize + DeserializeOwned + Default,
+{
+    let mut fields = json!(config_file::<T>(invocation, kind)?);
     for &(option, field, is_json) in table {
         let Some(value) = invocation.values.get(option) else { continue };
         let value = if is_json { json_option(option, invocation.text(option))? } else { value.clone() };
-        match field.split_once('.') {
-            None => _ = fields.insert(field.to_owned(), value),
-            Some((outer, inner)) => {
-                let mut object = fields.get(outer).and_then(Value::as_object).cloned().unwrap_or_default();
-                object.insert(inner.to_owned(), value);
-                fields.insert(outer.to_owned(), object.into());
-            }
-        }
+        *field.split('.').fold(&mut fields, |object, name| &mut object[name]) = value;
     }
-    Ok(fields)
+    lenient_json::from_value(fields).map_err(|error| usage(format!("invalid {} config: {error}", kind.word())))
 }
 
 /// Returns the function that the options describe.
 fn config(invocation: &Invocation) -> Result<(FunctionName, FunctionConfig), Failure> {
-    let fields = fields(invocation, Kind::Function, &FIELDS)?;
-    let mut config: FunctionConfig =
-        lenient_json::from_value(fields.into()).map_err(|error| usage(format!("invalid function config: {error}")))?;
+    let mut config: FunctionConfig = configured(invocation, Kind::Function, &FIELDS)?;
     if let Some(kind) = &config.function_type {
         config.jar = Some(format!("builtin://{}", kind.trim_start_matches("builtin://")));
     }
@@ -228,4 +223,46 @@ async fn run_here(invocation: &Invocation, server: &mut impl Server) -> Result<(
     let details = config.to_details(Language::of(runtime, &read(&package.to_string_lossy())?)).map_err(usage)?;
     let code = Code { package: Some(package), file_name: safe_file_name(file), transform: None };
     local_run::run(invocation, details, code, server).await
+}
+
+#[cfg(test)]
+mod tests {
+    use function_model::ConnectorConfig;
+
+    use super::*;
+    use crate::command_line::{ParsedCommand, parse};
+
+    /// Returns the configuration that a YAML file and more options give.
+    fn given<T>(group: &str, kind: Kind, yaml: &str, options: &str) -> Value
+    where
+        T: Serialize + DeserializeOwned + Default,
+    {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, yaml).unwrap();
+        let line = format!("{group} create --{}-config-file {} {options}", kind.word(), file.path().display());
+        let Ok(ParsedCommand::Run(_, order)) = parse(&Vec::from_iter(line.split_whitespace().map(str::to_owned)), 0)
+        else {
+            panic!("{line}")
+        };
+        let table = [("cpu", "resources.cpu", false), ("name", "name", false)];
+        json!(configured::<T>(&order, kind, &table).unwrap())
+    }
+
+    #[test]
+    fn the_values_of_a_config_file_keep_their_spelling() {
+        let yaml = "name: file\nsubName: 007\ntenant: no\nnamespace: 1.10\ninputs: [1e3, 0x10]\noutput:\nparallelism: '2'\n\
+                    retainOrdering: yes\nresources: {ram: 1e9}\nuserConfig: {axis: y, level: 007, rate: 38.448624110701644}\n\
+                    inputSpecs:\n  010:\n    schemaProperties: null\n    poolMessages:\n    consumerProperties: {version: 2.50}\n";
+        let expected = json!({
+            "name": "option", "subName": "007", "tenant": "no", "namespace": "1.10", "inputs": ["1e3", "0x10"],
+            "parallelism": 2, "retainOrdering": true, "resources": { "cpu": 0.5, "ram": 1_000_000_000 },
+            "userConfig": { "axis": "y", "level": 7, "rate": 38.448_624_110_701_644 },
+            "inputSpecs": { "010": {
+                "schemaProperties": {}, "consumerProperties": { "version": "2.50" }, "poolMessages": false, "regexPattern": false,
+            } },
+        });
+        assert_eq!(given::<FunctionConfig>("functions", Kind::Function, yaml, "--name option --cpu 0.5"), expected);
+        let sink = given::<ConnectorConfig>("sinks", Kind::Sink, "sourceSubscriptionName: 007", "");
+        assert_eq!(sink, json!({ "sourceSubscriptionName": "007" }));
+    }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use metadata::{BadConfig, ConnectOptions};
+use serde::Deserialize;
 use tls::{ClientSettings, Identity};
 
 use crate::security::{self, Login};
@@ -18,79 +19,61 @@ pub(super) struct Config {
     pub(super) login: Option<Login>,
 }
 
+/// The keys of the file.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct File {
+    use_tls: Option<bool>,
+    tls_trust_certs_file_path: Option<String>,
+    tls_certificate_file_path: Option<String>,
+    tls_key_file_path: Option<String>,
+    authority: Option<String>,
+    user: Option<String>,
+    password: Option<String>,
+    /// Selects Java's TLS library, which is irrelevant here.
+    #[serde(rename = "tlsProvider")]
+    _tls_provider: Option<String>,
+}
+
 impl Config {
     /// Reads the file that the options name, if any.
     pub(super) fn read(options: &ConnectOptions) -> Result<Config, BadConfig> {
         options.config_path.as_deref().map_or_else(|| Ok(Config::default()), |path| security::read(path, Config::parse))
     }
 
-    /// Parses the file. Only one `name: value` pair per line is supported, which is all that Pulsar's file uses.
+    /// Parses the file. An error quotes nothing of it, because it holds a password.
     pub(super) fn parse(bytes: &[u8]) -> Result<Config, String> {
-        let mut config = Config::default();
-        let (mut certificates, mut key, mut user, mut password) = (None, None, None, None);
-        for (at, line) in java_properties::text(bytes).lines().map(str::trim).enumerate() {
-            if line.is_empty() || line.starts_with('#') || line == "---" {
-                continue;
-            }
-            let wrong = || {
-                format!(
-                    "line {} is not understood: expected `NAME: VALUE` with useTls (true or false), tlsTrustCertsFilePath, \
-                     tlsCertificateFilePath, tlsKeyFilePath, authority, user or password",
-                    at + 1
-                )
-            };
-            let (name, value) = line.split_once(':').ok_or_else(wrong)?;
-            let value = Some(scalar(value).ok_or_else(wrong)?).filter(|value| !value.is_empty());
-            match name.trim() {
-                "useTls" => {
-                    config.wants_tls = value.and_then(|text| text.to_lowercase().parse().ok()).ok_or_else(wrong)?;
-                }
-                "tlsTrustCertsFilePath" => config.tls.trusted = value.map(PathBuf::from),
-                "tlsCertificateFilePath" => certificates = value.map(PathBuf::from),
-                "tlsKeyFilePath" => key = value.map(PathBuf::from),
-                "authority" => config.authority = value,
-                "user" => user = value,
-                "password" => password = value,
-                // Selects Java's TLS library, which is irrelevant here.
-                "tlsProvider" => {}
-                _ => return Err(wrong()),
-            }
-        }
+        let file: File = yaml_file::read(bytes).map_err(|error| {
+            format!(
+                "line {} is not understood: expected YAML in UTF-8 with useTls (true or false), tlsTrustCertsFilePath, \
+                 tlsCertificateFilePath, tlsKeyFilePath, authority, user or password; put a password in single quotes",
+                error.line
+            )
+        })?;
+        let given = |value: Option<String>| value.filter(|text| !text.is_empty());
+        let [trusted, certificates, key] =
+            [file.tls_trust_certs_file_path, file.tls_certificate_file_path, file.tls_key_file_path]
+                .map(|path| given(path).map(PathBuf::from));
+        let [authority, user, password] = [file.authority, file.user, file.password].map(given);
         if certificates.is_some() != key.is_some() {
             return Err("it sets only one of tlsCertificateFilePath and tlsKeyFilePath: set both or neither".into());
         }
         if user.is_some() != password.is_some() {
             return Err("it sets only one of user and password: set both or neither".into());
         }
-        config.tls.identity = certificates.zip(key).map(|(certificates, key)| Identity { certificates, key });
-        config.login = user.zip(password).map(|(user, password)| Login { user, password });
-        Ok(config)
+        let identity = certificates.zip(key).map(|(certificates, key)| Identity { certificates, key });
+        Ok(Config {
+            wants_tls: file.use_tls.unwrap_or(false),
+            tls: ClientSettings { trusted, identity, ..ClientSettings::default() },
+            authority,
+            login: user.zip(password).map(|(user, password)| Login { user, password }),
+        })
     }
 }
 
 /// Returns the error message if `bytes` are not a valid configuration file. For fuzzing.
 pub(crate) fn parse_error(bytes: &[u8]) -> Option<String> {
     Config::parse(bytes).err()
-}
-
-/// Parses the YAML scalar after the colon, removing quotes and a trailing comment. Returns `None` for syntax that this
-/// parser might misread.
-fn scalar(text: &str) -> Option<String> {
-    let mut chars = text.trim().chars();
-    let Some(quote @ ('"' | '\'')) = chars.next() else {
-        let plain = text.split_once(" #").map_or(text, |(plain, _)| plain).trim();
-        return Some(if matches!(plain, "null" | "~") { "" } else { plain }.to_owned());
-    };
-    let mut value = String::new();
-    loop {
-        value.push(match (quote, chars.next()?) {
-            ('"', '\\') => chars.next().filter(|escaped| matches!(escaped, '"' | '\\'))?,
-            ('\'', '\'') if chars.as_str().starts_with('\'') => chars.next()?,
-            (_, char) if char == quote => break,
-            (_, char) => char,
-        });
-    }
-    matches!(chars.as_str().trim().chars().next(), None | Some('#')).then_some(value)
 }
 
 #[cfg(test)]
@@ -134,12 +117,16 @@ mod tests {
             (" 'it''s # so\\' # why", Some("it's # so\\")),
             (r#" "a\"b\\""#, Some("a\"b\\")),
             (" 'null'", Some("null")),
-            (" ''", Some("")),
-            (r#" "a\n""#, None),
+            (" ''", None),
+            (r#" "a\n""#, Some("a\n")),
+            (" 007", Some("007")),
+            (" 123e4567", Some("123e4567")),
             (" 'a", None),
             (" 'a' b", None),
         ] {
-            assert_eq!(scalar(text).as_deref(), expected, "{text}");
+            let login =
+                Config::parse(format!("user: root\npassword:{text}").as_bytes()).ok().and_then(|read| read.login);
+            assert_eq!(login.map(|login| login.password).as_deref(), expected, "{text}");
         }
     }
 }
