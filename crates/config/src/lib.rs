@@ -218,7 +218,7 @@ impl fmt::Display for Source {
 pub enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
-    #[error("cannot parse line {line} of {}: expected `key=value`", path.display())]
+    #[error("cannot parse line {line} of {}: expected `key=value` in UTF-8", path.display())]
     BadLine { path: PathBuf, line: usize },
     #[error("cannot parse `--set {argument}`: expected `KEY=VALUE`")]
     BadSet { argument: String },

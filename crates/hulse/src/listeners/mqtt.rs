@@ -276,7 +276,8 @@ impl MqttKeys {
     fn acl(&self) -> Result<Option<Acl>, String> {
         let read = || -> Result<Acl, AnyError> {
             let bytes = std::fs::read(&self.acl_file)?;
-            Ok(Acl::parse(&java_properties::text(&bytes), &self.scope())?)
+            let text = java_properties::checked_text(&bytes, |line| !line.trim_start().starts_with('#'))?;
+            Ok(Acl::parse(&text, &self.scope())?)
         };
         let acl = (!self.acl_file.is_empty()).then(read).transpose();
         acl.map_err(|why| format!("cannot use mqttAclFile {}: {why}", self.acl_file))

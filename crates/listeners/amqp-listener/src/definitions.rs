@@ -277,15 +277,7 @@ fn entity_of(item: Value) -> Result<Entity, Exception> {
 
 /// Windows writes a byte order mark, and its PowerShell redirects output as UTF-16.
 pub(crate) fn text_of(file: &[u8]) -> Result<String, Exception> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        char::decode_utf16(rest.as_chunks::<2>().0.iter().copied().map(unit)).collect::<Result<String, _>>().ok()
-    };
-    let text = match file {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    text.ok_or_else(|| invalid("the file is not Unicode: save it as UTF-8"))
+    java_properties::whole_text(file).map_err(|error| invalid(error.to_string()))
 }
 
 fn insert_once<T: PartialEq>(all: &mut BTreeMap<String, T>, name: String, spec: T) -> Result<(), Exception> {

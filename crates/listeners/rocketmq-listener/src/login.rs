@@ -43,6 +43,8 @@ pub enum AccessKeysError {
     Read(PathBuf, io::Error),
     #[error("cannot parse {} (rocketmqAccessKeysFile): each line must be `accessKey=secretKey`", .0.display())]
     Parse(PathBuf),
+    #[error("cannot parse line {} of {} (rocketmqAccessKeysFile): expected `accessKey=secretKey` in UTF-8", .1, .0.display())]
+    Line(PathBuf, usize),
 }
 
 /// Who the client of a connection is, and what its further requests must show.
@@ -150,7 +152,7 @@ fn read_keys(path: &Path) -> Result<HashMap<String, Secret>, AccessKeysError> {
     let file = std::fs::read(path).map_err(|error| AccessKeysError::Read(path.into(), error))?;
     let invalid = || AccessKeysError::Parse(path.into());
     let mut keys = HashMap::default();
-    for (name, secret) in java_properties::parse(&file).map_err(|_| invalid())? {
+    for (name, secret) in java_properties::parse(&file).map_err(|line| AccessKeysError::Line(path.into(), line))? {
         if spellings(&name).chain(spellings(&secret)).any(str::is_empty) {
             return Err(invalid());
         }

@@ -24,7 +24,7 @@ pub struct ClientConf {
 pub enum ConfError {
     #[error("cannot read {}", path.display())]
     File { path: PathBuf, source: std::io::Error },
-    #[error("cannot parse line {line} of {}: expected KEY=VALUE", path.display())]
+    #[error("cannot parse line {line} of {}: expected KEY=VALUE in UTF-8", path.display())]
     Line { path: PathBuf, line: usize },
     /// A security-relevant key is set that this client does not implement.
     #[error("{key} is not supported: {hint}")]

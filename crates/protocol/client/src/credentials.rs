@@ -153,7 +153,8 @@ impl TokenSource {
             TokenSource::Supplier(supplier) => (supplier(), "the result of the supplier".to_owned()),
             TokenSource::File(path) => {
                 let failed = |source| CredentialsError::File { path: path.clone(), source: Arc::new(source) };
-                (java_properties::text(&std::fs::read(path).map_err(failed)?), path.display().to_string())
+                let text = std::fs::read(path).and_then(|bytes| java_properties::whole_text(&bytes));
+                (text.map_err(failed)?, path.display().to_string())
             }
             TokenSource::Variable(name) => (std::env::var(name).unwrap_or_default(), format!("the variable {name}")),
             TokenSource::Program(command) => (output_of(command).await?, format!("the output of `{}`", command[0])),

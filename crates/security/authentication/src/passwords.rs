@@ -37,7 +37,8 @@ impl Passwords {
         }
         let bytes = source::read(value).map_err(|source| BadSettings::Source { key: KEY, source })?;
         let wrong = |why: String| BadSettings::Value { key: KEY, why };
-        let text = java_properties::text(&bytes);
+        let text = java_properties::checked_text(&bytes, |line| !line.trim_start().starts_with('#'))
+            .map_err(|error| wrong(error.to_string()))?;
         let (mut users, mut decoy) = (HashMap::default(), None);
         for (at, line) in
             text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))

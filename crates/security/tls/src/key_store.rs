@@ -24,7 +24,9 @@ pub fn set_store_password(path: &str, password: &str) {
 /// Like [`set_store_password`], with the password in a file, as BookKeeper has it. An empty name changes nothing.
 pub fn read_store_password(path: &str, password_file: &str) -> Result<(), TlsError> {
     if !password_file.is_empty() {
-        set_store_password(path, java_properties::text(&crate::files::read(password_file.as_ref())?).trim());
+        let password = java_properties::whole_text(&crate::files::read(password_file.as_ref())?)
+            .map_err(|source| TlsError::Unreadable { path: password_file.into(), source })?;
+        set_store_password(path, password.trim());
     }
     Ok(())
 }

@@ -1,7 +1,11 @@
-//! Parses Java properties files like `java.util.Properties`, in any encoding that common editors save.
+//! Parses Java properties files like `java.util.Properties`, and decodes all files that operators write.
+//!
+//! A file is UTF-8, or UTF-16 if it has that byte order mark, as Windows writes it. No other encoding is guessed. A *stray
+//! byte* is one that is invalid in the encoding: it stops nothing in a comment, and is an error in a value.
 //!
 //! The crate handles lines, escapes and encodings. It must not depend on which keys exist. The tests are in this file.
 
+use std::io;
 use std::iter::Peekable;
 use std::str::{Chars, Lines};
 
@@ -10,41 +14,55 @@ const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 
 /// Parses a file into key and value pairs, in file order. The error is the number of the first invalid line.
 pub fn parse(bytes: &[u8]) -> Result<Vec<(String, String)>, usize> {
-    let text = text(bytes);
+    let (text, has_stray_bytes) = decode(bytes);
     let mut lines = text.lines();
     let mut pairs = Vec::new();
     let mut number = 1;
     while let Some(line) = lines.next() {
         let (line, taken) = logical(line, &mut lines);
         if !line.is_empty() && !line.starts_with(['#', '!']) {
-            pairs.push(pair(&line).ok_or(number)?);
+            let is_decoded = !(has_stray_bytes && line.contains(char::REPLACEMENT_CHARACTER));
+            pairs.push(pair(&line).filter(|_| is_decoded).ok_or(number)?);
         }
         number += taken;
     }
     Ok(pairs)
 }
 
-/// Decodes a file into text whose lines end in `\n`.
+/// Decodes a file into text whose lines end in `\n`. A stray byte becomes U+FFFD.
 pub fn text(bytes: &[u8]) -> String {
-    // A carriage return alone ends a line, too.
-    decode(bytes).trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+    decode(bytes).0
 }
 
-/// Decodes UTF-16 if there is a byte order mark, as Windows editors write it. Otherwise the text is UTF-8 if it is
-/// valid, or else ISO 8859-1, which Java uses.
-fn decode(bytes: &[u8]) -> String {
-    let utf_16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xff, 0xfe, ..] => utf_16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf_16(u16::from_be_bytes),
-        _ => match std::str::from_utf8(bytes) {
-            Ok(text) => text.to_owned(),
-            Err(_) => bytes.iter().copied().map(char::from).collect(),
-        },
+/// Like [`text`], for a file whose values may be any text.
+///
+/// # Errors
+/// A line for which `has_value` is true has a stray byte. The error has its number, and none of its text.
+pub fn checked_text(bytes: &[u8], has_value: impl Fn(&str) -> bool) -> io::Result<String> {
+    let (text, has_stray_bytes) = decode(bytes);
+    let is_damaged = |line: &str| has_stray_bytes && line.contains(char::REPLACEMENT_CHARACTER) && has_value(line);
+    match text.lines().position(is_damaged) {
+        Some(index) => Err(stray_byte(index + 1)),
+        None => Ok(text),
     }
+}
+
+/// Like [`checked_text`], for a file without comments, such as one that holds a secret.
+pub fn whole_text(bytes: &[u8]) -> io::Result<String> {
+    checked_text(bytes, |_| true)
+}
+
+/// Returns the error for a stray byte in a value.
+pub fn stray_byte(line: usize) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is not UTF-8: save the file with that encoding"))
+}
+
+/// Also returns whether there are stray bytes.
+fn decode(bytes: &[u8]) -> (String, bool) {
+    // A byte order mark overrides the encoding.
+    let (text, _, has_stray_bytes) = encoding_rs::UTF_8.decode(bytes);
+    // A carriage return alone ends a line, too.
+    (text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"), has_stray_bytes)
 }
 
 /// Joins a line with its continuation lines. Returns the logical line and the number of physical lines.
@@ -101,7 +119,7 @@ fn unescape(chars: &mut Peekable<Chars<'_>>, is_end: impl Fn(char) -> bool) -> O
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::{checked_text, parse, whole_text};
 
     fn check(bytes: &[u8], expected: &[(&str, &str)]) {
         let expected = expected.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -132,7 +150,7 @@ mod tests {
         check(format!("\u{feff}{text}").as_bytes(), &pairs);
         check(text.replace('\n', "\r\n").as_bytes(), &pairs);
         check(text.replace('\n', "\r").as_bytes(), &pairs);
-        check(b"clusterName=k\xf6ln\nmaxTenants=5\n", &pairs);
+        check(&[b"# Gr\xf6\xdfe\n", text.as_bytes()].concat(), &pairs);
         check(&utf_16.iter().flat_map(|unit| unit.to_le_bytes()).collect::<Vec<u8>>(), &pairs);
         check(&utf_16.iter().flat_map(|unit| unit.to_be_bytes()).collect::<Vec<u8>>(), &pairs);
     }
@@ -141,5 +159,15 @@ mod tests {
     fn invalid_lines_are_reported_by_number() {
         assert_eq!(parse(b"a=1\n\n=x"), Err(3));
         assert_eq!(parse(b"a=1,\\\n2\nb=\\u00g0"), Err(3));
+    }
+
+    #[test]
+    fn a_stray_byte_in_a_value_is_reported_by_its_line() {
+        let file = b"# k\xf6ln\na=1\nclusterName=k\xf6ln\n";
+        assert_eq!(parse(file), Err(3));
+        let error = checked_text(file, |line| !line.starts_with('#')).unwrap_err();
+        assert_eq!(error.to_string(), "line 3 is not UTF-8: save the file with that encoding");
+        assert!(whole_text(file).unwrap_err().to_string().starts_with("line 1 "));
+        assert_eq!(whole_text("\u{fffd}".as_bytes()).unwrap(), "\u{fffd}");
     }
 }

@@ -236,7 +236,7 @@ impl Token {
             io::stdin().lock().read_line(&mut line).map_err(file("read", "standard input"))?;
             java_properties::text(line.as_bytes())
         } else if let Some(path) = &self.token_file {
-            java_properties::text(&fs::read(path).map_err(file("read", path))?)
+            fs::read(path).and_then(|bytes| java_properties::whole_text(&bytes)).map_err(file("read", path))?
         } else if let Ok(token) = std::env::var("TOKEN") {
             token
         } else {

@@ -122,7 +122,7 @@ fn read(path: &Path) -> Result<Vec<u8>, AnyError> {
 
 fn read_properties(path: &Path) -> Result<Vec<(String, String)>, AnyError> {
     java_properties::parse(&read(path)?)
-        .map_err(|line| format!("cannot parse line {line} of {}: expected `key=value`", path.display()).into())
+        .map_err(|line| format!("cannot parse line {line} of {}: expected `key=value` in UTF-8", path.display()).into())
 }
 
 /// Returns the items of a JSON list. Anything else has none.

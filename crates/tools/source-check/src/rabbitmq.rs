@@ -78,7 +78,8 @@ impl Arguments {
         let mut conf = ClientConf::default();
         conf.set("tlsTrustCertsFilePath", self.trust_cert_file.clone());
         if let Some((user, file)) = self.user.as_ref().zip(self.password_file.as_ref()) {
-            let password = java_properties::text(&read(file)?);
+            let password = java_properties::whole_text(&read(file)?)
+                .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
             let parameters = json!({"userId": user, "password": password.trim_end_matches(['\r', '\n'])});
             conf.set("authPlugin", Some("basic".to_owned()));
             conf.set("authParams", Some(parameters.to_string()));

@@ -212,7 +212,8 @@ impl KeySource {
             KeySource::Text(text) => (text.clone(), "privateKey".to_owned()),
             KeySource::File(path) => {
                 let failed = |source| CredentialsError::File { path: path.clone(), source: Arc::new(source) };
-                (java_properties::text(&std::fs::read(path).map_err(failed)?), path.display().to_string())
+                let text = std::fs::read(path).and_then(|bytes| java_properties::whole_text(&bytes));
+                (text.map_err(failed)?, path.display().to_string())
             }
         };
         serde_json::from_str(&text).map_err(|_| CredentialsError::Key { from })

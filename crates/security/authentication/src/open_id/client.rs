@@ -100,7 +100,10 @@ impl OpenIdClient {
             ("", "") => return Ok(None),
             ("", _) => return Err(bad_file("it needs consoleOpenIDClientId".to_owned())),
             (_, "") => None,
-            (_, path) => Some(std::fs::read(path).map_err(|error| bad_file(error.to_string()))?),
+            (_, path) => {
+                let text = std::fs::read(path).and_then(|bytes| java_properties::whole_text(&bytes));
+                Some(text.map_err(|error| bad_file(error.to_string()))?)
+            }
         };
         let provider = authenticator.and_then(Authenticator::open_id).ok_or_else(|| BadSettings::Value {
             key: "consoleOpenIDClientId",
@@ -109,7 +112,7 @@ impl OpenIdClient {
         Ok(Some(Arc::new(Self {
             provider: provider.clone(),
             id: settings.id.to_owned(),
-            secret: secret.map(|bytes| java_properties::text(&bytes).trim().to_owned()),
+            secret: secret.map(|text| text.trim().to_owned()),
             scopes: Vec::from_iter(settings.scopes.split([',', ' ']).filter(|scope| !scope.is_empty())).join(" "),
             endpoints: Mutex::default(),
             requests: Semaphore::new(MAX_CONCURRENT_REQUESTS),

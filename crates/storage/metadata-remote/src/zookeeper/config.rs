@@ -34,8 +34,7 @@ struct Keys(BTreeMap<String, String>);
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
         let (config, jaas) = security::read(path, parse)?;
-        let sasl =
-            jaas.map(|jaas| security::read(&jaas.path, |bytes| login(&java_properties::text(bytes), &jaas.section)));
+        let sasl = jaas.map(|jaas| security::read(&jaas.path, |bytes| read_login(bytes, &jaas.section)));
         Ok(Config { sasl: sasl.transpose()?, ..config })
     }
 
@@ -47,11 +46,20 @@ impl Config {
 
 /// Parses `bytes` as client properties and as a JAAS file, and returns the two errors, if any.
 pub(crate) fn parse_errors(bytes: &[u8]) -> [Option<String>; 2] {
-    [parse(bytes).err(), login(&java_properties::text(bytes), "Client").err()]
+    [parse(bytes).err(), read_login(bytes, "Client").err()]
+}
+
+/// Returns the user and password of a JAAS file, unless one of them has a stray byte.
+fn read_login(bytes: &[u8], section: &str) -> Result<Login, String> {
+    let login = login(&java_properties::text(bytes), section)?;
+    let damaged = [&login.user, &login.password].into_iter().find(|value| value.contains(char::REPLACEMENT_CHARACTER));
+    let has_value = |line: &str| damaged.is_some_and(|value| line.contains(value));
+    java_properties::checked_text(bytes, has_value).map_err(|error| error.to_string())?;
+    Ok(login)
 }
 
 fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
-    let pairs = java_properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value`"))?;
+    let pairs = java_properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value` in UTF-8"))?;
     let mut keys = Keys(pairs.into_iter().collect());
     keys.0.retain(|_, value| !value.trim().is_empty());
     let tls = match keys.take_bool("zookeeper.client.secure")? {
