@@ -14,6 +14,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("runtime", &[]),
     ("platform", &[]),
     ("java-properties", &[]),
+    ("patterns", &[]),
+    ("url-encoding", &[]),
     ("control-characters", &[]),
     ("iso-time", &[]),
     ("yaml-file", &["java-properties"]),
@@ -422,7 +424,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Every crate may depend on these.
-const FOR_ALL: [&str; 3] = ["platform", "runtime", "telemetry"];
+const FOR_ALL: [&str; 5] = ["patterns", "platform", "runtime", "telemetry", "url-encoding"];
 
 /// These crates assemble the others. They may depend on any crate, and no crate may depend on them.
 const TOP_LEVEL: [&str; 4] = ["hulse", "sim", "devtools", "fuzz"];

@@ -100,8 +100,7 @@ impl fmt::Display for PackageUrl {
 
 /// Decodes the path of a URL. It is refused, not normalized, if a server could resolve it to another directory.
 fn plain_path(encoded: &str) -> Result<String, Invalid> {
-    let escaped = encoded.replace('+', "%2B");
-    let path = pulsar_proto::topic_name::decode_form(&escaped).unwrap_or("%".into());
+    let path = url_encoding::decode_path(encoded).unwrap_or("%".into());
     let climbs = |segment: &str| matches!(segment.split(';').next(), Some("." | ".."));
     if path.contains(['%', '\\']) || path.contains(char::is_control) || path.split('/').any(climbs) {
         return Invalid::because("Invalid package URL: its path must not contain `.`, `..`, `\\` or a double encoding");

@@ -1,9 +1,9 @@
 //! Topic and namespace names, and the names derived from them (managed ledger name, schema id, REST path).
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+pub use url_encoding::{decode_form, encode_form};
 
 /// The kind of a topic. Only the first two, the classic ones, are parsed from text on their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -466,45 +466,6 @@ fn check_part(name: &str, part: &str) -> Result<(), NameError> {
         return Err(NameError::Part { name: name.to_owned(), part: part.to_owned() });
     }
     Ok(())
-}
-
-/// Encodes like an HTML form: a space becomes `+`, everything but letters, digits and `.-*_` becomes `%XX` of its UTF-8.
-pub fn encode_form(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'-' | b'*' | b'_' => out.push(char::from(byte)),
-            b' ' => out.push('+'),
-            _ => {
-                const HEX: &[u8; 16] = b"0123456789ABCDEF";
-                out.push('%');
-                out.push(char::from(HEX[usize::from(byte >> 4)]));
-                out.push(char::from(HEX[usize::from(byte & 15)]));
-            }
-        }
-    }
-    out
-}
-
-/// The inverse of [`encode_form`]; `None` if a `%` is not followed by two hex digits, or the result is not UTF-8.
-pub fn decode_form(text: &str) -> Option<Cow<'_, str>> {
-    if !text.contains(['%', '+']) {
-        return Some(Cow::Borrowed(text));
-    }
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'+' => out.push(b' '),
-            b'%' => {
-                let high = char::from(bytes.next()?).to_digit(16)?;
-                let low = char::from(bytes.next()?).to_digit(16)?;
-                out.push((high << 4 | low) as u8);
-            }
-            _ => out.push(byte),
-        }
-    }
-    String::from_utf8(out).ok().map(Cow::Owned)
 }
 
 #[cfg(test)]

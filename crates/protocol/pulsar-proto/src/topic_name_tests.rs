@@ -143,7 +143,7 @@ proptest! {
     fn form_encoding_round_trips(text: String) {
         let encoded = encode_form(&text);
         prop_assert!(!encoded.contains('/'));
-        prop_assert_eq!(decode_form(&encoded), Some(Cow::Borrowed(&text[..])));
+        prop_assert_eq!(decode_form(&encoded), Some(text.as_str().into()));
         let _ = decode_form(&text);
     }
 }

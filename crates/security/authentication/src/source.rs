@@ -76,22 +76,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, BadSource> {
 
 /// Percent-decodes the path of a `file:` URL.
 fn unescaped(text: &str) -> PathBuf {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let code = tail.get(..2).filter(|_| *first == b'%').and_then(|code| std::str::from_utf8(code).ok());
-        match code.and_then(|code| u8::from_str_radix(code, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned().into()
+    String::from_utf8_lossy(&http_client::unescaped(text)).into_owned().into()
 }
 
 #[cfg(test)]

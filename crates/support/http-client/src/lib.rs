@@ -38,6 +38,7 @@ use tokio::time::timeout;
 use self::connector::Connector;
 
 pub use hyper::{HeaderMap, Method, StatusCode, header};
+pub use url_encoding::{escaped, unescaped};
 
 /// An HTTP request. Its `Debug` output omits the headers and the body, which may hold credentials.
 #[derive(Clone)]
@@ -189,29 +190,6 @@ fn request_error(server: String, error: legacy::Error) -> RequestError {
         let causes: Vec<_> = successors(Some(first), |&cause| cause.source()).map(ToString::to_string).collect();
         RequestError::Http { server, source: causes.join(": ").into() }
     }
-}
-
-/// Percent-encodes a path segment or form value, leaving only unreserved characters as they are.
-pub fn escaped(part: &str) -> String {
-    let escape = |byte: u8| match byte {
-        byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    part.bytes().map(escape).collect()
-}
-
-/// Percent-decodes `text`. Invalid escape sequences are kept as they are.
-pub fn unescaped(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let code = tail.get(..2).filter(|code| *first == b'%' && code.iter().all(u8::is_ascii_hexdigit));
-        let code = code.and_then(|code| std::str::from_utf8(code).ok());
-        let byte = code.and_then(|code| u8::from_str_radix(code, 16).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &tail[2..] } else { tail };
-    }
-    bytes
 }
 
 /// The checked destination of a request.

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::{Limits, Method, Request, RequestError, Target, escaped, header, send, unescaped};
+use super::{Limits, Method, Request, RequestError, Target, header, send};
 
 const LIMITS: Limits = Limits { time: Duration::from_secs(5), response_bytes: 100 };
 
@@ -181,17 +181,5 @@ fn addresses() {
         ["", "a", "/a", "a:80", "ftp://a", "http://", "http://u:p@a/", "http://a:/", "http://a:99999/", "http://a b/"]
     {
         check(bad, None);
-    }
-}
-
-#[test]
-fn percent_encoding() {
-    for (plain, written) in
-        [("a-b_c.d~e", "a-b_c.d~e"), ("a b/c", "a%20b%2Fc"), ("%41+&=", "%2541%2B%26%3D"), ("\u{e9}", "%C3%A9")]
-    {
-        assert_eq!((&*escaped(plain), &*unescaped(written)), (written, plain.as_bytes()));
-    }
-    for stays in ["%", "%4", "%4x", "%+4", "100%"] {
-        assert_eq!(unescaped(stays), stays.as_bytes());
     }
 }
