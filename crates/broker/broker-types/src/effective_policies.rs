@@ -11,7 +11,7 @@ use pulsar_proto::TopicName;
 use runtime::HashMap;
 
 use crate::limits::SharedLimits;
-use crate::system_topics::{is_amqp_delayed, is_system};
+use crate::system_topics::{holds_rocketmq_messages, is_amqp_delayed, is_function_metadata, is_system};
 
 /// The current policies of a namespace and its topics. They are read only when a topic opens or its policies change.
 pub struct EffectivePolicies {
@@ -87,8 +87,10 @@ impl EffectivePolicies {
         }
         let layers = state.topic_policies.get(topic, Scope::Global).into_iter().chain(&local);
         let mut all = layers.fold(state.namespace.clone(), |below, own| Arc::new(below.of_topic(own)));
-        if is_amqp_delayed(topic) {
+        if is_amqp_delayed(topic) || holds_rocketmq_messages(topic) {
             keep_waiting_messages(Arc::make_mut(&mut all));
+        } else if is_function_metadata(topic) {
+            all = Arc::new(all.discarding_nothing());
         }
         if state.is_in_doubt(topic) {
             Arc::make_mut(&mut all).is_in_doubt = true;
@@ -246,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_policy_discards_a_delayed_amqp_message() {
+    fn no_policy_discards_a_delayed_message_or_a_function() {
         let quota = BacklogQuota { limit_bytes: 9, limit_seconds: 1, policy: BacklogPolicy::ConsumerBacklogEviction };
         let namespace = Effective {
             message_ttl: Some(Duration::from_secs(1)),
@@ -260,6 +262,11 @@ mod tests {
         assert_eq!(*on("a/b/jobs"), namespace);
         let backlog_size = BacklogQuota { policy: BacklogPolicy::ProducerException, ..quota };
         let expected = Effective { backlog_size, backlog_age: BacklogQuota::default(), ..Effective::default() };
-        assert_eq!(*on("a/b/__amqp_delayed__"), expected);
+        for topic in ["a/b/__amqp_delayed__", "a/__b/SCHEDULE_1_shop_TOPIC", "a/__b/RMQ_SYS_TRANS_HALF_TOPIC"] {
+            assert_eq!(*on(topic), expected, "{topic}");
+        }
+        assert!(on("a/b/SCHEDULE_1_shop_TOPIC").message_ttl.is_some() && on("a/__b/t").message_ttl.is_some());
+        let unlimited = RetentionPolicies { retention_time_in_minutes: -1, retention_size_in_mb: -1 };
+        assert_eq!(on("public/functions/metadata").retention, Some(unlimited));
     }
 }

@@ -40,7 +40,8 @@ pub use self::scalable::{
 };
 pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
 pub use self::system_topics::{
-    AMQP_DELAYED, is_amqp_delayed, is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log,
+    AMQP_DELAYED, holds_broker_state, holds_tenant_state, is_amqp_delayed, is_coordinator, is_coordinator_log,
+    is_pending_ack_log, is_system, is_system_log,
 };
 pub use self::tenant_limits::{
     Fullness, LimitedResource, LiveSize, TenantLimiter, TenantLimiters, TenantLimits, counts_for_tenant,

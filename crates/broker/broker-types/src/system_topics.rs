@@ -25,15 +25,47 @@ pub fn is_system(topic: &TopicName) -> bool {
         || is_system_log(topic)
 }
 
+/// Whether the topic has the only copy of what brokers keep for their clients: Kafka's offsets, MQTT's sessions,
+/// RocketMQ's held messages, transactions or functions.
+///
+/// No policy and no request about a whole namespace discards any of it. It is deleted with its tenant, or by a forced
+/// deletion that names the topic.
+pub fn holds_broker_state(topic: &TopicName) -> bool {
+    is_system_log(topic)
+        || is_coordinator(topic)
+        || is_coordinator_log(topic)
+        || holds_rocketmq_messages(topic)
+        || is_function_metadata(topic)
+}
+
+/// Whether the topic is one of Kafka's system logs, of which each tenant has its own. The other state serves all tenants.
+pub fn holds_tenant_state(topic: &TopicName) -> bool {
+    is_system_log(topic) && !topic.local_name().starts_with("__system_log_")
+}
+
+/// Whether the topic is a schedule of delayed RocketMQ messages, or has the undecided transactional ones.
+pub(crate) fn holds_rocketmq_messages(topic: &TopicName) -> bool {
+    let name = topic.local_name();
+    is_in_reserved_namespace(topic)
+        && (name.starts_with("SCHEDULE_") && name.contains("_TOPIC") || name == "RMQ_SYS_TRANS_HALF_TOPIC")
+}
+
+/// Whether the topic has the functions and connectors, by its default name. Only its retention keeps them.
+pub(crate) fn is_function_metadata(topic: &TopicName) -> bool {
+    topic.as_str() == "persistent://public/functions/metadata"
+}
+
+fn is_in_reserved_namespace(topic: &TopicName) -> bool {
+    topic.is_persistent() && topic.namespace_str().rsplit('/').next().is_some_and(|local| local.starts_with("__"))
+}
+
 /// Whether the topic is a system log or a partition of one: a compacted topic that only its owner writes.
 ///
 /// Only namespaces whose local name begins with `__` have system logs. In all others these names belong to users.
 pub fn is_system_log(topic: &TopicName) -> bool {
     let is_log =
         |name: &str| matches!(name, "__consumer_offsets" | "__transaction_state") || name.starts_with("__system_log_");
-    topic.is_persistent()
-        && topic.namespace_str().rsplit('/').next().is_some_and(|namespace| namespace.starts_with("__"))
-        && is_log(topic.partitioned_topic().local_name())
+    is_in_reserved_namespace(topic) && is_log(topic.partitioned_topic().local_name())
 }
 
 /// Whether the topic is a transaction coordinator's log, whose entries are records rather than messages.

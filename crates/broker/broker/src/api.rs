@@ -50,7 +50,7 @@ pub use crate::stored_message::StoredMessage;
 pub use crate::subscriptions::ResetTo;
 pub use crate::system_log::{LogRecord, SystemLog};
 pub use crate::tiered_storage::{Orphans, RemovedOrphans, TieredStorage};
-pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher, WatcherEnd};
+pub use crate::topic_list::{PatternError, TopicListChange, TopicPattern, TopicWatcher, WatcherEnd};
 pub use crate::topic_policies::TopicPolicyStore;
 pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
@@ -60,8 +60,8 @@ pub use crate::usage::{ResourceUsage, TenantUsage, UsageSharing, UsageTransport}
 pub use broker_types::{
     AMQP_DELAYED, BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, HOLDING_CURSOR, HOLDING_PROPERTY,
     InvalidAutoScalePolicy, LimitedResource, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility,
-    SchemaLocation, SchemaType, SchemaVersion, TenantLimits, WebAddress, is_coordinator, is_system, is_system_log,
-    iso as iso_time,
+    SchemaLocation, SchemaType, SchemaVersion, TenantLimits, WebAddress, holds_broker_state, is_coordinator, is_system,
+    is_system_log, iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
 pub use cluster_version::{ClusterVersion, Feature, FinalizeError, NotInForce};

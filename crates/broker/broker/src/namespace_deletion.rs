@@ -4,27 +4,58 @@
 //! by its owner, and its metadata nodes are deleted last. Pulsar uses the same order. An interrupted deletion is
 //! completed by whichever broker is asked next.
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundle, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, holds_broker_state, holds_tenant_state, is_system};
 use policies::Policies;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use crate::admin::TopicsMode;
 use crate::deletion::Deleted;
-use crate::finding::Found;
+use crate::finding::{Found, Tenant};
 use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
 impl Broker {
     /// Fails with `NotFound`, with `PreconditionFailed` while the namespace has topics other than system topics, or
-    /// with `AlreadyExists` while a topic has a legacy name that begins with the namespace's.
+    /// with `AlreadyExists` while a topic holds the brokers' state or has a legacy name that begins with the namespace's.
     pub async fn delete_namespace(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
-        self.check_empty(namespace.name()).await?;
+        let check = || async {
+            self.check_empty(namespace.name()).await?;
+            self.check_no_broker_state(namespace.name()).await
+        };
+        check().await?;
         // A topic may be created just before the namespace is marked.
-        self.mark_and_delete(namespace, self.check_empty(namespace.name())).await
+        self.mark_and_delete(namespace, check()).await
     }
 
-    /// Like [`Self::delete_namespace`], but also deletes all topics, even those that are in use.
+    /// Like [`Self::delete_namespace`], but also deletes the topics of users, even those that are in use.
     pub async fn delete_namespace_with_topics(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
+        self.check_no_broker_state(namespace.name()).await?;
+        self.delete_namespace_with_state(namespace).await
+    }
+
+    /// Deletes the namespaces of a tenant that is about to be deleted, if all of them have only the state that brokers
+    /// keep for this tenant. Otherwise it changes nothing.
+    pub async fn delete_state_namespaces(&self, tenant: &Found<Tenant>) -> Result<(), BrokerError> {
+        let Tenant(name) = tenant.name();
+        let finder = self.find().within(tenant.guard());
+        let mut namespaces = Vec::new();
+        for name in self.namespaces(name).await? {
+            let Ok(name) = NamespaceName::parse(&name) else { return Ok(()) };
+            let topics = self.all_topics(&name).await?;
+            let is_disposable = |topic| holds_tenant_state(topic) || is_system(topic) && !holds_broker_state(topic);
+            if !topics.iter().any(holds_tenant_state) || !topics.iter().all(is_disposable) {
+                return Ok(());
+            }
+            namespaces.push(finder.namespace(&name).await?);
+        }
+        for namespace in &namespaces {
+            self.mark_and_delete(namespace, self.check_empty(namespace.name())).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a namespace with all that it has, including the brokers' state. Only a tenant's deletion may do that.
+    pub async fn delete_namespace_with_state(&self, namespace: &Found<NamespaceName>) -> Result<(), BrokerError> {
         self.inner().tenancy.check_no_foreign_segments(namespace.name()).await?;
         // Topics are deleted while their policies can still be read. Clients may create some again until the mark.
         self.delete_topics(namespace, |topic| !is_system(topic)).await?;
@@ -67,13 +98,28 @@ impl Broker {
         self.update_namespace_in(namespace.guard(), namespace.name(), set_deleted).await
     }
 
-    async fn check_empty(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        let mut topics = self.topics(namespace, TopicsMode::All, false).await?;
+    /// Returns the partitioned topics, and then the others and the partitions. System topics are included.
+    async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let mut topics = Vec::new();
         for domain in [Domain::Persistent, Domain::NonPersistent] {
             topics.extend(self.partitioned_topics(domain, namespace).await?);
         }
-        if !topics.iter().all(|topic| is_system_name(topic)) || !self.scalable().list(namespace, &[]).await?.is_empty()
-        {
+        topics.extend(self.topics(namespace, TopicsMode::All, true).await?);
+        topics.iter().map(|topic| parse(topic)).collect()
+    }
+
+    async fn check_no_broker_state(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let Some(topic) = self.all_topics(namespace).await?.into_iter().find(holds_broker_state) else { return Ok(()) };
+        let message = format!(
+            "Cannot delete non empty namespace: {topic} holds the brokers' state. To discard that, delete the tenant, \
+             or delete that topic with --force"
+        );
+        Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message))
+    }
+
+    async fn check_empty(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        let topics = self.all_topics(namespace).await?;
+        if !topics.iter().all(is_system) || !self.scalable().list(namespace, &[]).await?.is_empty() {
             let message = format!("namespace `{}` still has topics", namespace.as_str());
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
@@ -138,7 +184,7 @@ impl Broker {
     }
 
     /// Releases one bundle, given as `0xlow_0xhigh`, of a namespace that is being deleted. With `force` its topics are
-    /// deleted too.
+    /// deleted too, except those that hold the brokers' state.
     ///
     /// # Errors
     /// `NotFound`; `InvalidArgument` if the range is not a bundle or the bundle has no owner; `PreconditionFailed`
@@ -153,7 +199,9 @@ impl Broker {
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
             let topic = parse(&topic)?;
             match bundle.covers(&topic) {
-                true if force => ignore_not_found(self.delete_topic(&finder.topic(&topic).await?, true).await)?,
+                true if force && !holds_broker_state(&topic) => {
+                    ignore_not_found(self.delete_topic(&finder.topic(&topic).await?, true).await)?
+                }
                 true => {
                     let message = "Cannot delete non empty bundle";
                     return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
@@ -168,10 +216,6 @@ impl Broker {
 
 fn parse(topic: &str) -> Result<TopicName, BrokerError> {
     TopicName::parse(topic).map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))
-}
-
-fn is_system_name(topic: &str) -> bool {
-    TopicName::parse(topic).is_ok_and(|topic| is_system(&topic))
 }
 
 /// Treats `TopicNotFound` as success: a concurrent request may have deleted the topic first.

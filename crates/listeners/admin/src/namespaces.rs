@@ -8,7 +8,9 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{AuthorizationError, FoundSubscription, HOLDING_CURSOR, Resource, TopicName, TopicsMode};
+use broker::api::{
+    AuthorizationError, FoundSubscription, HOLDING_CURSOR, Resource, TopicName, TopicsMode, holds_broker_state,
+};
 use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -307,8 +309,8 @@ impl TopicSelection {
         Ok(topics)
     }
 
-    /// The selected subscriptions. Fails unless the caller is authorized for `operation` on all of them, because some
-    /// may be restricted to other roles.
+    /// The selected subscriptions, except those that hold the brokers' state. Fails unless the caller is authorized for
+    /// `operation` on all of them, because some may be restricted to other roles.
     async fn subscriptions(
         &self,
         admin: &Admin,
@@ -317,7 +319,7 @@ impl TopicSelection {
     ) -> Result<Vec<(TopicName, String)>, Refusal> {
         self.check_bundle(admin).await?;
         let mut all = Vec::new();
-        for topic in self.topics(admin).await? {
+        for topic in self.topics(admin).await?.into_iter().filter(|topic| !holds_broker_state(topic)) {
             let names = match &self.subscription {
                 Some(one) => vec![one.clone()],
                 None => admin.broker.subscriptions(&topic).await?,

@@ -137,12 +137,14 @@ async fn remove(
         let finder = admin.broker.find().within(found.guard());
         for name in admin.broker.namespaces(&tenant).await? {
             let name = NamespaceName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?;
-            match async { admin.broker.delete_namespace_with_topics(&finder.namespace(&name).await?).await }.await {
+            match async { admin.broker.delete_namespace_with_state(&finder.namespace(&name).await?).await }.await {
                 // Another request has deleted the namespace first. Its status would say that the tenant is gone.
                 Err(error) if error.kind == Kind::NotFound => found.confirm().await?,
                 deleted => deleted?,
             }
         }
+    } else {
+        admin.broker.delete_state_namespaces(&found).await?;
     }
     if admin.broker.namespaces(&tenant).await?.is_empty() {
         crate::users::delete_of_tenant(&admin, &found).await?;

@@ -9,7 +9,10 @@ use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use broker::api::{Domain, PartitionedTopicMetadata, PropertyChanges, Resource, SHADOW_SOURCE, TopicName, TopicsMode};
+use broker::api::{
+    Domain, PartitionedTopicMetadata, PropertyChanges, Resource, SHADOW_SOURCE, TopicName, TopicsMode,
+    holds_broker_state, is_system,
+};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
@@ -125,9 +128,14 @@ async fn list_partitioned(
     State(admin): State<Admin>,
     Extension(domain): Extension<Domain>,
     Path((tenant, namespace)): Path<(String, String)>,
+    QueryParams(query): QueryParams<ListQuery>,
 ) -> Answer {
     policies::of(&admin, &tenant, &namespace).await?;
-    reply::json(admin.broker.partitioned_topics(domain, &path::namespace(&tenant, &namespace)?).await?)
+    let mut names = admin.broker.partitioned_topics(domain, &path::namespace(&tenant, &namespace)?).await?;
+    if query.include_system_topic != Some(true) {
+        names.retain(|name| !TopicName::parse(name).is_ok_and(|topic| is_system(&topic)));
+    }
+    reply::json(names)
 }
 
 async fn create(
@@ -252,6 +260,7 @@ async fn remove(
 ) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
     let found = meant.topic(&admin, &topic).await?;
+    check_may_delete(&topic, &query)?;
     if admin.broker.partitioned_metadata(&topic).await?.is_some() {
         let reason = format!(
             "{topic} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."
@@ -379,8 +388,18 @@ async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Quer
         );
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
-    admin.broker.delete_partitioned_topic(&found?, query.force()).await?;
+    let found = found?;
+    check_may_delete(&topic, &query)?;
+    admin.broker.delete_partitioned_topic(&found, query.force()).await?;
     reply::no_content()
+}
+
+/// The brokers' state is in use even while its topic has no producer or consumer.
+fn check_may_delete(topic: &TopicName, query: &ForceQuery) -> Result<(), Refusal> {
+    if holds_broker_state(topic) && !query.force() {
+        return Err(Refusal::precondition(format!("{topic} holds the brokers' state: use --force to discard that")));
+    }
+    Ok(())
 }
 
 #[derive(Deserialize)]
