@@ -1,8 +1,11 @@
 //! Extractors for the tenant, namespace, topic and subscription names in URL paths.
+//!
+//! Pulsar's clients encode a name in one of three ways, depending on the route: see [`Encoding`].
 
-use axum::extract::{FromRequestParts, RawPathParams};
+use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
 use axum::http::request::Parts;
 use broker::api::{Domain, NamespaceName, TopicName, WebAddress};
+use url_encoding::decode_form;
 
 use crate::Admin;
 use crate::reply::Refusal;
@@ -38,32 +41,73 @@ pub(crate) struct Subscription {
 /// refer to the same object.
 pub(crate) struct PathParams {
     domain: Domain,
-    params: RawPathParams,
+    params: Vec<(String, String)>,
+}
+
+/// How a parameter of a path is encoded. Percent-encoding all but unreserved characters is right for the first two.
+enum Encoding {
+    /// `+` is itself.
+    Path,
+    /// `+` is a space.
+    Form,
+    /// The form encoding of the name is encoded again, as a path.
+    FormInPath,
+}
+
+impl Encoding {
+    /// `domain` is that of the route, which has none if it is a parameter of the path.
+    fn of(parameter: &str, route: &str, domain: Option<Domain>) -> Encoding {
+        match parameter {
+            _ if matches!(domain, Some(Domain::Scalable | Domain::Segment)) => Encoding::Path,
+            "topic" => Encoding::Form,
+            "subscription" if route.contains("/{topic}/subscription/") => Encoding::FormInPath,
+            "subscription" if route.contains("/ws/") || route.ends_with("/dispatchRate") => Encoding::Form,
+            _ => Encoding::Path,
+        }
+    }
+
+    /// `sent` is the segment of the request, and `decoded` is what remains of it after decoding a path. A `%` that begins
+    /// no escape is itself.
+    fn decode(self, sent: &str, decoded: &str) -> String {
+        match self {
+            Encoding::Path => decoded.to_owned(),
+            Encoding::Form => String::from_utf8_lossy(&url_encoding::unescaped(&sent.replace('+', " "))).into_owned(),
+            Encoding::FormInPath => decode_form(decoded).map_or_else(|| decoded.to_owned(), String::from),
+        }
+    }
 }
 
 impl PathParams {
     pub(crate) async fn read<S: Send + Sync>(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
         let invalid = || Refusal::precondition("Topic name is not valid");
         let params = RawPathParams::from_request_parts(parts, state).await.map_err(|_| invalid())?;
+        let of_route = parts.extensions.get::<Domain>().copied();
         let domain = match params.iter().find(|(key, _)| *key == "domain") {
             Some((_, "topic")) => Domain::Scalable,
             Some((_, "segment")) => Domain::Segment,
             Some((_, domain)) => domain.parse().map_err(|_| invalid())?,
-            None => parts.extensions.get::<Domain>().copied().unwrap_or(Domain::Persistent),
+            None => of_route.unwrap_or(Domain::Persistent),
         };
-        Ok(Self { domain, params })
+        let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+        let decode = |(key, decoded): (&str, &str)| {
+            // The router has decoded the parameters, so only the URI tells `+` from `%2B`.
+            let mut segments = route.rsplit('/').zip(parts.uri.path().rsplit('/'));
+            let value = match segments.find(|(part, _)| part.strip_circumfix('{', '}') == Some(key)) {
+                Some((_, sent)) => Encoding::of(key, route, of_route).decode(sent, decoded),
+                None => decoded.to_owned(),
+            };
+            (key.to_owned(), value)
+        };
+        Ok(Self { domain, params: params.iter().map(decode).collect() })
     }
 
     /// A path parameter, URL-decoded.
     pub(crate) fn param(&self, name: &str) -> Option<&str> {
-        self.params.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
+        self.params.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// The subscription name. Pulsar's clients encode it twice, first with form encoding, for a classic topic.
     pub(crate) fn subscription(&self) -> Option<String> {
-        let is_classic = matches!(self.domain, Domain::Persistent | Domain::NonPersistent);
-        self.param("subscription")
-            .map(|name| form_decoded(name).filter(|_| is_classic).unwrap_or_else(|| name.to_owned()))
+        self.param("subscription").map(str::to_owned)
     }
 
     /// The tenant name. If the path has a namespace, it is that namespace's tenant.
@@ -99,24 +143,6 @@ impl PathParams {
         };
         topic.ok_or_else(|| Refusal::precondition("Topic name is not valid"))
     }
-}
-
-/// Decodes form encoding. `None` if `text` is not validly encoded.
-fn form_decoded(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let digit = |byte| char::from(byte).to_digit(16);
-                let (high, low) = (digit(rest.next()?)?, digit(rest.next()?)?);
-                u8::try_from(16 * high + low).ok()?
-            }
-            _ => byte,
-        });
-    }
-    String::from_utf8(bytes).ok()
 }
 
 impl FromRequestParts<Admin> for PathParams {
@@ -181,26 +207,5 @@ impl FromRequestParts<Admin> for Subscription {
         let (topic, name) = (path_params.topic()?, path_params.subscription().unwrap_or_default());
         redirect_unless_partitioned(admin, &topic).await?;
         Ok(Self { topic, name })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::form_decoded;
-
-    #[test]
-    fn names_of_subscriptions_are_unescaped_a_second_time() {
-        let cases = [
-            ("plain-1_2", Some("plain-1_2")),
-            ("a+b%2Fc%2Bd", Some("a b/c+d")),
-            ("%C3%BC", Some("ü")),
-            ("100%", None),
-            ("%zz", None),
-            ("%ff", None),
-            ("%+1", None),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(form_decoded(text).as_deref(), expected, "{text}");
-        }
     }
 }

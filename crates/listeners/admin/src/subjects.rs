@@ -19,7 +19,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use broker::Broker;
 use futures_util::future::BoxFuture;
-use pulsar_proto::topic_name::decode_form;
 use serde_json::{Value, json};
 
 use self::call::{Call, Need};
@@ -70,7 +69,7 @@ impl Extension for SchemaRegistryApi {
 async fn answer(broker: &Broker, caller: Caller, request: Request) -> Answer {
     let unknown =
         || Failure::new(404, format!("no such resource: the URL of a registry ends in {ROOT}TENANT/NAMESPACE"));
-    let decode = |part: &str| decode_form(&part.replace('+', "%2B")).map(String::from);
+    let decode = |part: &str| url_encoding::decode_path(part).map(String::from);
     let parts: Option<Vec<_>> = request.uri().path()[ROOT.len()..].split('/').map(decode).collect();
     let parts = parts.ok_or_else(unknown)?;
     let [tenant, namespace, path @ ..] = &Vec::from_iter(parts.iter().map(String::as_str))[..] else {

@@ -11,9 +11,9 @@ pub(crate) mod search;
 use std::collections::BTreeMap;
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{Routes, Viewed, get, namespace_in_path, post};
+use admin::{Routes, TopicInPath, Viewed, get, post};
 use authorization::{Permission, TopicOperation};
-use broker::api::{Broker, BrokerError, BrokerErrorKind, Domain, FetchError, FetchedEntry, SchemaType, TopicName};
+use broker::api::{Broker, BrokerError, BrokerErrorKind, FetchError, FetchedEntry, SchemaType, TopicName};
 use bytes::Bytes;
 use gateway::Message;
 use prost::Message as _;
@@ -38,9 +38,9 @@ pub(crate) fn routes() -> Routes {
         .route("/entryIds", get(peek, browsing::ids))
         .route("/entries", get(peek, browsing::entries).showing_messages())
         .route("/record", get(peek, records::get).showing_messages())
-        .route("/search", get(peek, |asked: Asked| step(asked, "search")).showing_messages())
-        .route("/deadLetters", get(peek, |asked: Asked| step(asked, "dead-letters")).showing_messages())
-        .route("/deadLetters/replay", post(consume, |asked: Asked| step(asked, "replay")))
+        .route("/search", get(peek, |topic, asked| step(topic, asked, "search")).showing_messages())
+        .route("/deadLetters", get(peek, |topic, asked| step(topic, asked, "dead-letters")).showing_messages())
+        .route("/deadLetters/replay", post(consume, |topic, asked| step(topic, asked, "replay")))
 }
 
 /// The route that publishes. It is below `/topics`, like the others whose requests are not audited as changes.
@@ -49,11 +49,8 @@ pub(crate) fn publishing_routes() -> Routes {
     Routes::new().route("/topics/{domain}/{tenant}/{namespace}/{topic}/record", post(produce, records::publish))
 }
 
-async fn step(asked: Asked, verb: &'static str) -> Answer {
+async fn step(TopicInPath(topic): TopicInPath, asked: Asked, verb: &'static str) -> Answer {
     let question = asked.question(INSPECTOR, verb);
-    let namespace = namespace_in_path(question.required("tenant")?, question.required("namespace")?)?;
-    let topic = TopicName::of(Domain::Persistent, &namespace, question.required("topic")?)
-        .map_err(|error| Refusal::precondition(error.to_string()))?;
     if asked.network.broker().partitioned_metadata(&topic).await?.is_some() {
         return Err(Refusal::precondition(format!("{topic} is partitioned: ask each of its partitions")));
     }

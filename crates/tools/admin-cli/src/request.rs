@@ -97,7 +97,12 @@ impl Invocation {
         while let Some((before, after)) = rest.split_once('{') {
             let (name, after) = after.split_once('}')?;
             out.push_str(before);
-            out.push_str(&self.placeholder_value(name)?);
+            // On a topic's own `subscription` routes, servers form-decode the name after the usual percent-decoding.
+            if name == "subscription" && out.ends_with("/subscription/") && !self.values.contains_key("namespace") {
+                out.push_str(&http_client::escaped(&encode_form(self.text(name))));
+            } else {
+                out.push_str(&self.placeholder_value(name)?);
+            }
             rest = after;
         }
         out.push_str(rest);
@@ -126,9 +131,6 @@ impl Invocation {
                 "" => Some(format!("{}/{}/{}", self.text("tenant"), self.text("namespace"), self.text("name"))),
                 whole => Some(whole.to_owned()),
             },
-            // Servers form-decode a subscription name in addition to the usual percent-decoding.
-            "subscription" | "sub" if self.values.contains_key("namespace") => Some(encode_form(self.text(name))),
-            "subscription" => Some(http_client::escaped(&encode_form(self.text(name)))),
             _ => Some(http_client::escaped(&plain(self.values.get(name)?))),
         }
     }

@@ -114,11 +114,24 @@ fn is_default(name: &str, value: &Value) -> bool {
 }
 
 #[test]
+fn a_subscription_is_encoded_as_often_as_its_route_decodes_it() {
+    for (command, path) in [
+        ("topics clear-backlog t/n/x -s a+b", "/x/subscription/a%252Bb/skip_all"),
+        ("topicPolicies get-subscription-dispatch-rate t/n/x -s a+b", "/x/a%2Bb/dispatchRate"),
+        ("namespaces unsubscribe t/n -s a+b", "/n/unsubscribe/a%2Bb"),
+    ] {
+        assert!(requests(command).contains(path), "{}", requests(command));
+    }
+}
+
+#[test]
 fn verbs_send_the_same_requests_as_pulsars_client() {
     let mut wrong = Vec::new();
     for line in REQUESTS.lines().filter(|line| !line.starts_with('#')) {
         let columns: Vec<&str> = line.split('\t').collect();
         let (command, pulsars) = (columns[0], columns[2]);
+        // This client sends `+` for a space where servers read it as `+`. Later ones send `%20`.
+        let pulsars = pulsars.replace("/a+b%2Fc", "/a%20b%2Fc");
         let ours = requests(command);
         // Concurrent requests may be recorded in any order.
         let mut left: Vec<_> = pulsars.split(" ; ").map(parts).collect();

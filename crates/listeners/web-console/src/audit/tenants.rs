@@ -78,7 +78,7 @@ fn object_of(path: &str) -> Option<Object> {
         return tenant_in(path).map(Object::Tenant);
     }
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let decoded = |part: &str| decode_form(&part.replace('+', "%2B")).map(String::from);
+    let decoded = |part: &str| url_encoding::decode_path(part).map(String::from);
     let parts = Vec::from_iter(path.split('/'));
     let rest = match parts[..] {
         ["users", ..] => return Some(Object::Role(path.strip_prefix("users/")?.to_owned())),

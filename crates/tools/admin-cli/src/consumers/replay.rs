@@ -164,14 +164,14 @@ fn may_skip(row: &Row, messages: Option<u64>, age_ms: u64) -> bool {
 }
 
 fn reset(topic: &TopicName, row: &Row, from_ms: u64) -> Request {
-    let name = encode_form(&row.name).replace('+', "%20");
+    let name = encode_form(&row.name);
     let path = match row.kind {
         Kind::Group => format!(
             "/admin/v2/kafka/group/reset?group={name}&tenant={}&topic={}&time={from_ms}",
             encode_form(row.tenant.as_deref().unwrap_or_default()),
             encode_form(topic.as_str())
         ),
-        _ => path(topic, &format!("subscription/{name}/resetcursor/{from_ms}")),
+        _ => path(topic, &format!("subscription/{}/resetcursor/{from_ms}", http_client::escaped(&name))),
     };
     Request::new("POST", path, None)
 }
