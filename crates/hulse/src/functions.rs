@@ -259,7 +259,7 @@ impl FunctionsConfig {
         let namespace =
             NamespaceName::parse(&keys.namespace).map_err(|error| format!("pulsarFunctionsNamespace: {error}"))?;
         let topic = |local: &str| TopicName::of(Domain::Persistent, &namespace, local);
-        let whole = |pattern: &String| regex::Regex::new(&format!("^(?:{pattern})$"));
+        let whole = |pattern: &String| patterns::Pattern::whole(pattern);
         Ok(Settings {
             own,
             uses_https: web_service_url.starts_with("https:"),

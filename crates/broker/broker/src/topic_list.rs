@@ -1,26 +1,21 @@
 //! Lists the topics whose names match a pattern, and watches such lists for changes.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_coordinator_log, is_pending_ack_log, is_system};
 use metadata::{Event, Watch};
+pub use patterns::PatternError;
+use patterns::{Pattern, Undecided};
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
-use regex_automata::Input;
-use regex_automata::meta::Regex;
-use regex_automata::nfa::thompson::WhichCaptures;
 use tenant_budget::{Charge, Purpose};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::TopicsMode;
 use crate::serving::Broker;
-
-/// Memory limit for a compiled pattern, in bytes. Patterns come from untrusted clients.
-const MAX_PATTERN_MEMORY: usize = 1 << 20;
 
 /// The most work that a watcher does on its own thread for one event, as the size of the compiled pattern times that of
 /// the names. It takes less than a millisecond at worst, and an ordinary pattern and name need a tenth of it.
@@ -37,83 +32,43 @@ const TOPICS_PER_GATHERING_MS: usize = 1000;
 
 /// A regular expression that must match all of `tenant/namespace/topic`, without the domain and the partition suffix.
 #[derive(Clone, Debug)]
-pub struct TopicPattern(Regex);
+pub struct TopicPattern(Pattern);
 
 impl TopicPattern {
-    /// Compiles a pattern, ignoring a leading domain. Fails with `InvalidArgument`.
+    /// Compiles a pattern, ignoring a leading domain.
     ///
     /// This can take many milliseconds, so call it only for an authorized client, and not on a shard's thread.
-    pub fn parse(pattern: &str) -> Result<Self, BrokerError> {
-        let shortened = pattern.split("://").nth(1).unwrap_or(pattern);
-        let whole = format!(r"\A(?:{})\z", with_ascii_classes(&without_quotes(shortened)));
-        let config = Regex::config()
-            .nfa_size_limit(Some(MAX_PATTERN_MEMORY))
-            .which_captures(WhichCaptures::Implicit)
-            .onepass(false);
-        Regex::builder().configure(config).build(&whole).map(Self).map_err(|error| {
-            let reason: &dyn Display = match error.syntax_error() {
-                Some(syntax) => syntax,
-                None => &"it is too large when compiled: use fewer counted repetitions",
-            };
-            let message = format!("cannot parse topics pattern `{pattern}`: {reason}");
-            BrokerError::new(BrokerErrorKind::InvalidArgument, message)
-        })
+    pub fn parse(pattern: &str) -> Result<Self, PatternError> {
+        let shortened = match pattern.split_once("://") {
+            // `Pattern.quote` of a full name has the domain inside the quotation.
+            Some((domain, rest)) if domain.contains(r"\Q") && !domain.contains(r"\E") => format!(r"\Q{rest}"),
+            Some((_, rest)) => rest.to_owned(),
+            None => pattern.to_owned(),
+        };
+        Pattern::whole(&shortened).map(Self)
     }
 
-    /// Returns the full names of the topics that match.
-    fn matching(&self, topics: &[TopicName]) -> BTreeSet<String> {
-        let mut matches = self.matcher();
-        topics.iter().filter(|topic| matches(topic)).map(|topic| topic.as_str().to_owned()).collect()
+    /// The pattern of all topics.
+    pub fn any() -> Self {
+        Self::parse(".*").expect("the pattern is valid")
     }
 
-    /// Returns a function that tells whether a topic's base name matches. Transaction logs never match.
-    ///
-    /// The scratch memory of the search belongs to the function, so a pattern does not grow when it is used.
-    fn matcher(&self) -> impl FnMut(&TopicName) -> bool {
-        let mut scratch = self.0.create_cache();
-        move |topic| {
+    /// Returns the full names of the topics whose base name matches. Transaction logs never match.
+    fn matching(&self, topics: &[TopicName]) -> Result<BTreeSet<String>, Undecided> {
+        let mut matches = self.0.matcher();
+        let mut matching = BTreeSet::new();
+        for topic in topics.iter().filter(|topic| !is_pending_ack_log(topic) && !is_coordinator_log(topic)) {
             let base = topic.partitioned_topic();
-            let name = base.as_str();
-            let name = name.split_once("://").map_or(name, |(_, name)| name);
-            !is_pending_ack_log(topic)
-                && !is_coordinator_log(topic)
-                && self.0.search_half_with(&mut scratch, &Input::new(name).earliest(true)).is_some()
+            if matches(base.as_str().split_once("://").map_or(base.as_str(), |(_, name)| name))? {
+                matching.insert(topic.as_str().to_owned());
+            }
         }
+        Ok(matching)
     }
 }
 
-/// Restricts `\w`, `\d`, `\s` and `\b` to ASCII, as in Java and RE2. Their Unicode forms would also take a hundred times
-/// the memory.
-fn with_ascii_classes(pattern: &str) -> String {
-    let (mut ascii, mut rest) = (String::with_capacity(pattern.len()), pattern);
-    while let Some((before, after)) = rest.split_once('\\') {
-        let (escaped, after) = after.split_at(after.chars().next().map_or(0, char::len_utf8));
-        ascii.push_str(before);
-        match escaped {
-            "w" => ascii.push_str("[[:word:]]"),
-            "W" => ascii.push_str("[[:^word:]]"),
-            "d" => ascii.push_str("[[:digit:]]"),
-            "D" => ascii.push_str("[[:^digit:]]"),
-            "s" => ascii.push_str("[[:space:]]"),
-            "S" => ascii.push_str("[[:^space:]]"),
-            "b" | "B" => ascii.extend([r"(?-u:\", escaped, ")"]),
-            _ => ascii.extend([r"\", escaped]),
-        }
-        rest = after;
-    }
-    ascii + rest
-}
-
-/// Replaces `\Q…\E` quoting, which the `regex` crate does not support, with escaped text.
-fn without_quotes(pattern: &str) -> String {
-    let mut parts = pattern.split(r"\Q");
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (quoted, rest) = part.split_once(r"\E").unwrap_or((part, ""));
-        plain.push_str(&regex::escape(quoted));
-        plain.push_str(rest);
-    }
-    plain
+fn undecided(error: Undecided) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotAllowed, error.to_string())
 }
 
 /// The topics that were created and deleted since the previous notification.
@@ -130,6 +85,8 @@ pub enum WatcherEnd {
     Stopping,
     /// The list has outgrown the memory for watchers.
     OutOfMemory,
+    /// The pattern needs too much backtracking for a new topic.
+    Undecided,
 }
 
 /// Watches the stored topics of a namespace that match a pattern, including system topics.
@@ -163,7 +120,7 @@ impl TopicWatcher {
         let mut flipped = BTreeSet::new();
         while flipped.is_empty() {
             let first = self.next_event().await.ok_or(WatcherEnd::Stopping)?;
-            self.apply_event(first, &mut flipped).await;
+            self.apply_event(first, &mut flipped).await.map_err(|_| WatcherEnd::Undecided)?;
             let gathering = Duration::from_millis((self.topics.len() / TOPICS_PER_GATHERING_MS) as u64);
             if flipped.is_empty() || gathering.is_zero() {
                 continue;
@@ -172,7 +129,7 @@ impl TopicWatcher {
             while Instant::now() < until
                 && let Ok(Some(event)) = timeout_at(until, self.next_event()).await
             {
-                self.apply_event(event, &mut flipped).await;
+                self.apply_event(event, &mut flipped).await.map_err(|_| WatcherEnd::Undecided)?;
             }
         }
         if self.charge.try_resize(watcher_bytes(&self.pattern, &self.topics)).is_err() {
@@ -197,7 +154,7 @@ impl TopicWatcher {
     }
 
     /// Applies a metadata event. `flipped` collects the topics that have appeared or disappeared.
-    async fn apply_event(&mut self, event: Event, flipped: &mut BTreeSet<String>) {
+    async fn apply_event(&mut self, event: Event, flipped: &mut BTreeSet<String>) -> Result<(), Undecided> {
         let flip = |topic: String| {
             if !flipped.remove(&topic) {
                 flipped.insert(topic);
@@ -205,13 +162,13 @@ impl TopicWatcher {
         };
         match event {
             Event::Created { path } => {
-                let Some(topic) = self.topic_of(&path) else { return };
-                let created = self.matching(vec![topic]).await;
+                let Some(topic) = self.topic_of(&path) else { return Ok(()) };
+                let created = self.matching(vec![topic]).await?;
                 created.into_iter().filter(|topic| self.topics.insert(topic.clone())).for_each(flip);
             }
             Event::Deleted { path } => {
                 let Some(topic) = self.topic_of(&path).filter(|topic| self.topics.contains(topic.as_str())) else {
-                    return;
+                    return Ok(());
                 };
                 // A migrated topic outlives its managed ledger.
                 if self.layouts.is_none() || !self.broker.scalable().is_classic_name(&topic).await {
@@ -221,20 +178,21 @@ impl TopicWatcher {
             Event::Modified { .. } | Event::ChildrenChanged { .. } => {}
             Event::Resync => match self.broker.watched_topics(&self.namespace, self.layouts.is_some()).await {
                 Ok(stored) => {
-                    let now = self.matching(stored).await;
+                    let now = self.matching(stored).await?;
                     now.symmetric_difference(&self.topics).cloned().for_each(flip);
                     self.topics = now;
                 }
                 Err(error) => tracing::warn!(%error, "cannot reload the topic list; watchers may miss changes"),
             },
         }
+        Ok(())
     }
 
     /// Returns the names of the topics that match. A watcher shares its thread with messages, so a search that may take
     /// long runs on the blocking pool.
-    async fn matching(&self, topics: Vec<TopicName>) -> BTreeSet<String> {
+    async fn matching(&self, topics: Vec<TopicName>) -> Result<BTreeSet<String>, Undecided> {
         let name_bytes: usize = topics.iter().map(|topic| topic.as_str().len()).sum();
-        if self.pattern.0.memory_usage().saturating_mul(name_bytes) <= MAX_INLINE_WORK {
+        if self.pattern.0.is_linear() && self.pattern.0.memory_bytes().saturating_mul(name_bytes) <= MAX_INLINE_WORK {
             return self.pattern.matching(&topics);
         }
         let (pattern, turn) = (self.pattern.clone(), self.broker.inner().long_search.clone().lock_owned().await);
@@ -261,7 +219,7 @@ impl TopicWatcher {
 
 fn watcher_bytes(pattern: &TopicPattern, topics: &BTreeSet<String>) -> usize {
     let names: usize = topics.iter().map(|name| name.capacity() + NAME_OVERHEAD_BYTES).sum();
-    WATCHER_OVERHEAD_BYTES + pattern.0.memory_usage() + names
+    WATCHER_OVERHEAD_BYTES + pattern.0.memory_bytes() + names
 }
 
 pub(crate) fn stored_path(namespace: &NamespaceName) -> String {
@@ -271,6 +229,8 @@ pub(crate) fn stored_path(namespace: &NamespaceName) -> String {
 impl Broker {
     /// Like [`Broker::topics`], with scalable topics, without system topics and filtered by `pattern`. A missing
     /// namespace gives an empty list, because clients would keep retrying after an error.
+    ///
+    /// Fails with `NotAllowed` if the pattern needs too much backtracking for a name.
     pub async fn matching_topics(
         &self,
         namespace: &NamespaceName,
@@ -287,8 +247,10 @@ impl Broker {
         if mode != TopicsMode::NonPersistent && self.inner().tenancy.may_have_scalable_topics() {
             self.scalable().add_classic_names(namespace, &mut topics).await?;
         }
-        let mut matches = pattern.map(TopicPattern::matcher);
-        topics.retain(|topic| !is_system(topic) && matches.as_mut().is_none_or(|matches| matches(topic)));
+        topics.retain(|topic| !is_system(topic));
+        if let Some(pattern) = pattern {
+            return Ok(Vec::from_iter(pattern.matching(&topics).map_err(undecided)?));
+        }
         let mut names: Vec<_> = topics.iter().map(ToString::to_string).collect();
         names.sort_unstable();
         Ok(names)
@@ -300,7 +262,7 @@ impl Broker {
     }
 
     /// Starts watching the topics of a namespace, which need not exist yet. Fails with `NotAllowed` if there is no
-    /// memory for the watcher, after which clients poll for the list instead.
+    /// memory for the watcher or the pattern needs too much backtracking, after which clients poll for the list instead.
     pub async fn watch_topics(
         &self,
         namespace: &NamespaceName,
@@ -339,7 +301,7 @@ impl Broker {
     ) -> Result<TopicWatcher, BrokerError> {
         // Watch before listing, so that a change in between is seen twice rather than missed.
         let watch = self.inner().tenancy.watch_below(&stored_path(namespace));
-        let topics = pattern.matching(&self.watched_topics(namespace, layouts.is_some()).await?);
+        let topics = pattern.matching(&self.watched_topics(namespace, layouts.is_some()).await?).map_err(undecided)?;
         let account = self.memory().account(namespace.tenant(), Purpose::Watchers);
         let charge = account.try_charge(watcher_bytes(&pattern, &topics)).ok();
         // The open watchers keep room to grow to three times their size as topics are created.
@@ -364,6 +326,9 @@ mod tests {
             ("persistent://public/default/.*", "non-persistent://public/default/t", true),
             ("public/default/t", "persistent://public/default/t-partition-7", true),
             ("public/default/t", "persistent://public/default/tt", false),
+            ("persistent://public/default/(?!.*-DLQ).*", "persistent://public/default/t-partition-0", true),
+            ("persistent://public/default/(?!.*-DLQ).*", "persistent://public/default/t-s-DLQ", false),
+            (r"\Qpersistent://public/default/a+\E.*", "persistent://public/default/a+b", true),
             ("default/t", "persistent://public/default/t", false),
             ("public/default/a|public/default/b", "persistent://public/default/b", true),
             ("public/default/a|public/default/b", "persistent://public/default/bb", false),
@@ -375,11 +340,11 @@ mod tests {
             (r"public/default/[^\W\d]\\w", r"persistent://public/default/a\w", true),
         ] {
             let topic = TopicName::parse(topic).unwrap();
-            assert_eq!(TopicPattern::parse(pattern).unwrap().matcher()(&topic), expected, "{pattern} {topic}");
+            let matching = TopicPattern::parse(pattern).unwrap().matching(std::slice::from_ref(&topic)).unwrap();
+            assert_eq!(!matching.is_empty(), expected, "{pattern} {topic}");
         }
-        assert!(TopicPattern::parse(r"\w{19}").unwrap().0.memory_usage() < 16 << 10);
         for bad in ["(", r"a\", r"\pL{999}", "a{1000}{1000}{1000}", "[z-a]"] {
-            assert_eq!(TopicPattern::parse(bad).unwrap_err().kind, BrokerErrorKind::InvalidArgument, "{bad}");
+            assert!(TopicPattern::parse(bad).is_err(), "{bad}");
         }
     }
 }

@@ -53,8 +53,8 @@ use client::{ClientOptions, ServiceUrl};
 use function_model::WorkerInfo;
 use function_runtime::{BrokerAccess, StateStore, Supervisor};
 use metadata::MetadataStore;
+use patterns::Pattern;
 use pulsar_proto::{NamespaceName, TopicName};
-use regex::Regex;
 use runtime::{BackgroundJob, TaskKind, clock};
 use tenant_budget::Pool;
 use tokio::sync::OnceCell;
@@ -104,10 +104,10 @@ pub struct Settings {
     /// The directory of built-in functions, and the only one that `file://` URLs may name by default.
     pub functions_directory: PathBuf,
     /// The other URLs from which packages may be read.
-    pub allowed_urls: Vec<Regex>,
+    pub allowed_urls: Vec<Pattern>,
     /// The same two for sources and sinks.
     pub connectors_directory: PathBuf,
-    pub allowed_connector_urls: Vec<Regex>,
+    pub allowed_connector_urls: Vec<Pattern>,
     pub state_bytes: u64,
     pub runtime: function_runtime::Settings,
 }

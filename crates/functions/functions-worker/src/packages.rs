@@ -106,7 +106,7 @@ impl Worker {
                 ["connectorsDirectory", "additionalEnabledConnectorUrlPatterns"],
             ),
         };
-        let is_listed = |url: &str| patterns.iter().any(|pattern| pattern.is_match(url));
+        let is_listed = |url: &str| patterns.iter().any(|pattern| pattern.matches(url));
         let not_allowed = || {
             Refusal::invalid(format!(
                 "{kind} Package url is not valid: {url} is not a file in {directory_key}, and matches none of {patterns_key}"

@@ -29,7 +29,6 @@ use broker::api::{Charge, NO_TENANT, Purpose, Session};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use network::AuditedError as _;
-use pulsar_proto::topic_name::decode_form;
 use runtime::{TaskKind, random};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -96,7 +95,7 @@ impl admin::Extension for Management {
 
 impl Call {
     async fn answer(&self, method: &Method, uri: &Uri, body: Bytes) -> Result<Answer, Exception> {
-        let decode = |part: &str| decode_form(&part.replace('+', "%2B")).map(String::from);
+        let decode = |part: &str| url_encoding::decode_path(part).map(String::from);
         // Flower does not encode the virtual host `/`, so it asks for `/api/queues//`.
         let parts: Option<Vec<_>> = uri.path()[ROOT.len()..].split('/').map(decode).collect();
         let parts = parts.ok_or_else(|| bad_request("the path is not URL-encoded UTF-8"))?;

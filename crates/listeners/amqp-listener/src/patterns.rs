@@ -1,32 +1,21 @@
-//! The regular expressions of clients. Their memory and the steps of a match are bounded. No I/O.
+//! The patterns of policies. They are stored, so what is accepted here is what brokers of earlier releases can compile.
 
-use fancy_regex::{Assertion, Expr};
+use patterns::Extent;
 use regex::bytes::{Regex, RegexBuilder};
 
 use crate::exception::{Code, Exception};
 
-/// The most memory of one compiled pattern, or of one part of a pattern with look-around.
+/// The most memory of one compiled pattern in RE2's syntax.
 const MAX_COMPILED_BYTES: usize = 32 << 10;
 
 const MAX_BYTES: usize = 4096;
 
-/// A name does not match if this many steps back do not decide it. RabbitMQ treats its own limit in the same way.
-const MAX_BACKTRACKS: usize = 10_000;
-
-/// The most [`weight`] of a pattern with look-around. That bounds the steps forward between two steps back.
-const MAX_WEIGHT: usize = 1024;
-
-/// The weight of what may be compiled separately, such as a class of characters.
-const PART_WEIGHT: usize = 16;
-
 /// The pattern of a policy.
 pub(crate) enum Pattern {
     /// What cluster version 0.6 can store: RE2's syntax, and `^(?!EXCLUDED)REST`. It matches in linear time.
-    Linear {
-        wanted: Regex,
-        excluded: Option<Regex>,
-    },
-    Backtracking(fancy_regex::Regex),
+    Linear { wanted: Regex, excluded: Option<Regex> },
+    /// A name does not match if the limit on backtracking is reached. RabbitMQ treats its own limit in the same way.
+    Backtracking(patterns::Pattern),
 }
 
 impl Pattern {
@@ -40,7 +29,7 @@ impl Pattern {
             Pattern::Linear { wanted, excluded } => {
                 wanted.is_match(name.as_bytes()) && !excluded.iter().any(|excluded| excluded.is_match(name.as_bytes()))
             }
-            Pattern::Backtracking(regex) => regex.is_match(name).unwrap_or(false),
+            Pattern::Backtracking(pattern) => pattern.matches(name),
         }
     }
 
@@ -56,28 +45,14 @@ impl Pattern {
     }
 
     fn compile_backtracking(text: &str) -> Result<Pattern, Exception> {
-        let unsupported = || invalid("a pattern cannot have back-references, conditions, \\G or \\K");
-        let malformed = |error: fancy_regex::Error| invalid(format!("expected a regular expression: {error}"));
         check_length(text)?;
-        // The parser panics at a condition that is not closed.
-        if text.contains("(?(") {
-            return Err(unsupported());
-        }
-        let text = with_ascii_classes(text);
-        if weight(&Expr::parse_tree(&text).map_err(malformed)?.expr).ok_or_else(unsupported)? > MAX_WEIGHT {
-            return Err(invalid("the pattern is too large: split it between several policies"));
-        }
-        let compiled = fancy_regex::RegexBuilder::new(&text)
-            .backtrack_limit(MAX_BACKTRACKS)
-            .delegate_size_limit(MAX_COMPILED_BYTES)
-            .delegate_dfa_size_limit(MAX_COMPILED_BYTES)
-            .build();
-        compiled.map(Pattern::Backtracking).map_err(malformed)
+        let compiled = patterns::Pattern::backtracking(text, Extent::AnyPart);
+        compiled.map(Pattern::Backtracking).map_err(|error| invalid(error.to_string()))
     }
 }
 
 /// Compiles a pattern in RE2's syntax. That can take milliseconds.
-pub(crate) fn linear(text: &str) -> Result<Regex, Exception> {
+fn linear(text: &str) -> Result<Regex, Exception> {
     check_length(text)?;
     let compiled = RegexBuilder::new(text)
         .unicode(false)
@@ -91,63 +66,12 @@ fn check_length(text: &str) -> Result<(), Exception> {
     if text.len() > MAX_BYTES { Err(invalid(format!("a pattern has at most {MAX_BYTES} bytes"))) } else { Ok(()) }
 }
 
-/// In RabbitMQ, `\w`, `\d` and `\s` know only ASCII. The library's own classes would also exceed the memory of a pattern.
-/// `\<` and `\>` are literals there, and not the edges of a word.
-fn with_ascii_classes(text: &str) -> String {
-    let mut rewritten = String::new();
-    let mut is_escaped = false;
-    for character in text.chars() {
-        let class = match character.to_ascii_lowercase() {
-            'w' if is_escaped => Some("word"),
-            'd' if is_escaped => Some("digit"),
-            's' if is_escaped => Some("space"),
-            _ => None,
-        };
-        match class {
-            Some(class) => {
-                rewritten.pop();
-                rewritten.extend(["[[:", if character.is_ascii_uppercase() { "^" } else { "" }, class, ":]]"]);
-            }
-            None if is_escaped && character == '<' => rewritten.push_str("x3C"),
-            None if is_escaped && character == '>' => rewritten.push_str("x3E"),
-            None => rewritten.push(character),
-        }
-        is_escaped = character == '\\' && !is_escaped;
-    }
-    rewritten
-}
-
-/// Returns the size of an expression with its counted repetitions written out, or `None` if it is not supported.
-fn weight(expression: &Expr) -> Option<usize> {
-    match expression {
-        Expr::Empty
-        | Expr::Any { .. }
-        | Expr::Assertion(Assertion::StartText | Assertion::EndText)
-        | Expr::Literal { casei: false, .. } => Some(1),
-        Expr::Assertion(_) | Expr::Literal { .. } | Expr::Delegate { .. } => Some(PART_WEIGHT),
-        Expr::Concat(parts) | Expr::Alt(parts) => {
-            parts.iter().try_fold(0usize, |sum, part| Some(sum.saturating_add(weight(part)?)))
-        }
-        Expr::Group(inner) => Some(weight(inner)?.saturating_add(1)),
-        Expr::LookAround(inner, _) | Expr::AtomicGroup(inner) => Some(weight(inner)?.saturating_add(PART_WEIGHT)),
-        Expr::Repeat { child, lo, hi, .. } => {
-            let count = if *hi == usize::MAX { *lo } else { *hi.max(lo) };
-            Some(weight(child)?.saturating_mul(count.max(1)))
-        }
-        _ => None,
-    }
-}
-
 fn invalid(why: impl Into<String>) -> Exception {
     Code::PreconditionFailed.because(why)
 }
 
 #[cfg(test)]
 mod tests {
-    use rand::SeedableRng as _;
-    use rand::rngs::StdRng;
-    use rand::seq::IndexedRandom as _;
-
     use super::*;
 
     #[test]
@@ -176,22 +100,5 @@ mod tests {
         for refused in ["(?:(?:(?=a)){9999}){9999}", "(?:(?=a)){0,99999}", r"(a)\1", "(?(", "(?<=a+)", "(?=a"] {
             assert!(Pattern::compile(refused).is_err(), "{refused}");
         }
-    }
-
-    /// A policy is matched in tasks whose panic ends the process.
-    #[test]
-    #[ignore = "long"]
-    fn no_drawn_pattern_panics() {
-        let parts = "(?= (?! (?<= (?<! (?> ( (?i) (?x) (?# ) ) ) ) | * + ? {2} {0,2} { [ ] ^ $ . \\ \\b \\w \\x a ä";
-        let parts = Vec::from_iter(parts.split(' '));
-        let mut random = StdRng::seed_from_u64(0);
-        let mut backtracking = 0;
-        for _ in 0..20_000 {
-            let text = String::from_iter((0..5).map(|_| *parts.choose(&mut random).unwrap()));
-            if let Ok(pattern) = Pattern::compile_backtracking(&format!("{text}(?!b)")) {
-                backtracking += ["", "a", "äa ä"].iter().filter(|name| pattern.matches(name)).count();
-            }
-        }
-        assert!(backtracking > 100, "{backtracking}");
     }
 }

@@ -177,7 +177,7 @@ async fn follow(watched: Weak<Watched>, broker: Broker, mut watcher: TopicWatche
                 continue;
             }
             (Err(WatcherEnd::Stopping), _) | (_, None) => return,
-            (Err(WatcherEnd::OutOfMemory), Some(_)) => {}
+            (Err(WatcherEnd::OutOfMemory | WatcherEnd::Undecided), Some(_)) => {}
         }
         let namespace = watcher.namespace().clone();
         drop(watcher);
@@ -211,7 +211,7 @@ impl Watched {
     }
 
     async fn list(&self, broker: &Broker, namespace: &NamespaceName) -> Result<TopicWatcher, BrokerError> {
-        let watcher = broker.watch_topics(namespace, TopicPattern::parse(".*")?).await?;
+        let watcher = broker.watch_topics(namespace, TopicPattern::any()).await?;
         let mut state = self.state.lock();
         parsed(watcher.topics()).for_each(|topic| state.add(topic, None));
         state.is_listed = true;

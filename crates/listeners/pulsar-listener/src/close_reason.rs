@@ -20,6 +20,8 @@ pub(super) enum CloseReason {
     AuthenticationFailed,
     #[error("a topic list watcher has outgrown the share of --memory-limit that the watchers of its tenant may use")]
     WatcherOutOfMemory,
+    #[error("the pattern of a topic list watcher needs too much backtracking for a new topic")]
+    WatcherUndecided,
     #[error("a watch of a V5 client has failed: {0}")]
     FeedFailed(broker::api::BrokerError),
     #[error("cannot look up the schema of a message, which is delivered again later: {0}")]

@@ -314,6 +314,7 @@ impl Connection {
         match reason {
             CloseReason::Network(Closed::NotReading | Closed::NotSending)
             | CloseReason::WatcherOutOfMemory
+            | CloseReason::WatcherUndecided
             | CloseReason::SchemaUnavailable(_) => {
                 warn!(cnx = %self.address, reason = %reason, "connection closed")
             }

@@ -84,10 +84,9 @@ fn parsed(patterns: &[String]) -> impl Iterator<Item = TopicName> {
 
 fn is_matched(patterns: &[String], topic: &TopicName) -> bool {
     parsed(patterns).any(|pattern| {
-        let whole = format!("^(?:{})$", pattern.local_name());
         pattern.namespace_str() == topic.namespace_str()
-            && regex::RegexBuilder::new(&whole).size_limit(1 << 20).build().is_ok_and(|regex| {
-                regex.is_match(topic.local_name()) || regex.is_match(topic.partitioned_topic().local_name())
+            && patterns::Pattern::whole(pattern.local_name()).is_ok_and(|local| {
+                local.matches(topic.local_name()) || local.matches(topic.partitioned_topic().local_name())
             })
     })
 }

@@ -276,13 +276,13 @@ impl<S: Server> VerbContext<'_, S> {
             false => self.invocation.named(pattern)?,
         };
         let wrong = |error| Failure::Usage(format!("cannot parse the regular expression: {error}"));
-        let regex = regex::Regex::new(&format!("^(?:{topic})$")).map_err(wrong)?;
+        let regex = patterns::Pattern::whole(topic.as_str()).map_err(wrong)?;
         let mut found = Vec::new();
         for domain in ["persistent", "non-persistent"] {
             let path = format!("/admin/v2/{domain}/{}?includeSystemTopic=false", topic.namespace());
             found.extend(self.server.request(Request::get(path)).await?.strings()?);
         }
-        Ok(found.into_iter().filter(|name| regex.is_match(name)).collect())
+        Ok(found.into_iter().filter(|name| regex.matches(name)).collect())
     }
 
     async fn create_partitioned_topic(&mut self) -> Result<(), Failure> {

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use patterns::{Extent, Pattern, PatternError};
 use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, UnloadScope};
-use regex::Regex;
 
 /// The compiled isolation policies of a cluster, ordered by name.
 pub struct Isolation(pub Vec<Rule>);
@@ -74,14 +74,14 @@ impl Rule {
 }
 
 /// A list of regular expressions. A name matches if one of them matches the whole name.
-pub(super) struct Patterns(Vec<Regex>);
+pub(super) struct Patterns(Vec<Pattern>);
 
 impl Patterns {
     fn new(policy: &str, texts: &[String]) -> Result<Patterns, BrokerError> {
         let read = |text: &String| {
-            compile_anchored(text).ok_or_else(|| {
+            compile(text).map_err(|error| {
                 let message =
-                    format!("`{text}` in isolation policy `{policy}` is not a valid regular expression (RE2 syntax)");
+                    format!("`{text}` in isolation policy `{policy}` is not a valid regular expression: {error}");
                 BrokerError::new(BrokerErrorKind::InvalidArgument, message)
             })
         };
@@ -100,11 +100,11 @@ impl Patterns {
             UnloadScope::Changed if keeps_brokers => &before ^ &now,
             UnloadScope::Changed | UnloadScope::AllMatching => &before | &now,
         };
-        Patterns(moved.into_iter().filter_map(|text| compile_anchored(text)).collect())
+        Patterns(moved.into_iter().filter_map(|text| compile(text).ok()).collect())
     }
 
     pub(super) fn matches(&self, name: &str) -> bool {
-        self.0.iter().any(|pattern| pattern.is_match(name))
+        self.0.iter().any(|pattern| pattern.matches(name))
     }
 
     /// Matches a broker by its host, or by host and port.
@@ -113,8 +113,9 @@ impl Patterns {
     }
 }
 
-fn compile_anchored(pattern: &str) -> Option<Regex> {
-    Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$"))).ok()
+/// Only superusers set these patterns, so they may be larger than those of clients.
+fn compile(pattern: &str) -> Result<Pattern, PatternError> {
+    Pattern::compile(pattern, Extent::Whole, 10 << 20)
 }
 
 /// The brokers that own the other namespaces of an anti-affinity group.
@@ -153,10 +154,12 @@ mod tests {
 
     #[test]
     fn primary_brokers_are_kept_for_their_namespaces() {
-        let of_java = ("j".to_owned(), policy(&["(?!o).*"], "x", "none"));
+        let of_java = ("j".to_owned(), policy(&[r"(o)\1"], "x", "none"));
         let mut left_out = 0;
         let isolation =
-            Isolation::new(&[of_java, ("p".to_owned(), policy(&["t/.*"], r"p\d", "none"))].into(), |_| left_out += 1);
+            Isolation::new(&[of_java, ("p".to_owned(), policy(&["t/(?!o).*"], r"p\d", "none"))].into(), |_| {
+                left_out += 1
+            });
         assert_eq!(left_out, 1);
         for (namespace, running, expected) in [
             ("t/n", "p1:1 p2:1 s:1 x:1", "p1:1 p2:1"),
@@ -164,6 +167,7 @@ mod tests {
             ("t/n", "x:1", ""),
             ("at/n", "p1:1 s:1 x:1", "s:1 x:1"),
             ("at/n", "p1:1", ""),
+            ("t/o", "p1:1 x:1", "x:1"),
         ] {
             let running: Vec<&str> = running.split(' ').collect();
             assert_eq!(isolation.allowed(namespace, &running).join(" "), expected, "{namespace} on {running:?}");

@@ -197,8 +197,8 @@ impl Inclusion<'_> {
         }
         for (pattern, json) in node.members("patternProperties") {
             self.work.spend(PATTERN_STEPS + 100 * (pattern.len() + name.len()))?;
-            let compiled = regex::RegexBuilder::new(pattern).size_limit(MAX_PATTERN_BYTES).build();
-            if compiled.is_ok_and(|pattern| pattern.is_match(name)) {
+            let compiled = patterns::Pattern::compile(pattern, patterns::Extent::AnyPart, MAX_PATTERN_BYTES);
+            if compiled.is_ok_and(|pattern| pattern.matches(name)) {
                 return Ok(node.at(json));
             }
         }

@@ -224,12 +224,8 @@ impl Call {
         let wanted = if selection.use_regex { selection.name.clone() } else { regex::escape(&selection.name) };
         let named = Vec::from_iter(objects.into_iter().map(|object| (self.name_of(&object), object)));
         off_shard(move || {
-            let wanted = patterns::linear(&format!("(?i){wanted}"))?;
-            Ok(named
-                .into_iter()
-                .filter(|(name, _)| wanted.is_match(name.as_bytes()))
-                .map(|(_, object)| object)
-                .collect())
+            let wanted = patterns::Pattern::compile(&format!("(?i){wanted}"))?;
+            Ok(named.into_iter().filter(|(name, _)| wanted.matches(name)).map(|(_, object)| object).collect())
         })
         .await
     }

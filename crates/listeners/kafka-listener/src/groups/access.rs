@@ -23,9 +23,6 @@ use crate::{Code, Cx, Refusal};
 /// The most topics that a member may subscribe to.
 const MAX_TOPICS: usize = 10_000;
 
-/// The most memory that a member's regular expression may take when compiled.
-const MAX_REGEX_BYTES: usize = 1 << 20;
-
 /// Succeeds if the id is valid and neither its ACLs nor its tenant exclude the client.
 pub(crate) async fn check_group_id(cx: &Cx, group: &str, operation: Operation) -> Result<Admission, Refusal> {
     if group.len() > MAX_STRING_BYTES {
@@ -163,13 +160,15 @@ fn not_authorized(which: &str) -> Refusal {
     Refusal::new(Code::GroupAuthorizationFailed, format!("the role may consume {which} of the group's topics"))
 }
 
-/// Keeps the topics whose whole name matches.
+/// Keeps the topics whose whole name matches. Kafka defines the syntax as that of RE2/J, which has no look-around.
 fn filter_by_regex(pattern: &str, mut topics: Vec<(String, TopicName)>) -> Result<Vec<(String, TopicName)>, Refusal> {
-    let compile = |pattern: &str| regex::RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
-    // The pattern is compiled alone first, because the added group would make one such as `a)(b` valid.
-    let regex = compile(pattern).and_then(|_| compile(&format!(r"\A(?:{pattern})\z"))).map_err(|error| {
-        Refusal::new(Code::InvalidRegularExpression, format!("cannot compile the subscription's pattern: {error}"))
-    })?;
-    topics.retain(|(name, _)| regex.is_match(name));
+    let invalid = |why: &str| {
+        Refusal::new(Code::InvalidRegularExpression, format!("cannot compile the subscription's pattern: {why}"))
+    };
+    let pattern = patterns::Pattern::whole(pattern).map_err(|error| invalid(&error.to_string()))?;
+    if !pattern.is_linear() {
+        return Err(invalid("expected the syntax of RE2/J, which has no look-around"));
+    }
+    topics.retain(|(name, _)| pattern.matches(name));
     Ok(topics)
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use authorization::{Denied, Permission};
 use broker::api::{
-    Access, AuthorizationError, BrokerError, BrokerErrorKind, Lookup, Resource, Session, TopicPattern, TopicsMode,
-    WatcherEnd,
+    Access, AuthorizationError, BrokerError, BrokerErrorKind, Lookup, PatternError, Resource, Session, TopicPattern,
+    TopicsMode, WatcherEnd,
 };
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{NamespaceName, TopicName};
@@ -120,7 +120,7 @@ impl Connection {
         // pattern.
         let pattern =
             request.topics_pattern.filter(|pattern| !pattern.is_empty() && self.may_evaluate(pattern).is_ok());
-        let (shared, session, is_filtered) = (self.shared.clone(), self.broker_session.clone(), pattern.is_some());
+        let (shared, session) = (self.shared.clone(), self.broker_session.clone());
         let requester = self.list_requester();
         self.start_large(async move {
             let broker = shared.broker.clone();
@@ -128,13 +128,12 @@ impl Connection {
                 session.check(permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace").await?;
                 shared.topic_list_history.record_list(&requester, &namespace, request.topics_hash.is_none(), unix_ms());
                 let tenant = namespace.tenant().to_owned();
-                let list = async move {
-                    let pattern = pattern.as_deref().map(compile).transpose()?;
-                    broker.matching_topics(&namespace, mode, pattern.as_ref()).await
-                };
+                let list = async move { list_topics(&broker, &namespace, mode, pattern.as_deref()).await };
                 shared.background_pool.run(&tenant, list).await
             };
-            let result = listed.await.map(|topics| home.show(topics));
+            let listed = listed.await;
+            let is_filtered = matches!(listed, Ok((_, true)));
+            let result = listed.map(|(topics, _)| home.show(topics));
             drop(permit);
             let known_hash = request.topics_hash.as_deref();
             replies::topics(request_id, known_hash, is_filtered, result)
@@ -191,7 +190,10 @@ impl Connection {
                 let grant = session.grant(Access::Watch { namespace: namespace.clone() }).await?;
                 shared.topic_list_history.record_list(&requester, &namespace, is_first, unix_ms());
                 let tenant = namespace.tenant().to_owned();
-                let watch = async move { broker.watch_all_topics(&namespace, compile(&pattern)?).await };
+                let watch = async move {
+                    let compiled = TopicPattern::parse(&pattern).map_err(|error| pattern_refused(&pattern, &error))?;
+                    broker.watch_all_topics(&namespace, compiled).await
+                };
                 Ok((shared.background_pool.run(&tenant, watch).await?, grant))
             };
             let result = watching.await;
@@ -258,6 +260,7 @@ impl Connection {
             WatcherEvent::Ended(WatcherEnd::Stopping) => return Ok(()),
             // The protocol cannot tell a client that its watcher has ended, and the client must not miss topics.
             WatcherEvent::Ended(WatcherEnd::OutOfMemory) => return Err(CloseReason::WatcherOutOfMemory),
+            WatcherEvent::Ended(WatcherEnd::Undecided) => return Err(CloseReason::WatcherUndecided),
         };
         self.start_watching(cancelled, async move {
             let mut watcher = watcher;
@@ -298,9 +301,30 @@ const MAX_WATCHERS: usize = 1000;
 
 const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
 
-/// Compiles a client's pattern. Pulsar reports an invalid one as an unknown error.
-fn compile(pattern: &str) -> Result<TopicPattern, BrokerError> {
-    TopicPattern::parse(pattern).map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.message))
+/// Returns the topics, and whether the pattern has been applied to them. A pattern that exceeds the broker's engine or its
+/// limits is left to the client.
+async fn list_topics(
+    broker: &broker::Broker,
+    namespace: &NamespaceName,
+    mode: TopicsMode,
+    pattern: Option<&str>,
+) -> Result<(Vec<String>, bool), BrokerError> {
+    if let Some(text) = pattern {
+        match TopicPattern::parse(text) {
+            Ok(pattern) => match broker.matching_topics(namespace, mode, Some(&pattern)).await {
+                Err(error) if error.kind == BrokerErrorKind::NotAllowed => {}
+                matching => return Ok((matching?, true)),
+            },
+            Err(error @ PatternError::Invalid(_)) => return Err(pattern_refused(text, &error)),
+            Err(PatternError::Unsupported(_) | PatternError::TooLarge) => {}
+        }
+    }
+    Ok((broker.matching_topics(namespace, mode, None).await?, false))
+}
+
+/// Pulsar sends an unknown error, which clients retry until their timeout. This one is final.
+fn pattern_refused(pattern: &str, error: &PatternError) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotAllowed, format!("cannot use the topics pattern `{pattern}`: {error}"))
 }
 
 fn invalid_topic(error: &impl std::fmt::Display) -> String {

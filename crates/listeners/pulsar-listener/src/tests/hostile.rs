@@ -553,12 +553,12 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "Error:NotAllowedError open",
         ),
         ("topic list watcher", Connected, encoded(watcher("public/default", ".*")), "WatchTopicListSuccess open"),
-        ("watcher, bad pattern", Connected, encoded(watcher("public/default", "(")), "Error:UnknownError open"),
+        ("watcher, bad pattern", Connected, encoded(watcher("public/default", "(")), "Error:NotAllowedError open"),
         (
             "watcher, large pattern",
             Connected,
             encoded(watcher("public/default", r"(\pL{99}){99}")),
-            "Error:UnknownError open",
+            "Error:NotAllowedError open",
         ),
         (
             "watcher, long pattern",

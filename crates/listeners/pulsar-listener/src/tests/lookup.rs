@@ -145,7 +145,12 @@ fn lists_are_filtered_by_short_patterns() {
         check(&mut client, matching("persistent://public/default/a.*", None), &all_a).await;
         check(&mut client, matching("public/default/a.*", Some(&hash)), &format!("[] {hash} changed=false")).await;
         check(&mut client, matching("public/default/b", None), &expected(&[names[1]]).0).await;
-        check(&mut client, matching("(", None), "UnknownError").await;
+        check(&mut client, matching("persistent://public/default/(?!b).*", None), &all_a).await;
+        check(&mut client, matching("(", None), "NotAllowedError").await;
+        // The client has to apply a back-reference, and what needs too much backtracking.
+        for pattern in [r"public/default/(a)\1", r"(?:(?=.).|.)*(?<=!)"] {
+            check(&mut client, matching(pattern, None), &expected(&[passing, names[0], names[1]]).0).await;
+        }
         // The pattern is too long for the broker, so the client has to apply it.
         let long = format!("public/default/{}", "a".repeat(50));
         check(&mut client, matching(&long, None), &expected(&[passing, names[0], names[1]]).0).await;

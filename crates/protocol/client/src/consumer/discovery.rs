@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use patterns::Pattern;
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::NameError;
-use regex::Regex;
 use thiserror::Error;
 use tracing::warn;
 
@@ -37,7 +37,7 @@ impl Default for Topics {
 pub struct TopicPattern {
     /// The pattern read as a topic name, which gives its domain and namespace.
     scope: TopicName,
-    local_name: Regex,
+    local_name: Pattern,
 }
 
 /// An error from parsing a [`TopicPattern`].
@@ -54,7 +54,7 @@ impl TopicPattern {
     /// [`PatternError`] if the text has no valid namespace or its last part is not a regular expression.
     pub fn parse(pattern: &str) -> Result<Self, PatternError> {
         let scope = TopicName::parse(pattern)?;
-        let local_name = Regex::new(&format!("^(?:{})$", scope.local_name()))
+        let local_name = Pattern::whole(scope.local_name())
             .map_err(|error| PatternError::Regex { pattern: pattern.to_owned(), reason: error.to_string() })?;
         Ok(TopicPattern { scope, local_name })
     }
@@ -62,7 +62,7 @@ impl TopicPattern {
     /// Returns whether the whole name matches. A partition matches if its partitioned topic does.
     pub fn matches(&self, topic: &TopicName) -> bool {
         (topic.domain(), topic.namespace_str()) == (self.scope.domain(), self.scope.namespace_str())
-            && self.local_name.is_match(topic.partitioned_topic().local_name())
+            && self.local_name.matches(topic.partitioned_topic().local_name())
     }
 }
 
