@@ -15,6 +15,7 @@ use crate::deletion::Deleted;
 use crate::finding::{Found, Partitioned};
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
+use crate::subscriptions::FirstRefusal;
 
 /// The number of partitions that are created at a time.
 const CONCURRENT_WRITES: usize = 64;
@@ -328,11 +329,12 @@ impl Broker {
     /// Closes the topic, or all its partitions, and disconnects their clients, which reconnect and reopen them. Fails
     /// with `TopicNotFound`.
     pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let mut refusal = FirstRefusal::default();
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let here = || self.unload_part(&part);
-            self.at_owner(&part, here, || ForwardedRequest::Unload).await?;
+            refusal.note(self.at_owner(&part, here, || ForwardedRequest::Unload).await)?;
         }
-        Ok(())
+        refusal.into_result()
     }
 
     async fn unload_part(&self, part: &TopicName) -> Result<(), BrokerError> {

@@ -1,7 +1,7 @@
 //! Admin operations on subscriptions and stored messages.
 //!
-//! On a partitioned topic, an operation on the whole topic goes to each partition. An operation on a single message
-//! needs a partition, and fails with `NotAllowed` otherwise.
+//! On a partitioned topic, an operation on the whole topic goes to each partition, even if an earlier one has refused it:
+//! see [`FirstRefusal`]. An operation on a single message needs a partition, and fails with `NotAllowed` otherwise.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +31,33 @@ pub struct ResetTo {
     pub batch_index: i32,
     /// If true, delivery resumes after this message rather than with it.
     pub excluded: bool,
+}
+
+/// Collects the outcomes of an operation on each partition. As in Pulsar, a partition that refuses it, for example because
+/// it lacks the subscription, does not keep it from the others, and the whole fails with that refusal.
+#[derive(Default)]
+pub(crate) struct FirstRefusal(Option<BrokerError>);
+
+impl FirstRefusal {
+    /// Fails at once if the partition is unavailable, because each further one could take as long to fail.
+    pub(crate) fn note(&mut self, outcome: Result<(), BrokerError>) -> Result<(), BrokerError> {
+        use BrokerErrorKind::{AlreadyExists, ServiceNotReady, SubscriptionNotFound, TopicNotFound};
+        // That one partition has nothing to do must not hide that another one has failed.
+        let is_failure =
+            |error: &BrokerError| !matches!(error.kind, AlreadyExists | SubscriptionNotFound | TopicNotFound);
+        match outcome {
+            Err(error) if error.kind == ServiceNotReady => return Err(error),
+            Err(error) if self.0.as_ref().is_none_or(|first| !is_failure(first) && is_failure(&error)) => {
+                self.0 = Some(error);
+            }
+            Ok(()) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn into_result(self) -> Result<(), BrokerError> {
+        self.0.map_or(Ok(()), Err)
+    }
 }
 
 /// Maximum number of entries that a backlog analysis reads (Pulsar's `subscriptionBacklogScanMaxEntries`).
@@ -146,6 +173,7 @@ impl Broker {
         subscription: &str,
         properties: BTreeMap<String, String>,
     ) -> Result<(), BrokerError> {
+        let mut refusal = FirstRefusal::default();
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetProperties { properties: properties.clone(), reply };
             let here = || self.ask_subscription(&part, subscription, ask);
@@ -153,9 +181,9 @@ impl Broker {
                 name: subscription.to_owned(),
                 properties: properties.clone(),
             };
-            self.at_owner(&part, here, request).await?;
+            refusal.note(self.at_owner(&part, here, request).await)?;
         }
-        Ok(())
+        refusal.into_result()
     }
 
     /// Fails with `SubscriptionNotFound` if no partition has the subscription, or with `PreconditionFailed` if it has
@@ -172,6 +200,7 @@ impl Broker {
         reason: Reason,
     ) -> Result<(), BrokerError> {
         let (mut has_deleted, mut missing) = (false, None);
+        let mut refusal = FirstRefusal::default();
         let name = subscription.name();
         for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Delete { force, reason, reply };
@@ -190,9 +219,10 @@ impl Broker {
                 {
                     missing = missing.or(Some(error));
                 }
-                Err(error) => return Err(error),
+                refused => refusal.note(refused)?,
             }
         }
+        refusal.into_result()?;
         missing.filter(|_| !has_deleted).map_or(Ok(()), Err)
     }
 
@@ -204,12 +234,15 @@ impl Broker {
     /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, subscription: &FoundSubscription) -> Result<(), BrokerError> {
         let name = subscription.name();
+        let mut refusal = FirstRefusal::default();
         for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::SkipAll { reply };
             let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
-            self.at_owner(part, here, || ForwardedRequest::SkipAll { name: name.to_owned(), incarnation }).await?;
+            refusal.note(
+                self.at_owner(part, here, || ForwardedRequest::SkipAll { name: name.to_owned(), incarnation }).await,
+            )?;
         }
-        Ok(())
+        refusal.into_result()
     }
 
     /// Acknowledges the oldest `entries` unacknowledged entries. Fails with `NotAllowed` on a partitioned topic.
@@ -225,10 +258,11 @@ impl Broker {
         subscription: &FoundSubscription,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
+        let mut refusal = FirstRefusal::default();
         for (part, incarnation) in subscription.parts() {
-            self.seek_to_time(part, subscription.name(), Some(*incarnation), time_ms).await?;
+            refusal.note(self.seek_to_time(part, subscription.name(), Some(*incarnation), time_ms).await)?;
         }
-        Ok(())
+        refusal.into_result()
     }
 
     /// Resets the cursor of one topic or partition to its first message. That discards nothing, so it takes a name, and
@@ -296,7 +330,7 @@ impl Broker {
             )
             .await?;
         }
-        let mut error = None;
+        let mut refusal = FirstRefusal::default();
         for &(ref part, incarnation) in subscription.parts() {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reason: Reason::Requested, reply };
             let here = || self.inner().router.ask_found_subscription(part, (name, incarnation), ask);
@@ -305,13 +339,9 @@ impl Broker {
             let Expiry::OlderThan(age) = expiry else { return here().await };
             let request =
                 || ForwardedRequest::Expire { name: name.to_owned(), incarnation, older_than_seconds: age.as_secs() };
-            match self.at_owner(part, here, request).await {
-                // A partition with nothing to expire, as after an earlier attempt, must not keep the others from it.
-                Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => error = error.or(Some(refused)),
-                expired => expired?,
-            }
+            refusal.note(self.at_owner(part, here, request).await)?;
         }
-        error.map_or(Ok(()), Err)
+        refusal.into_result()
     }
 
     /// Like [`Self::expire_messages`] for an unpartitioned topic of this broker, for a reason that the topic may refuse.
@@ -328,14 +358,14 @@ impl Broker {
 
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
-        let mut error = None;
+        let mut refusal = FirstRefusal::default();
         for part in self.find().partitions_or_topic(topic).await? {
             for name in self.subscriptions(part.name()).await? {
                 let subscription = self.find().within(part.guard()).subscription(part.name(), &name).await?;
-                error = error.or(self.expire_messages(&subscription, expiry).await.err());
+                refusal.note(self.expire_messages(&subscription, expiry).await)?;
             }
         }
-        error.map_or(Ok(()), Err)
+        refusal.into_result()
     }
 
     /// Returns the `n`th unacknowledged message, counted from 1, or `None` if there are fewer. A subscription that does
@@ -471,12 +501,13 @@ impl Broker {
     /// Deletes consumed ledgers that retention does not keep, immediately rather than with the next periodic check
     /// (within a second).
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let mut refusal = FirstRefusal::default();
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply };
             let here = || self.ask_topic(&part, Creation::Never, ask);
-            self.at_owner(&part, here, || ForwardedRequest::Trim).await?;
+            refusal.note(self.at_owner(&part, here, || ForwardedRequest::Trim).await)?;
         }
-        Ok(())
+        refusal.into_result()
     }
 
     /// Asks a topic of this broker to start a new ledger, because only closed ones are trimmed. It does not wait for that.
@@ -545,13 +576,14 @@ impl Broker {
         subscription: &str,
         is_replicated: bool,
     ) -> Result<(), BrokerError> {
+        let mut refusal = FirstRefusal::default();
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetReplicated { is_replicated, reply };
             let here = || self.ask_subscription(&part, subscription, ask);
             let request = || ForwardedRequest::SetReplicated { name: subscription.to_owned(), is_replicated };
-            self.at_owner(&part, here, request).await?;
+            refusal.note(self.at_owner(&part, here, request).await)?;
         }
-        Ok(())
+        refusal.into_result()
     }
 }
 
@@ -570,9 +602,9 @@ pub(crate) fn bit_set(first: u32, end: u32) -> Box<[i64]> {
     words.into_iter().map(|word| word as i64).collect()
 }
 
-/// Refuses an operation on a system topic, because it would break topic policies or transactions.
+/// Refuses an operation on a system topic, because it would break topic policies or discard the brokers' state.
 fn check_not_system_topic(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
-    if broker_types::is_system(topic) {
+    if broker_types::is_system(topic) || broker_types::holds_broker_state(topic) {
         return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{what} of a system topic is not allowed")));
     }
     Ok(())

@@ -308,6 +308,11 @@ fn required(body: &[u8]) -> Result<MessageIdBody, Refusal> {
         .ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, "a message id is expected in the body"))
 }
 
+/// In a request, zero seconds mean every message so far. Topics take an age of zero for no limit, as it is in policies.
+fn older_than(seconds: u32) -> Expiry {
+    Expiry::OlderThan(Duration::from_secs(seconds.into()).max(Duration::from_millis(1)))
+}
+
 async fn expire(
     State(admin): State<Admin>,
     IsScalable(is_scalable): IsScalable,
@@ -315,7 +320,7 @@ async fn expire(
     Path(Number { number: seconds }): Path<Number<u32>>,
     Query(meant): Query<Meant>,
 ) -> Answer {
-    let expiry = Expiry::OlderThan(Duration::from_secs(u64::from(seconds)));
+    let expiry = older_than(seconds);
     if is_scalable {
         return classic::expire(&admin, &topic, &name, expiry).await;
     }
@@ -356,7 +361,7 @@ async fn expire_all(
     for name in &names {
         require(&admin, &caller, Permission::Topic(Do::ExpireMessages), Resource::Subscription(&topic, name)).await?;
     }
-    let expiry = Expiry::OlderThan(Duration::from_secs(u64::from(seconds)));
+    let expiry = older_than(seconds);
     if is_scalable {
         let mut refusal = None;
         for name in &names {
