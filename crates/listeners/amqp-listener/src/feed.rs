@@ -35,6 +35,8 @@ pub(crate) struct Feed {
     /// Whether entries are returned as they arrive, until the permits are used up. See [`Feed::shed`].
     is_shedding: bool,
     current: Option<Box<Current>>,
+    /// See [`Feed::put_back`].
+    first: Option<Box<Item>>,
     /// Messages of batches, which cannot go back to the subscription alone.
     requeued: BTreeMap<MessageId, Message>,
     chunks: Reassembly<Position>,
@@ -65,6 +67,8 @@ pub(crate) struct Item {
     /// When the consumer was ready for it, unless it had to wait here. A message that was alive then has not expired
     /// in the queue, even if its TTL is shorter than a write to the disk.
     pub(crate) asked_at_ms: Option<u64>,
+    /// When the consumer first found it beyond the delivery limit.
+    pub(crate) exceeded_at_ms: Option<u64>,
 }
 
 /// What the driver must tell the subscription and the outbox.
@@ -125,6 +129,7 @@ impl Feed {
             message_bytes: 0,
             is_shedding: false,
             current: None,
+            first: None,
             requeued: BTreeMap::new(),
             chunks: Reassembly::new(),
             out: 0,
@@ -208,7 +213,7 @@ impl Feed {
     }
 
     pub(crate) fn has_messages(&self) -> bool {
-        !self.waiting.is_empty() || self.current.is_some() || !self.requeued.is_empty()
+        !self.waiting.is_empty() || self.current.is_some() || !self.requeued.is_empty() || self.first.is_some()
     }
 
     /// Returns the number of messages that are neither settled nor requeued.
@@ -221,7 +226,17 @@ impl Feed {
         self.held.get(&id.position).is_some_and(|held| held.unsettled.is_none() && held.chunks.is_empty())
     }
 
+    /// Undoes the last [`Self::next`].
+    pub(crate) fn put_back(&mut self, item: Item) {
+        self.out -= 1;
+        self.first = Some(Box::new(item));
+    }
+
     pub(crate) fn next(&mut self) -> Option<Item> {
+        if let Some(item) = self.first.take() {
+            self.out += 1;
+            return Some(*item);
+        }
         if let Some((id, message)) = self.requeued.pop_first() {
             self.out += 1;
             let returns = self.held[&id.position].requeues[&id.index];
@@ -233,6 +248,7 @@ impl Feed {
                 is_redelivered: true,
                 is_batched: true,
                 asked_at_ms: None,
+                exceeded_at_ms: None,
             });
         }
         loop {
@@ -256,7 +272,16 @@ impl Feed {
                 self.out += 1;
                 let id = MessageId { position, index };
                 let offset = first_index.map(|first| first + u64::from(index));
-                return Some(Item { id, message, offset, returns, is_redelivered, is_batched, asked_at_ms });
+                return Some(Item {
+                    id,
+                    message,
+                    offset,
+                    returns,
+                    is_redelivered,
+                    is_batched,
+                    asked_at_ms,
+                    exceeded_at_ms: None,
+                });
             }
         }
     }

@@ -83,6 +83,7 @@ pub(crate) struct Queue {
     /// Held while a use is noted, and from the decision that the queue has expired until it is deleted.
     pub(crate) expiry: tokio::sync::Mutex<()>,
     is_deleted: AtomicBool,
+    pub(crate) question: crate::vhost::confirming::Question,
     /// See [`Queue::may_discard`].
     is_suspended: AtomicBool,
     /// Whether the subscription has [`SubscriptionFlag::TwoPriorities`], or is being given it.
@@ -170,6 +171,7 @@ impl Queue {
             record_version: Mutex::new(Expected::Absent),
             expiry: tokio::sync::Mutex::default(),
             is_deleted: AtomicBool::new(false),
+            question: Default::default(),
             is_suspended: AtomicBool::new(false),
             has_two_priorities: AtomicBool::new(false),
             has_strict_priorities: AtomicBool::new(false),
@@ -201,6 +203,10 @@ impl Queue {
         *self.changed.write() = has_changed.then(|| Arc::new(Changed { stored, by_policy }));
         self.has_changed.store(has_changed, Relaxed);
         *self.room.lock() = Room::default();
+    }
+
+    pub(crate) fn has_policy(&self) -> bool {
+        matches!(self.current(), Current::Changed(changed) if changed.by_policy.is_some())
     }
 
     pub(crate) fn is_stream(&self) -> bool {
@@ -445,7 +451,8 @@ impl Queue {
     }
 
     pub(crate) fn has_expired(&self, message: &Message, at_ms: u64) -> bool {
-        self.expiry_ms(Times::of(message)).is_some_and(|expiry| expiry < at_ms) && self.may_discard()
+        self.expiry_ms(Times::of(message)).is_some_and(|expiry| expiry < at_ms && expiry < runtime::clock::agreed_ms())
+            && self.may_discard()
     }
 
     /// Whether a message that has failed so many times is delivered no more.

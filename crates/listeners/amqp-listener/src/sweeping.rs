@@ -14,6 +14,7 @@ use broker::api::discarding::{self, Unit};
 use broker::api::{Ack, AckId, AckIds, Charge, NewConsumer, Peer, Position, Purpose, StoredMessage};
 use gateway::{ConsumerId, LinkEvent, Links, now_ms};
 use pulsar_proto::EntryFacts;
+use runtime::clock::agreed_ms;
 use runtime::{BackgroundJob, TaskKind};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -29,6 +30,7 @@ use crate::records::{Overflow, QueueArguments, QueueSpec};
 use crate::routing::Routed;
 use crate::streams::retention::{self, Progress};
 use crate::vhost::VirtualHost;
+use crate::vhost::confirming::confirm;
 
 /// The longest time between two sweeps. Messages from Pulsar clients and other brokers are noticed this late.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -224,7 +226,7 @@ async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
             }
         };
         sleep(if queue.is_stream() { INTERVAL } else { PAUSE }).await;
-        let wait = due_ms.map_or(INTERVAL, |due| Duration::from_millis(due.saturating_sub(now_ms())).min(INTERVAL));
+        let wait = due_ms.map_or(INTERVAL, |due| Duration::from_millis(due.saturating_sub(agreed_ms())).min(INTERVAL));
         // Either way it is time to look again.
         let _ = timeout(wait, queue.sweeper.wake.notified()).await;
     }
@@ -264,8 +266,10 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     // Other brokers announce a use only if a quarter of the time has passed since they last did.
     let margin_ms = if vhost.is_clustered() { expires_ms / 4 } else { 0 };
     let end_ms = queue.used_ms.load(Relaxed).saturating_add(expires_ms).saturating_add(margin_ms);
-    if may_expire && end_ms <= now_ms() {
-        match vhost.reaches_store().await {
+    if may_expire && end_ms <= agreed_ms() {
+        let is_confirmed =
+            confirm(vhost, queue).await.is_ok() && queue.current().arguments.expires_ms == Some(expires_ms);
+        match is_confirmed && vhost.reaches_store().await {
             true => vhost.delete_queue_at(queue, version).await?,
             false => queue.used_ms.store(now_ms(), Relaxed),
         }
@@ -283,14 +287,14 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
         }
         // What consumers are about to get has not waited in the queue.
         if depth.ready() <= depth.permits {
-            return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
+            return Ok((depth.ready() > 0).then(|| agreed_ms() + RECHECK_MS));
         }
         let spec = queue.current();
         let allowed = allowed_length(vhost, queue, &spec.arguments, depth, sizes).await?.saturating_add(depth.permits);
         let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
         let head = queue.sweeper.head.lock().filter(|(seen, _)| due == 0 && *seen == activity(depth));
         if let Some(overdue_ms) = head.map(|(_, times)| overdue_ms(queue, times))
-            && overdue_ms.is_none_or(|overdue_ms| overdue_ms > now_ms())
+            && overdue_ms.is_none_or(|overdue_ms| overdue_ms > agreed_ms())
         {
             return Ok(overdue_ms);
         }
@@ -305,7 +309,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
                 *queue.sweeper.head.lock() = Some((activity(depth), times));
             }
             next_ms = overdue_ms(queue, times);
-            if next_ms.is_none_or(|due_ms| due_ms > now_ms()) {
+            if next_ms.is_none_or(|due_ms| due_ms > agreed_ms()) {
                 break;
             }
             (due, bytes) = (due + 1, bytes + next.stored_bytes);
@@ -313,6 +317,8 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue, sizes: &mut Sizes) -> Re
         if due == 0 {
             return Ok(next_ms);
         }
+        // The removal stops if this changes the limits.
+        confirm(vhost, queue).await?;
         let first_kept = sizes.entries.front().filter(|_| depth.has_chunks);
         let allowed = Allowed { entries: allowed, from: first_kept.map_or(Position::LATEST, |first| first.position) };
         if let Some(memory) = &mut memory {

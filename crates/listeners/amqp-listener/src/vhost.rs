@@ -6,6 +6,7 @@
 mod announcing;
 mod bindings;
 mod changes;
+pub(crate) mod confirming;
 mod declaring;
 mod deleting;
 mod registry;

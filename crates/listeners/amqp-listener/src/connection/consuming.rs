@@ -251,10 +251,17 @@ impl Connection {
                 self.serve_until(GET_WAIT, has_messages).await?;
             }
             let has_got = has_messages(self);
-            let Some(mut consumer) = self.consumers.remove(&id) else { break };
-            // The permit may be left from an earlier request.
-            consumer.feed.park();
-            let item = self.next_alive(id, &mut consumer);
+            let (mut consumer, item) = loop {
+                let Some(mut consumer) = self.consumers.remove(&id) else { return Ok(false) };
+                // The permit may be left from an earlier request.
+                consumer.feed.park();
+                let item = self.next_alive(id, &mut consumer);
+                if item.is_some() || !consumer.feed.has_messages() {
+                    break (consumer, item);
+                }
+                self.consumers.insert(id, consumer);
+                self.serve_until(crate::vhost::confirming::POLL_INTERVAL, |_| false).await?;
+            };
             let is_found = item.is_some();
             if let Some(item) = item {
                 let message_count = u32::try_from(ready.saturating_sub(1)).unwrap_or(u32::MAX);

@@ -26,6 +26,7 @@ use crate::forwarding::size_of_message;
 use crate::queue::Queue;
 use crate::retries::Cause;
 use crate::streams::{self, Selection};
+use crate::vhost::confirming;
 
 /// One consumer of a queue's subscription, or one reader of a stream.
 pub(super) struct Consumer {
@@ -214,6 +215,11 @@ impl Connection {
                 break (Turn::Interrupted { was_served }, 0);
             }
             let Some(item) = self.next_alive(id, consumer) else {
+                if consumer.feed.has_messages() {
+                    self.transport.wake_at(tokio::time::Instant::now() + confirming::POLL_INTERVAL);
+                    self.park(consumer);
+                    break (Turn::Interrupted { was_served }, 0);
+                }
                 // Expired messages take room until their dead letters are stored.
                 break (Turn::Done, room.min(left(prefetch, consumer.feed.out() as u32)));
             };
@@ -236,10 +242,11 @@ impl Connection {
         if awaits_dead_letters { Turn::Interrupted { was_served } } else { turn }
     }
 
-    /// Returns the consumer's next message that has neither expired nor exceeded the delivery limit.
+    /// Returns the consumer's next message that has neither expired nor exceeded the delivery limit. If the feed still
+    /// has messages after `None`, the first one waits for the confirmation of a policy.
     pub(super) fn next_alive(&mut self, id: ConsumerId, consumer: &mut Consumer) -> Option<Item> {
         loop {
-            let item = consumer.feed.next()?;
+            let mut item = consumer.feed.next()?;
             if let Some(selection) = &consumer.stream {
                 if selection.includes(item.offset, &item.message) {
                     return Some(item);
@@ -256,6 +263,18 @@ impl Connection {
             } else {
                 return Some(item);
             };
+            let since_ms = match reason {
+                Reason::Expired => consumer.queue.expiry_ms(crate::queue::Times::of(&item.message)).unwrap_or(0),
+                _ => *item.exceeded_at_ms.get_or_insert_with(now_ms),
+            };
+            match confirming::verdict(self.vhost(), &consumer.queue, since_ms) {
+                Some(true) => {}
+                Some(false) => return Some(item),
+                None => {
+                    consumer.feed.put_back(item);
+                    return None;
+                }
+            }
             self.count_removal(&consumer.queue);
             let source = Some(Origin { consumer: id, id: item.id, lacks_body: false });
             if !self.dead_letter(consumer.channel, &consumer.queue, item.message, reason, source) {

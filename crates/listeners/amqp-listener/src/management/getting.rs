@@ -102,7 +102,11 @@ impl Call {
                 ready -= 1;
                 continue;
             };
-            let reason = if queue.has_expired(&item.message, now_ms()) {
+            let decided_ms = now_ms();
+            if queue.has_expired(&item.message, decided_ms) || queue.exceeds_delivery_limit(item.returns.failures) {
+                crate::vhost::confirming::confirm(vhost, queue).await?;
+            }
+            let reason = if queue.has_expired(&item.message, decided_ms) {
                 Some(Reason::Expired)
             } else {
                 queue.exceeds_delivery_limit(item.returns.failures).then_some(Reason::DeliveryLimit)

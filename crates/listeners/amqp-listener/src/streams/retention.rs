@@ -6,16 +6,19 @@
 //! A topic frees only closed ledgers, and keeps its ledger open for hours once it has readers. So a ledger is closed here
 //! when it has the size of a segment.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::discarding::Reason;
 use broker::api::{Broker, BrokerError, BrokerErrorKind, Expiry, FoundSubscription, Position, search_from};
+use runtime::clock::agreed_ms;
 
 use super::unavailable;
 use crate::exception::Exception;
 use crate::queue::Queue;
 use crate::records::{StreamLimits, interval_ms};
 use crate::vhost::VirtualHost;
+use crate::vhost::confirming::{confirm, needs_answer};
 
 const DEFAULT_SEGMENT_BYTES: u64 = 500_000_000;
 
@@ -43,7 +46,7 @@ struct Removed {
 }
 
 pub(crate) async fn enforce(
-    vhost: &VirtualHost,
+    vhost: &Arc<VirtualHost>,
     queue: &Queue,
     limits: &StreamLimits,
     progress: &mut Progress,
@@ -64,20 +67,36 @@ pub(crate) async fn enforce(
         Some(known) => known,
         None => vhost.find_subscription(queue).await?,
     };
-    discard_beyond(broker, &subscription, queue, limits, &mut progress.removed).await?;
+    discard_beyond(vhost, &subscription, queue, limits, &mut progress.removed).await?;
     progress.subscription = Some(subscription);
     Ok(())
 }
 
+/// Whether the oldest message may have arrived before this time.
+async fn begins_before(broker: &Broker, queue: &Queue, unix_ms: u64) -> Result<bool, BrokerError> {
+    let oldest = broker.peek(&queue.topic, crate::queue::SUBSCRIPTION, 1).await?;
+    let arrival_ms = |oldest: broker::api::StoredMessage| gateway::without_unpacking(&oldest.entry)?.arrival_ms();
+    Ok(oldest.is_some_and(|oldest| arrival_ms(oldest) < Some(unix_ms)))
+}
+
 async fn discard_beyond(
-    broker: &Broker,
+    vhost: &Arc<VirtualHost>,
     subscription: &FoundSubscription,
     queue: &Queue,
     limits: &StreamLimits,
     removed: &mut Removed,
 ) -> Result<(), BrokerError> {
-    let discard = |expiry| broker.discard_messages(subscription, expiry, Reason::QueueLimit);
-    if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {
+    let broker = vhost.broker();
+    let discard = |expiry| async move {
+        if confirm(vhost, queue).await.is_err() || queue.current().arguments.stream.as_ref() != Some(limits) {
+            let message = format!("the policy of {} has changed, or cannot be read", queue.topic);
+            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+        }
+        broker.discard_messages(subscription, expiry, Reason::QueueLimit).await
+    };
+    if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms)
+        && (!needs_answer(vhost, queue) || begins_before(broker, queue, agreed_ms().saturating_sub(age_ms)).await?)
+    {
         match discard(Expiry::OlderThan(Duration::from_millis(age_ms))).await {
             // Nothing is that old.
             Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {}
