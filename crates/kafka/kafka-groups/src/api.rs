@@ -12,8 +12,10 @@ use crate::committed::StoredOffset;
 pub struct Now {
     /// The time of a monotonic clock, against which timeouts are measured.
     pub monotonic_ms: u64,
-    /// For what is stored: the times of commits, and their expiry.
+    /// For what is stored, such as the times of commits.
     pub unix_ms: i64,
+    /// By how much `unix_ms` may be ahead of the true time. Offsets expire that much later.
+    pub doubt_ms: i64,
 }
 
 /// The settings of a coordinator.

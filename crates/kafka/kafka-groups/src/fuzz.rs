@@ -14,7 +14,7 @@ pub fn kafka_group_records(input: &[u8]) {
     }
     let _ = decode_assignment(input);
 
-    let now = Now { monotonic_ms: 0, unix_ms: 0 };
+    let now = Now { monotonic_ms: 0, unix_ms: 0, doubt_ms: 0 };
     let partition = Partition { topic: "t".to_owned(), index: 0 };
     let (offset, staged) = (Key::Offset(partition.clone()), Key::Staged(partition, 1));
     let keys = [offset, staged, Key::Classic, Key::Consumer, Key::Member("m".to_owned())];

@@ -174,7 +174,7 @@ impl Offsets {
                 Some(expire_ms) => expire_ms.saturating_sub(stored.commit_ms),
                 None => i64::try_from(step.config.offsets_retention_ms).unwrap_or(i64::MAX),
             };
-            since_ms.saturating_add(retention_ms) <= step.now.unix_ms
+            since_ms.saturating_add(retention_ms) <= step.now.unix_ms - step.now.doubt_ms
                 && !is_used(&partition.topic)
                 && self.staged_of(partition).next().is_none()
         };

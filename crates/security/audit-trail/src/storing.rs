@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::page::{self, PageNode};
-use crate::{AuditTrail, Stream, now_us};
+use crate::{AuditTrail, Stream};
 
 /// The least time between two runs. It bounds the rate of writes, and what a crash loses.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -121,7 +121,9 @@ impl AuditTrail {
     async fn trim(&self, streams: &[Stream]) -> Result<(), MetadataError> {
         for stream in streams {
             let nodes = page::list(&*self.store, &[*stream]).await?;
-            for node in dispensable(nodes, max_stored_bytes(*stream), now_us(), self.retention_us()) {
+            for node in
+                dispensable(nodes, max_stored_bytes(*stream), 1000 * runtime::clock::agreed_ms(), self.retention_us())
+            {
                 self.delete(&node).await?;
             }
         }

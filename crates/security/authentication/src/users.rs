@@ -213,7 +213,7 @@ impl UserStore {
     ) -> Result<(), UserError> {
         let change = |before: Option<Revocations>| {
             let mut revocations = before.unwrap_or_default();
-            revocations.forget_expired(runtime::clock::unix_ms());
+            revocations.forget_expired(runtime::clock::agreed_ms());
             change(&mut revocations)?;
             if revocations == Revocations::default() {
                 return Ok(Update::Delete);

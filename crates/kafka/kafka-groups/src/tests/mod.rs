@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::consumer_protocol::{self, NamedPartitions, Subscription};
 use crate::*;
 
-const NOW: Now = Now { monotonic_ms: 0, unix_ms: 1_000_000 };
+const NOW: Now = Now { monotonic_ms: 0, unix_ms: 1_000_000, doubt_ms: 0 };
 const SESSION_MS: u32 = 10_000;
 const REBALANCE_MS: u32 = 30_000;
 const RETENTION_MS: u64 = 100_000;
@@ -88,7 +88,8 @@ impl Harness {
         loop {
             let due = self.coordinator.next_tick().filter(|at| *at <= end);
             let at = due.unwrap_or(end).max(self.now.monotonic_ms);
-            self.now = Now { monotonic_ms: at, unix_ms: self.now.unix_ms + (at - self.now.monotonic_ms) as i64 };
+            self.now =
+                Now { monotonic_ms: at, unix_ms: self.now.unix_ms + (at - self.now.monotonic_ms) as i64, ..self.now };
             if due.is_none() {
                 return;
             }

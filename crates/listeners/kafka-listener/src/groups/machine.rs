@@ -193,5 +193,10 @@ impl Drop for Machine {
 }
 
 fn now(started: Instant) -> Now {
-    Now { monotonic_ms: started.elapsed().as_millis() as u64, unix_ms: clock::unix_ms() as i64 }
+    let bounds = clock::bounds();
+    Now {
+        monotonic_ms: started.elapsed().as_millis() as u64,
+        unix_ms: bounds.latest_ms as i64,
+        doubt_ms: (bounds.latest_ms - bounds.earliest_ms) as i64,
+    }
 }

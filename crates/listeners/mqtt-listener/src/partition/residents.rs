@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use gateway::now_ms;
 use runtime::random;
 
 use super::{DeletedNamespaces, Partition, SUPERVISION_INTERVAL};
@@ -55,7 +54,7 @@ impl Partition {
     pub(super) async fn expire_dormant(self: &Arc<Self>) {
         loop {
             tokio::time::sleep(SUPERVISION_INTERVAL).await;
-            let (now_ms, mut sessions) = (now_ms(), self.sessions.lock());
+            let (now_ms, mut sessions) = (runtime::clock::agreed_ms(), self.sessions.lock());
             if self.next_expiry_ms.load(Relaxed) > now_ms {
                 continue;
             }

@@ -70,10 +70,13 @@ impl Session {
                 let outcome = if self.next_will_ms().is_some() {
                     self.will_attempt = Some(self.attempt_will());
                     Ok(())
-                } else {
+                } else if let Some(reason) = self.expiry_reason(now_ms) {
                     (queued, reserving, must_search) = Default::default();
-                    let reason = self.expiry_reason(now_ms).expect("without a will, only the expiry can be due");
                     self.discard(reason).await
+                } else {
+                    // The time is not agreed.
+                    retry_ms = now_ms + RETRY_DELAY_MS;
+                    Ok(())
                 };
                 if let Err(error) = outcome {
                     debug!(client_id = &*self.key.client_id, %error, "cannot maintain an MQTT session, will try again");
@@ -182,8 +185,11 @@ impl Session {
 
     /// Returns the reason to end a session whose time is over. With an expiry of 0, somebody has asked for that.
     pub(super) fn expiry_reason(&self, now_ms: u64) -> Option<Reason> {
-        let reason = Reason::ExpiredSession { at_ms: self.expires_ms()?, now_ms }.if_due()?;
-        Some(if self.header.as_ref()?.expiry_s == 0 { Reason::Requested } else { reason })
+        let at_ms = self.expires_ms()?;
+        match self.header.as_ref()?.expiry_s {
+            0 => (at_ms <= now_ms).then_some(Reason::Requested),
+            _ => Reason::ExpiredSession { at_ms, now_ms }.if_due(),
+        }
     }
 
     /// Returns a future that creates a subscription by opening a consumer, and returns its argument if that must be

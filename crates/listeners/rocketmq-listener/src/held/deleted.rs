@@ -64,7 +64,7 @@ pub(crate) async fn expire_deletions(shared: &Shared) -> Result<(), BrokerError>
     }
     *shared.held.next_expiry.lock() = Instant::now() + OWNERSHIP_INTERVAL / 2;
     let longest = shared.settings.delay_levels.iter().copied().fold(shared.settings.max_delay, Duration::max);
-    let before_ms = now_ms().saturating_sub(longest.saturating_add(MARGIN).as_millis() as u64);
+    let before_ms = runtime::clock::agreed_ms().saturating_sub(longest.saturating_add(MARGIN).as_millis() as u64);
     let mut deletions = shared.held.deletions(&shared.broker).await?;
     let (mut newest_first, mut topics) = (Vec::from_iter(deletions.pending().cloned()), 0);
     newest_first.sort_unstable_by_key(|deletion| std::cmp::Reverse(deletion.at_ms));

@@ -176,7 +176,7 @@ pub fn play(seed: u64, bug: Option<InjectedBug>) -> Result<Counts, String> {
 }
 
 fn now(now_ms: u64) -> Now {
-    Now { monotonic_ms: now_ms, unix_ms: now_ms as i64 }
+    Now { monotonic_ms: now_ms, unix_ms: now_ms as i64, doubt_ms: 0 }
 }
 
 fn replay(log: &[Record], now_ms: u64, bug: Option<InjectedBug>, out: &mut Vec<Effect>) -> Result<Coordinator, String> {
