@@ -1,8 +1,10 @@
 """Values arrive unchanged from a database or from Avro in a table. `change_data_run.py` has the long round trip."""
 
+import base64
 import datetime
 import decimal
 import json
+import random
 import struct
 import uuid
 
@@ -67,6 +69,43 @@ def test_each_logical_type_of_avro_is_read_back(bench, db):
     bench.sink({"autoEvolve": True})
     bench.settle()
     assert (reasons(bench), db.sql("SELECT * FROM items")) == ([], [tuple(case[2] for case in cases)])
+
+
+@on(*ALL)
+def test_the_bytes_of_a_json_schema_are_stored_as_their_client_means_them(bench, db):
+    class Blob(pulsar.schema.Record):
+        raw = pulsar.schema.Bytes()
+
+    class OfJava(pulsar.schema.JsonSchema):
+        def encode(self, blob):
+            return json.dumps({"raw": base64.b64encode(blob.raw).decode()}, separators=",:").encode()
+
+    for schema in (pulsar.schema.JsonSchema, OfJava):
+        bench.send([{"content": Blob(raw=raw)} for raw in (b"test", "é".encode())], schema=schema(Blob))
+    bench.sink({"autoCreate": True})
+    bench.settle()
+    assert (reasons(bench), db.sql("SELECT * FROM items")) == ([], [(b"test",), ("é".encode(),)] * 2)
+
+
+@on(*ALL)
+def test_drawn_numbers_keep_every_digit_from_a_record_through_a_table_to_a_copy(bench, db):
+    draw, rows = random.Random(1), []
+    for key in range(300):
+        double = draw.choice([draw.uniform(-180, 180), draw.random() * 10.0 ** draw.randrange(-300, 300)])
+        exact = decimal.Decimal(f"{draw.randrange(-(10**38) + 1, 10**38)}e-18")
+        rows.append((key, double, draw.randrange(-(2**63), 2**63), exact))
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, d double precision, n bigint, x decimal(38, 18))")
+    messages = [{"content": f'{{"id":{key},"d":{d!r},"n":{n},"x":{x:f}}}'.encode()} for key, d, n, x in rows]
+    # One half is in the source's snapshot, and the other in its log.
+    bench.send(messages[:150])
+    bench.sink()
+    bench.settle()
+    copy = bench.sink({"tableName": "made", "autoCreate": True}, name="copy", inputs=[f"db.{db.schema}.items"])
+    source = bench.source({"table.include.list": f"{db.schema}.items"}, name="source")
+    source.until(lambda: "reading changes" in source.log_text(), "the stream")
+    bench.send(messages[150:])
+    copy.until(lambda: copy.count("processed") == len(rows), "the copy")
+    assert [db.sql(f"SELECT * FROM {table} ORDER BY id") for table in ("items", "made")] == [rows, rows]
 
 
 @on(*ALL)
@@ -176,12 +215,15 @@ def test_an_unwrapped_time_is_that_of_the_source_or_of_the_function_or_a_dead_le
         ({"note": "__debezium_unavailable_value"}, {}),
         ({"span": -row["span"]}, properties),
         ({"span": row["span"], "at": None, "renamed": row["at"]}, properties),
+        ({"at": row["at"] + 1_000_000}, properties),
+        ({"renamed": row["at"] + 1_000_000}, properties),
+        ({"span": row["span"] // 10}, properties),
     ]
     bench.send([record(**fields | {"id": n}) | {"properties": passed} for n, (fields, passed) in enumerate(outputs)])
     bench.sink()
     bench.settle()
-    assert db.sql("SELECT span::text, coalesce(at, renamed)::text FROM items") == [("01:30:00", "00:01:00")] * 5
-    assert [json.loads(letter.data())["id"] for letter in bench.dead_letters()] == [4, 5, 6, 7]
+    assert db.sql("SELECT span::text, coalesce(at, renamed)::text FROM items") == [("01:30:00", "00:01:00")] * 4
+    assert [json.loads(letter.data())["id"] for letter in bench.dead_letters()] == [2, 4, 5, 6, 7, 9, 10, 11]
 
 
 @on(Postgres)
@@ -191,8 +233,8 @@ import json, pulsar
 class F(pulsar.Function):
     def process(self, event, context):
         row = json.loads(event)["after"]
-        converted = {"span": row["span"] // 10**6, "at": row["at"] // 1000, "micros": row["at"]}
-        for n, fields in enumerate([converted, {"span": row["span"]}, {"born": row["born"]}]):
+        converted = {"span": f"{row['span'] // 10**6} s", "at": f"00:01:{row['at'] // 10**6 % 60}", "micros": row["at"]}
+        for n, fields in enumerate([converted, {"span": row["span"]}, {"born": row["born"] + 1000}]):
             context.publish("in", json.dumps(fields | {"id": n}))
         return json.dumps({"id": 3, "at": row["at"]})
 """

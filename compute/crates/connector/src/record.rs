@@ -133,11 +133,12 @@ impl Record {
 
     /// Returns whether the record is a truncation that [lacks the types](Table::lacks_types) of its table.
     pub fn lacks_types(&self) -> bool {
-        // PostgreSQL logs the types, and a snapshot of MySQL, whose server has the id 0, reads them.
+        // PostgreSQL logs the types, and a snapshot of MySQL, whose server has the id 0, reads them. A dropped table has none.
         let has_types =
             |envelope: Value| envelope["source"]["connector"] == "postgresql" || envelope["source"]["server_id"] == 0;
         self.source_table().zip(self.value.bytes()).is_some_and(|(table, payload)| {
-            table.lacks_types(payload) && !serde_json::from_slice(payload).is_ok_and(has_types)
+            table.lacks_types(payload)
+                && (table.columns.is_empty() || !serde_json::from_slice(payload).is_ok_and(has_types))
         })
     }
 
@@ -179,7 +180,11 @@ impl Record {
         is_wanted: impl Fn(&str, &Type) -> bool,
     ) -> Result<(), BadRecord> {
         let Some(table) = self.source_table() else { return Ok(()) };
-        table.restore(row, [change::ENCODED, change::EXACT].map(|name| self.property(name)), is_wanted)
+        table.restore(
+            row,
+            [change::ENCODED, change::EXACT, change::AMBIGUOUS].map(|name| self.property(name)),
+            is_wanted,
+        )
     }
 
     /// Returns whether it is no loss if the target lacks the record's unchanged values, because a later change removes them.
@@ -268,6 +273,14 @@ impl Datum {
     #[inline]
     pub fn is_binary_record(&self) -> bool {
         matches!(self.kind(), SchemaType::Avro | SchemaType::ProtobufNative)
+    }
+
+    /// Returns whether a string that stands for bytes is Base64, and not those bytes themselves.
+    #[inline]
+    pub fn has_base64_bytes(&self) -> bool {
+        let is_of_python =
+            self.kind() == SchemaType::Json && self.bytes.as_deref().is_some_and(values::json::has_plain_bytes);
+        !self.is_binary_record() && !is_of_python
     }
 
     /// Returns whether the value has Avro's types, which its [`text`](Self::text) lacks.
@@ -382,6 +395,13 @@ impl Datum {
         let mut value = self.value()?;
         json::make_plain(&mut value);
         Ok(value.to_json(values::Times::Numbers).into())
+    }
+
+    /// Returns the text of [`json`](Self::json), in which the numbers of JSON keep all their digits.
+    pub(crate) fn json_text(&self) -> Result<String, BadRecord> {
+        let value = self.json()?;
+        let is_json = matches!(self.kind(), SchemaType::None | SchemaType::Json) && !self.is_null();
+        Ok(if is_json { self.value()?.to_json(values::Times::Numbers) } else { value.to_string() })
     }
 
     /// Returns whether the bytes are taken as text, and need no decoding by a schema.
@@ -500,6 +520,8 @@ fn utf8(bytes: &[u8]) -> Result<&str, BadRecord> {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
     use serde_json::json;
 
     use super::*;
@@ -527,6 +549,31 @@ mod tests {
             assert_eq!(typed, json.as_ref().map(Value::to_string), "{datum:?}");
             assert_eq!(datum.json().ok(), json.as_ref(), "{datum:?}");
             assert_eq!(datum.text().ok().as_deref(), expected_text, "{datum:?}");
+        }
+    }
+
+    #[test]
+    fn drawn_numbers_keep_every_digit_in_each_form_that_a_sink_reads() {
+        let mut random = StdRng::seed_from_u64(1);
+        let money = json!({"type": "bytes", "logicalType": "decimal", "precision": 38, "scale": 18});
+        let fields = [("d", json!("double")), ("n", json!("long")), ("x", money)];
+        let fields = fields.map(|(name, of)| json!({"name": name, "type": of}));
+        let schema = json!({"type": "record", "name": "R", "fields": fields}).to_string();
+        let formats = [Format::Bytes, Format::new(SchemaType::Json, schema.as_bytes()).unwrap()];
+        for _ in 0..2000 {
+            let double = Some(f64::from_bits(random.random())).filter(|one| one.is_finite()).unwrap_or(0.1);
+            let long = random.random::<i64>() >> random.random_range(0..64);
+            let unscaled = random.random::<i128>() % 10_i128.pow(38);
+            let decimal = values::decimal::from_unscaled(&unscaled.to_be_bytes(), 18).unwrap();
+            let text = format!(r#"{{"d":{double:e},"n":{long},"x":{decimal}}}"#);
+            for format in &formats {
+                let datum = Datum::new(Some(text.clone().into()), format.clone());
+                let (row, object) = (datum.row().unwrap(), datum.object().unwrap());
+                assert_eq!([row.get("d").unwrap().exact_f64(), object["d"].as_f64()], [Some(double); 2], "{text}");
+                assert_eq!((row.get("n"), object["n"].as_i64()), (Some(&values::Value::Int(long)), Some(long)));
+                assert_eq!(row.get("x").unwrap().text(), decimal);
+                assert_eq!([datum.json_text().unwrap().as_str(), &datum.exact_text().unwrap()], [&text; 2]);
+            }
         }
     }
 }

@@ -23,7 +23,7 @@ pub fn change_event(input: &[u8]) {
     if let Ok(Value::Record(mut row)) = json::parse(payload) {
         let property = std::str::from_utf8(exact).ok();
         drop(crate::change::refuse_ambiguous(&row, property.unwrap_or_default(), |_, _| true));
-        for properties in [[property, None], [None, property]] {
+        for properties in [[property, None, property], [None, property, None]] {
             drop(table.restore(&mut row, properties, |_, _| true));
         }
     }

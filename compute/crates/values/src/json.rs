@@ -53,6 +53,15 @@ pub fn members(bytes: &[u8]) -> Result<Vec<(Cow<'_, str>, &str)>, BadRecord> {
     })
 }
 
+/// Returns whether a record of a JSON schema has its bytes as plain text. Python's `JsonSchema` writes them so, and all
+/// other clients write Base64.
+///
+/// The schema cannot tell, because producers of several languages share its versions. But only Python's client indents
+/// its records by one space.
+pub fn has_plain_bytes(record: &[u8]) -> bool {
+    record.starts_with(b"{\n \"")
+}
+
 pub(crate) fn is_valid(text: &str) -> bool {
     serde_json::from_str::<IgnoredAny>(text).is_ok()
 }

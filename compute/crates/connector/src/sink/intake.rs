@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use client::{Client, Message, OutgoingMessage};
 use instance::{Handler, chain};
-use serde_json::json;
 use tokio::time::sleep;
 use values::BadRecord;
 use values::change::{self, Table};
@@ -112,7 +111,9 @@ impl Intake {
 fn transform(function: &mut dyn Handler, record: &Record) -> Result<Vec<Record>, BadRecord> {
     let (message, value) = (&record.message, &record.value);
     let payload = match value.kind() {
-        _ if record.is_key_value => Some(json!({"key": record.key.json()?, "value": value.json()?}).to_string().into()),
+        _ if record.is_key_value => {
+            Some(format!(r#"{{"key":{},"value":{}}}"#, record.key.json_text()?, value.json_text()?).into())
+        }
         _ if value.is_null() => None,
         crate::SchemaType::None => value.bytes().cloned(),
         _ => Some(Bytes::from(value.text()?.into_owned())),

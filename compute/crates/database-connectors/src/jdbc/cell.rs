@@ -72,6 +72,8 @@ pub(super) struct Conversion {
 pub(super) enum Format {
     /// Bytes are Base64 text.
     Json,
+    /// Bytes are plain text.
+    PythonJson,
     /// Protobuf counts as this too.
     Avro,
     /// A time is never taken as the number that has encoded it.
@@ -80,7 +82,13 @@ pub(super) enum Format {
 
 impl Format {
     pub(super) fn of(datum: &Datum) -> Format {
-        if datum.is_binary_record() { Format::Avro } else { Format::Json }
+        if datum.is_binary_record() {
+            Format::Avro
+        } else if datum.has_base64_bytes() {
+            Format::Json
+        } else {
+            Format::PythonJson
+        }
     }
 }
 
@@ -204,7 +212,8 @@ impl Conversion {
             (_, Kind::Float | Kind::Double) if is_number => {
                 // MySQL parses a float as a double, and finds the shortest text of the largest one out of range.
                 let exact = if *kind == Kind::Float { value.exact_f32().map(f64::from) } else { value.exact_f64() };
-                self.check(exact.is_some() || self.format == Format::Json && matches!(value, Value::Int(_)))?;
+                let is_json = matches!(self.format, Format::Json | Format::PythonJson);
+                self.check(exact.is_some() || is_json && matches!(value, Value::Int(_)))?;
                 Cell::Text(exact.map_or_else(|| text(value), |exact| text(&Value::Double(exact))))
             }
             (_, Kind::Decimal(Some((_, scale)))) => {

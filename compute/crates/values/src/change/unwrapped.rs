@@ -1,10 +1,11 @@
 //! Gives the fields that a function has taken out of a change event their types again.
 //!
 //! The function may have converted a value, so that the column's type alone proves nothing. A field gets the type only
-//! while it has the fingerprint of what the source has published.
+//! while it has the fingerprint of what the source has published. If a function has changed a count of microseconds,
+//! nothing tells whether the result still counts them, so it is refused for a time.
 
 use super::{Encoding, MAX_COLUMNS, Table, encoded_fingerprint, exact_values, fingerprint, into_text, typed};
-use crate::{BadRecord, Fields, Times, Type, Value};
+use crate::{BadRecord, Column, Fields, Times, Type, Value};
 
 impl Encoding {
     /// Whether a sink could misread or refuse the JSON of such a value if it did not know the type.
@@ -39,7 +40,7 @@ impl Encoding {
     fn is_ambiguous(self, of: &Type, json: &str) -> bool {
         self != Encoding::Maxwell
             && match of.element() {
-                Type::Time(4..) | Type::Duration(4..) | Type::DateTime(4..) | Type::Interval => is_count(json),
+                of if counts_micros(of) => is_count(json),
                 Type::Decimal(_) | Type::Unsigned | Type::Bytes | Type::Bits(_) => {
                     self.needs_type(of) && json.contains('"')
                 }
@@ -52,7 +53,8 @@ impl Encoding {
 /// says whether the target of a field takes values of a type.
 ///
 /// # Errors
-/// The function has passed on a value that its target would misread.
+/// The function has passed on a value that its target would misread, or a number for a time, which it may have made of
+/// such a value.
 pub fn refuse_ambiguous(
     row: &Fields<'_>,
     marks: &str,
@@ -62,13 +64,14 @@ pub fn refuse_ambiguous(
     for (name, value) in row.0.iter().take(MAX_COLUMNS) {
         let json = value.to_json(Times::Text);
         let takes = |of: Type| is_wanted(name, &of) || is_wanted(name, &Type::Array(Box::new(of)));
-        let is_converted = || match is_count(&json) {
-            true => takes(Type::Time(6)),
-            false => takes(Type::Bytes) || takes(Type::Decimal(None)) && !takes(Type::Text),
+        let is_passed_on = marks.contains(&encoded_fingerprint(json.as_bytes()));
+        let is_misread = match is_count(&json) {
+            true => takes(Type::Time(6)) && (is_passed_on || !takes(Type::Text)),
+            false => is_passed_on && (takes(Type::Bytes) || takes(Type::Decimal(None)) && !takes(Type::Text)),
         };
-        if marks.contains(&encoded_fingerprint(json.as_bytes())) && is_converted() {
+        if is_misread {
             return Err(format!(
-                "field `{name}` has Debezium's encoding: pass on the properties of the change event, or convert it to text"
+                "field `{name}` may have Debezium's encoding: pass on the properties of the change event, or convert it to text"
             ).into());
         }
     }
@@ -80,23 +83,33 @@ impl Table {
     /// `is_wanted` says whether the target of a field takes values of a type.
     ///
     /// # Errors
-    /// The properties [`ENCODED`](super::ENCODED) and [`EXACT`](super::EXACT) do not tell what a field means.
+    /// The properties [`ENCODED`](super::ENCODED), [`EXACT`](super::EXACT) and [`AMBIGUOUS`](super::AMBIGUOUS) do not tell
+    /// what a field means.
     pub fn restore<'a>(
         &self,
         row: &mut Fields<'a>,
-        [encoded, exact]: [Option<&'a str>; 2],
+        [encoded, exact, ambiguous]: [Option<&'a str>; 3],
         is_wanted: impl Fn(&str, &Type) -> bool,
     ) -> Result<(), BadRecord> {
         let (exact, mut marks) = (exact_values(exact)?, encoded.unwrap_or_default().split(','));
+        let ambiguous: Vec<i64> =
+            ambiguous.unwrap_or_default().split(',').take(MAX_COLUMNS).filter_map(|mark| mark.parse().ok()).collect();
         let mut columns = Vec::new();
+        // The columns of microseconds, each with whether a sink could take its value for another unit. It cannot with a
+        // timestamp far from 1970, which in milliseconds is beyond the year 9999.
+        let mut micros = Vec::new();
         for column in &self.columns {
             let mark = marks.next().and_then(|mark| mark.parse::<i64>().ok());
+            if self.encoding != Encoding::Maxwell && counts_micros(column.of.element()) {
+                let is_timestamp = matches!(column.of.element(), Type::DateTime(_));
+                micros.push((column, !is_timestamp || mark.is_some_and(|mark| ambiguous.contains(&mark))));
+            }
             let exact = exact.iter().find(|one| one.name == column.name && one.value != Value::Bool(true));
             if exact.is_some() || self.encoding.needs_type(&column.of) {
                 columns.push((column, mark, exact, row.get(&column.name).cloned()));
             }
         }
-        if columns.is_empty() {
+        if columns.is_empty() && micros.is_empty() {
             return Ok(());
         }
         for (name, value) in row.0.iter_mut().take(MAX_COLUMNS).filter(|field| field.1 != Value::Unchanged) {
@@ -160,14 +173,25 @@ impl Table {
                 }
                 found = Some(restored);
             }
+            let may_count_micros = || {
+                let may_be_origin = |(column, is_misread): &(&Column, bool)| {
+                    (column.name.eq_ignore_ascii_case(name) || is_new && *is_misread) && is_wanted(name, &column.of)
+                };
+                is_count(&json) && micros.iter().any(may_be_origin) && !is_wanted(name, &Type::Text)
+            };
             match found {
                 Some(found) => *value = found,
-                None if is_in_doubt => return Err(unknown()),
+                None if is_in_doubt || may_count_micros() => return Err(unknown()),
                 None => {}
             }
         }
         Ok(())
     }
+}
+
+/// Whether Debezium's envelope has the values of this type as microseconds.
+fn counts_micros(of: &Type) -> bool {
+    matches!(of, Type::Time(4..) | Type::Duration(4..) | Type::DateTime(4..) | Type::Interval)
 }
 
 /// Whether `json` has numbers whose unit matters.
@@ -181,12 +205,16 @@ mod tests {
     use crate::json;
 
     #[test]
-    fn without_its_type_a_published_count_is_refused_for_a_time() {
+    fn without_its_type_a_count_is_refused_for_a_time() {
         for (fields, is_refused) in
-            [(r#"{"at":60000000}"#, true), (r#"{"at":60000}"#, false), (r#"{"n":60000000}"#, false)]
+            [(r#"{"at":60000000}"#, true), (r#"{"at":60000001}"#, true), (r#"{"n":60000000}"#, false)]
         {
             let Ok(Value::Record(row)) = json::parse(fields.as_bytes()) else { panic!("{fields}") };
-            assert_eq!(refuse_ambiguous(&row, "7,692987194", |name, _| name == "at").is_err(), is_refused, "{fields}");
+            assert_eq!(
+                refuse_ambiguous(&row, "7,692987194", |name, of| name == "at" && of.is_temporal()).is_err(),
+                is_refused,
+                "{fields}"
+            );
         }
     }
 
@@ -197,16 +225,19 @@ mod tests {
         for (fields, encoded, expected) in [
             (r#"{"id":60000000,"at":60000000}"#, golden, Some(r#"{"id":60000000,"at":"00:01:00"}"#)),
             (r#"{"renamed":60000000}"#, golden, Some(r#"{"renamed":"00:01:00"}"#)),
-            (r#"{"at":60000}"#, golden, Some(r#"{"at":60000}"#)),
+            (r#"{"at":60000}"#, golden, None),
+            (r#"{"at":70000000}"#, golden, None),
+            (r#"{"later":70000000}"#, golden, None),
+            (r#"{"id":7,"at":0}"#, golden, Some(r#"{"id":7,"at":0}"#)),
             (r#"{"at":"00:01"}"#, None, Some(r#"{"at":"00:01"}"#)),
             (r#"{"at":60000000}"#, None, None),
             (r#"{"at":60000000}"#, Some(",?"), None),
             (r#"{"at":60000000,"copy":60000000}"#, golden, Some(r#"{"at":"00:01:00","copy":"00:01:00"}"#)),
             (r#"{"at":"00:01","copy":60000000}"#, golden, Some(r#"{"at":"00:01","copy":"00:01:00"}"#)),
             (r#"{"renamed":60000000}"#, None, None),
-            (r#"{"at":"00:01","added":5}"#, None, Some(r#"{"at":"00:01","added":5}"#)),
+            (r#"{"at":"00:01","added":5}"#, None, None),
         ] {
-            check(&table, fields, [encoded, None], expected);
+            check(&table, fields, [encoded, None, None], expected);
         }
     }
 
@@ -215,7 +246,8 @@ mod tests {
         let types =
             r#"{"version":1,"envelope":"debezium","columns":[["a","time(6)"],["b","time(6)"],["c","interval"]]}"#;
         // The source has published 1, 2 and 7.
-        let (table, properties) = (Table::parse(types).unwrap(), [Some("49,50"), Some(r#"{"c":[55,"PT0.000007S"]}"#)]);
+        let (table, properties) =
+            (Table::parse(types).unwrap(), [Some("49,50"), Some(r#"{"c":[55,"PT0.000007S"]}"#), None]);
         for (fields, expected) in [
             (r#"{"a":2,"b":1}"#, None),
             (r#"{"c":-7}"#, None),
@@ -224,12 +256,21 @@ mod tests {
         ] {
             check(&table, fields, properties, expected);
         }
-        let equal = [Some("692987194,692987194"), None];
+        let equal = [Some("692987194,692987194"), None, None];
         check(&table, r#"{"a":60000000,"b":60000000}"#, equal, Some(r#"{"a":"00:01:00","b":"00:01:00"}"#));
     }
 
+    #[test]
+    fn a_new_number_is_a_time_unless_it_may_come_from_a_timestamp_near_1970() {
+        let types = r#"{"version":1,"envelope":"debezium","columns":[["born","datetime(6)"]]}"#;
+        let (table, added) = (Table::parse(types).unwrap(), r#"{"seen":1798300000000}"#);
+        check(&table, added, [Some("7"), None, None], Some(added));
+        check(&table, added, [Some("7"), None, Some("7")], None);
+        check(&table, r#"{"born":1798300000000}"#, [Some("7"), None, None], None);
+    }
+
     /// The target has an integer `id`, and its other columns take times.
-    fn check(table: &Table, fields: &str, properties: [Option<&str>; 2], expected: Option<&str>) {
+    fn check(table: &Table, fields: &str, properties: [Option<&str>; 3], expected: Option<&str>) {
         let Ok(Value::Record(mut row)) = json::parse(fields.as_bytes()) else { panic!("{fields}") };
         let outcome = table.restore(&mut row, properties, |name, of| name != "id" && *of != Type::Text);
         assert_eq!(outcome.ok().map(|()| Value::Record(row).to_json(Times::Text)).as_deref(), expected, "{fields}");
