@@ -114,7 +114,8 @@ def quick_failover(configured, tmp_path):
 
 
 def test_an_instance_that_becomes_active_again_does_not_write_what_it_held_before(quick_failover):
-    bench, ordered = quick_failover, {"source": {"subscriptionType": "FAILOVER"}, "parallelism": 2}
+    """The other process is the same instance on a second worker."""
+    bench, ordered = quick_failover, {"source": {"subscriptionType": "FAILOVER"}}
     contents, is_held, release = [b"%d" % n for n in range(50)], threading.Event(), threading.Event()
 
     def answer(headers, _):
@@ -130,7 +131,7 @@ def test_an_instance_that_becomes_active_again_does_not_write_what_it_held_befor
     # The slow instance holds messages at the target, in its next batch and in its receiver queue.
     bench.target.answer = answer
     bench.send(plain(*contents[:-1]), batching_enabled=False)
-    bench.start({"headers": {"Instance": "slow"}}, instance_id=1, **ordered)
+    bench.start({"headers": {"Instance": "slow"}}, **ordered)
     assert is_held.wait(PATIENCE)
     other = bench.start(**ordered)
     bench.send(plain(contents[-1]))
@@ -142,6 +143,40 @@ def test_an_instance_that_becomes_active_again_does_not_write_what_it_held_befor
     release.set()
     bench.settle()
     assert posted(bench)[-3:] == [*contents[-2:], b"last"]
+
+
+def test_a_partition_stays_with_its_instance_so_that_no_late_batch_overwrites_newer_values(quick_failover):
+    bench, ordered = quick_failover, {"source": {"subscriptionType": "FAILOVER"}, "parallelism": 2, "inputs": ["parts"]}
+    assert bench.server.call("PUT", f"{ADMIN}parts/partitions", 2)[0] == 204
+    topics = [f"parts-partition-{index}" for index in range(3)]
+    written, is_held, release = [], threading.Event(), threading.Event()
+
+    def answer(headers, body):
+        if headers["Instance"] == "slow" and not is_held.is_set():
+            is_held.set()
+            release.wait(PATIENCE)
+        written.append((headers["Instance"], *base64.b64decode(json.loads(body)).decode().split()))
+        return 204
+
+    def consumers(topic):
+        return bench.server.get(f"{ADMIN}{topic}/stats")["subscriptions"].get("c", {}).get("consumers", [])
+
+    bench.target.answer = answer
+    for topic in topics[:2]:
+        bench.send(plain(f"{topic} old".encode(), f"{topic} new".encode()), topic, batching_enabled=False)
+    bench.start({"headers": {"Instance": "slow"}}, instance_id=1, **ordered)
+    assert is_held.wait(PATIENCE)
+    other = bench.start({"headers": {"Instance": "quick"}}, **ordered)
+    assert [len(consumers(topic)) for topic in topics[:2]] == [1, 1]
+    other.until(lambda: len(written) == 2, "its own partition")
+    release.set()
+    assert bench.server.call("POST", f"{ADMIN}parts/partitions", 3)[0] == 204
+    bench.send(plain(f"{topics[2]} old".encode(), f"{topics[2]} new".encode()), topics[2])
+    other.until(lambda: len(written) == 6, "all messages")
+    found = [[(instance, value) for instance, name, value in written if name == topic] for topic in topics]
+    owners = [writes[0][0] for writes in found]
+    assert found == [[(owner, "old"), (owner, "new")] for owner in owners]
+    assert owners[0] == owners[2] != owners[1]
 
 
 def test_a_topic_that_appears_while_a_sink_is_stopped_is_read_from_its_first_message(bench, tmp_path):

@@ -1,12 +1,13 @@
 //! The two loops of a sink, which perform the I/O around `delivery` on one thread: one receives, the other writes.
 
 use std::cell::{Cell, RefCell};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use client::dead_letters::letter;
 use client::{
     Client, Consumer, DeadLetterError, DeadLetterPolicy, DeadLetters, Message, MessageId, ProducerOptions,
-    ReceiveError, SeekTarget, SubscriptionType,
+    ReceiveError, SeekTarget, Share, SubscriptionType,
 };
 use function_model::proto::ProcessingGuarantees;
 use instance::{Fatal, Handler, Process, STOP_STEP, Settings, acknowledge_durably, chain};
@@ -80,6 +81,12 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts<dyn Si
     options.receiver_queue_bytes = Some(RECEIVER_QUEUE_BYTES);
     options.schema = (transform.is_some() || !sink.copies_bytes()).then(client::schema::auto_consume);
     let is_ordered = options.subscription_type != SubscriptionType::Shared;
+    // A broker moves a partition without waiting for a batch that is being written, which could then overwrite newer
+    // values. So each partition belongs to one instance, and waits while that is away.
+    if options.subscription_type == SubscriptionType::Failover {
+        let (index, count) = (process.start.instance_id.unsigned_abs(), details.parallelism.unsigned_abs());
+        options.share = NonZeroU32::new(count).map(|count| Share { index, count });
+    }
     let consumer = client.subscribe_all(settings.inputs, &subscription, options).await?;
     if settings.skips_to_latest {
         consumer.seek(SeekTarget::Latest).await.map_err(Fatal::Seek)?;
