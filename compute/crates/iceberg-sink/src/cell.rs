@@ -17,7 +17,7 @@ pub(crate) enum Cell<'a> {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Conversion {
     /// Bytes are Base64 text.
-    pub is_json: bool,
+    pub has_base64_bytes: bool,
     pub truncates_nanos: bool,
 }
 
@@ -95,7 +95,7 @@ impl Conversion {
             },
             (Primitive::Uuid, Value::Text(text)) => uuid::Uuid::try_parse(text).ok()?.as_bytes().to_vec().into(),
             (_, Value::Bytes(bytes)) => Cow::Borrowed(bytes),
-            (_, Value::Text(text)) if self.is_json => match Type::Bytes.parse(Cow::Borrowed(text))? {
+            (_, Value::Text(text)) if self.has_base64_bytes => match Type::Bytes.parse(Cow::Borrowed(text))? {
                 Value::Bytes(bytes) => bytes,
                 _ => return None,
             },

@@ -158,7 +158,7 @@ impl AppendingSink for IcebergSink {
 
     async fn begin(&mut self) -> Result<(), Error> {
         self.routes.clear();
-        self.writers.retain(|_, writer| writer.has_begun());
+        self.writers.retain(|_, writer| writer.is_in_use());
         self.writers.values_mut().for_each(Writer::forget);
         let Some(table) = self.table_for(None) else { return Ok(()) };
         self.writer(&table).await.map(drop)
@@ -223,6 +223,14 @@ impl AppendingSink for IcebergSink {
             }
         }
         Ok(true)
+    }
+
+    async fn verify(&mut self) -> Result<(), Error> {
+        let has_many = !self.has_one_table();
+        for (table, writer) in &mut self.writers {
+            writer.verify(&self.shared).await.map_err(|error| about(has_many.then_some(table.as_str()), error))?;
+        }
+        Ok(())
     }
 
     fn can_commit_again(&self) -> bool {

@@ -63,6 +63,11 @@ pub(crate) trait Catalog {
     /// Returns where a file must be stored before its commit.
     fn location_of(&self, name: &str) -> String;
 
+    /// Fails if the table has lost the last commit that had succeeded. [`load`](Self::load) checks that too.
+    async fn verify(&mut self, _storage: &Storage) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Returns whether the commit is known to have succeeded.
     async fn append(&mut self, storage: &Storage, files: &[DataFile], positions: String) -> Result<bool, Error>;
 }

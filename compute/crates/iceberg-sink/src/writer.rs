@@ -33,12 +33,15 @@ pub(crate) struct Writer {
     /// The table for which the rows are made, if it exists.
     table: Option<(Table, Layout, Spec)>,
     batch: Batch,
+    /// The last attempt to read the table has failed, perhaps because it has lost a commit.
+    has_failed: bool,
 }
 
 /// What belongs to the next commit.
 #[derive(Default)]
 struct Batch {
     has_begun: bool,
+    has_committed: bool,
     positions: Positions,
     /// What the table is known to have columns for.
     fitted: Vec<Declared<'static>>,
@@ -51,7 +54,7 @@ struct Batch {
 
 impl Writer {
     pub(crate) fn new(catalog: Box<dyn Catalog>) -> Self {
-        Writer { catalog, table: None, batch: Batch::default() }
+        Writer { catalog, table: None, batch: Batch::default(), has_failed: false }
     }
 
     pub(crate) fn forget(&mut self) {
@@ -71,6 +74,21 @@ impl Writer {
 
     pub(crate) fn has_begun(&self) -> bool {
         self.batch.has_begun
+    }
+
+    /// Whether the writer is needed after this commit. One that has failed must remember what it has committed.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.batch.has_begun || self.has_failed
+    }
+
+    /// See [`AppendingSink::verify`](connector::AppendingSink::verify).
+    pub(crate) async fn verify(&mut self, shared: &Shared) -> Result<(), Error> {
+        if !self.batch.has_committed && !self.has_failed {
+            return Ok(());
+        }
+        let outcome = self.catalog.verify(&shared.storage).await;
+        self.has_failed = outcome.is_err();
+        outcome
     }
 
     pub(crate) fn positions(&mut self) -> &mut Positions {
@@ -109,7 +127,7 @@ impl Writer {
             Box::pin(self.fit(shared, Declared::Nothing)).await?;
         }
         let conversion =
-            Conversion { is_json: !record.value.is_binary_record(), truncates_nanos: shared.truncates_nanos };
+            Conversion { has_base64_bytes: record.value.has_base64_bytes(), truncates_nanos: shared.truncates_nanos };
         match Row::of(record, self.columns()) {
             Ok(row) => self.push(shared, row, conversion).await,
             Err(bad) => Ok(Err(bad.0)),
@@ -175,7 +193,7 @@ impl Writer {
                 self.check_files(shared, since).await?;
             }
             if self.catalog.append(&shared.storage, &self.batch.files, positions).await? {
-                self.batch = Batch { has_begun: true, ..Batch::default() };
+                self.batch = Batch { has_begun: true, has_committed: true, ..Batch::default() };
                 return Ok(true);
             }
             let random_ms = u64::from(Uuid::new_v4().as_bytes()[0]);
@@ -202,7 +220,9 @@ impl Writer {
     /// Reads the table again. All rows must be in files, which stay valid under any later schema.
     async fn reload(&mut self, shared: &Shared) -> Result<(), Error> {
         assert!(self.batch.rows.is_empty(), "rows are written with the layout that they were made for");
-        let table = self.catalog.load(&shared.storage).await?;
+        let loaded = self.catalog.load(&shared.storage).await;
+        self.has_failed = loaded.is_err();
+        let table = loaded?;
         let identity = |table: &Table| (table.uuid.clone(), table.partitioning.clone());
         if self.table.as_ref().is_some_and(|(former, ..)| Some(identity(former)) != table.as_ref().map(identity)) {
             self.batch.complete_since = None;

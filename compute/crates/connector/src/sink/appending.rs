@@ -54,6 +54,12 @@ pub trait AppendingSink {
     /// The outcome is unknown.
     async fn commit(&mut self) -> Result<bool, Error>;
 
+    /// Checks that the target still has what was committed since [`begin`](Self::begin).
+    ///
+    /// # Errors
+    /// Among others, its commits are not atomic, and another one has replaced that.
+    async fn verify(&mut self) -> Result<(), Error>;
+
     /// Returns whether a commit that has failed can be repeated. Beginning anew would store its records once more.
     fn can_commit_again(&self) -> bool;
 }
@@ -148,6 +154,8 @@ impl Driver {
         let mut entry = Vec::new();
         loop {
             if entry.is_empty() && !self.receive(&mut entry, Instant::now() + IDLE_TIME).await? {
+                // A commit that was under way during the first check has landed by now.
+                self.sink.verify().await?;
                 self.status.available();
                 allocator::release_free_pages();
                 self.consumer.receive_entry(&mut entry).await.map_err(|error| Interruption::Fatal(error.into()))?;
@@ -197,6 +205,7 @@ impl Driver {
         if !self.commit().await? {
             return Err(Interruption::Overtaken);
         }
+        self.sink.verify().await?;
         self.has_committed = true;
         self.status.stats.lock().processed(written);
         // A cumulative acknowledgement could cover the first chunks of a later message. A lost one does no harm.

@@ -128,6 +128,16 @@ impl Positions {
         Ok(true)
     }
 
+    /// Returns a topic of which `current` has less than the `committed` positions had.
+    ///
+    /// # Errors
+    /// As [`parse`](Self::parse).
+    pub fn fallen_back(committed: &str, current: Option<&str>) -> Result<Option<String>, String> {
+        let current = Self::parse(current)?.stored;
+        let mut committed = Self::parse(Some(committed))?.stored.into_iter();
+        Ok(committed.find(|(topic, range)| current.get(topic).is_none_or(|now| now.last < range.last)).map(|one| one.0))
+    }
+
     pub fn has_new(&self) -> bool {
         !self.extended.is_empty()
     }

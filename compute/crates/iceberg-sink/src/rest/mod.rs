@@ -3,6 +3,8 @@
 //! The positions are a property of the table, because maintenance removes snapshots with their summaries. A commit cannot
 //! require a property's value. So the property changes only together with a new snapshot, and the commit requires its parent.
 //! `history` checks that a rollback has not removed that snapshot, if necessary among the `expired` ones.
+//!
+//! Some catalogs confirm two commits on one parent, and keep only one. So each load checks for the last confirmed commit.
 
 mod client;
 mod expired;
@@ -58,6 +60,14 @@ pub(crate) struct RestCatalog {
     unmergeable: BTreeSet<String>,
     /// The table's last sequence number when a rollback was logged.
     reported: Option<i64>,
+    confirmed: Option<Confirmed>,
+}
+
+/// The last commit that the catalog has confirmed to this instance.
+struct Confirmed {
+    table_uuid: String,
+    sequence_number: i64,
+    positions: String,
 }
 
 impl RestCatalog {
@@ -78,6 +88,7 @@ impl RestCatalog {
             prepared: None,
             unmergeable: BTreeSet::new(),
             reported: None,
+            confirmed: None,
         }
     }
 
@@ -191,7 +202,30 @@ impl RestCatalog {
             let limit = MAX_REPLY_BYTES >> 20;
             return Err(Error::Unavailable(format!("the table's metadata is above {limit} MiB: expire its snapshots")));
         }
-        self.accept(storage, &reply).map(|()| true)
+        self.accept(storage, &reply)?;
+        self.check_confirmed().map(|()| true)
+    }
+
+    /// A rollback leaves the positions and the last sequence number alone, so only a lost commit takes them back.
+    fn check_confirmed(&self) -> Result<(), Error> {
+        let table = &self.loaded;
+        let Some(confirmed) = self.confirmed.as_ref().filter(|one| one.table_uuid == table.table_uuid) else {
+            return Ok(());
+        };
+        let current = table.properties.get(&self.positions_property).map(String::as_str);
+        // The owner may remove the positions, and they then begin anew with a later commit.
+        let is_reset = match current {
+            None => table.last_sequence_number >= confirmed.sequence_number && self.latest()?.is_some(),
+            Some(_) => self.latest()?.is_some_and(|latest| latest.first_sequence_number > confirmed.sequence_number),
+        };
+        match Positions::fallen_back(&confirmed.positions, current).map_err(Error::Unavailable)? {
+            Some(topic) if !is_reset => Err(Error::Unavailable(format!(
+                "the catalog has confirmed a commit with messages of {topic} and then lost it, so its commits are not \
+                 atomic: give the table only one writer, with a parallelism of 1, or use another catalog; then move the \
+                 subscription back and restart the sink, which writes the missing messages"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Loads as much of the history as it takes to find the sink's latest commit.
@@ -283,6 +317,10 @@ impl Catalog for RestCatalog {
         was_first(self.update(requirements, updates).await?).map(drop)
     }
 
+    async fn verify(&mut self, storage: &Storage) -> Result<(), Error> {
+        self.load_current(storage).await.map(drop)
+    }
+
     fn location_of(&self, name: &str) -> String {
         self.loaded.location_of("data", name)
     }
@@ -311,7 +349,7 @@ impl Catalog for RestCatalog {
             false => sequence_number,
         };
         let latest = Latest::text(id, sequence_number, first, self.unverified()?);
-        let properties = json!({&self.positions_property: positions, &self.commit_property: latest});
+        let properties = json!({&self.positions_property: &positions, &self.commit_property: latest});
         // The branch keeps its rules of retention.
         let mut branch = table.refs.get("main").cloned().unwrap_or_default();
         let new = [
@@ -327,7 +365,11 @@ impl Catalog for RestCatalog {
             {"action": "set-properties", "updates": properties},
         ]);
         let has_parent = json!({"type": "assert-ref-snapshot-id", "ref": "main", "snapshot-id": parent});
-        was_first(self.update(vec![has_parent], updates).await?)
+        let is_confirmed = was_first(self.update(vec![has_parent], updates).await?)?;
+        if is_confirmed {
+            self.confirmed = Some(Confirmed { table_uuid: self.loaded.table_uuid.clone(), sequence_number, positions });
+        }
+        Ok(is_confirmed)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::row::Row;
 use crate::sink::{IcebergSink, SINK};
 use crate::untyped;
 
-const JSON: Conversion = Conversion { is_json: true, truncates_nanos: false };
+const JSON: Conversion = Conversion { has_base64_bytes: true, truncates_nanos: false };
 const POSITIONS: &str = "hulse.positions.public/default/test";
 
 struct Lake {
@@ -189,6 +189,35 @@ async fn a_replay_restores_what_a_rollback_has_removed_also_after_newer_messages
         lake.send_numbers(1..=4).await;
         assert_eq!(lake.rows("t", &["n"]), ["1", "2", "3", "4"]);
     }
+}
+
+#[tokio::test]
+async fn a_confirmed_commit_that_the_catalog_loses_stops_the_sink() {
+    for earlier_commits in 0..2 {
+        let mut lake = Lake::numbered();
+        for n in 0..earlier_commits {
+            lake.send_numbers(n..=n).await;
+        }
+        let mut replaced = lake.mock.state().tables["t"].clone();
+        lake.send_numbers(1..=1).await;
+        assert_eq!(lake.sink.verify().await, Ok(()));
+        // Another commit on the same parent has taken the sequence number.
+        replaced["last-sequence-number"] = (earlier_commits + 1).into();
+        lake.change(|table| *table = replaced);
+        for outcome in [lake.sink.verify().await, lake.sink.begin().await, lake.sink.begin().await] {
+            assert!(outcome.unwrap_err().to_string().contains("messages of in and then lost it"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn positions_that_the_owner_removes_are_no_lost_commit() {
+    let mut lake = Lake::numbered();
+    lake.send_numbers(1..=2).await;
+    lake.change(|table| drop(table["properties"].as_object_mut().unwrap().remove(POSITIONS)));
+    lake.send_numbers(1..=1).await;
+    assert_eq!(lake.sink.verify().await, Ok(()));
+    assert_eq!(lake.rows("t", &["n"]), ["1", "1", "2"]);
 }
 
 #[tokio::test]
