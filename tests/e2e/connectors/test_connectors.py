@@ -355,6 +355,7 @@ def test_a_source_and_a_sink_run_without_a_worker(bench, tmp_path):
 name: hook
 sinkType: http
 inputs: [people]
+sourceSubscriptionName: 007
 sourceSubscriptionPosition: Earliest
 secrets: {{LOGIN: ""}}
 configs:
@@ -375,6 +376,7 @@ configs:
         for process in processes:
             process.terminate()
     assert [process.wait(PATIENCE) for process in processes] == [0, 0]
+    assert bench.server.get(f"{ADMIN}people/subscriptions") == ["007"]
     person = json.loads(bench.target.requests[0][2])
     schema = json.loads(bench.server.get("/admin/v2/schemas/public/default/people/schema")["data"])
     assert [field["name"] for field in schema["fields"]] == list(person) and person["address"]["city"]

@@ -1,38 +1,14 @@
-//! Parses the JSON of records. `serde_json` itself reads about one double in ten with a wrong last bit.
+//! Converts between typed values and plain JSON.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use jiter::{Jiter, JiterError, Peek};
-use serde_json::{Map, Number, Value};
+use serde_json::{Number, Value};
 use values::{BadRecord, Times, Value as Typed};
 
-/// The limit on nested arrays and objects, which bounds the recursion.
-const MAX_DEPTH: usize = 128;
-
-enum Invalid {
-    Syntax(JiterError),
-    Limit(&'static str),
-}
-
-impl From<JiterError> for Invalid {
-    fn from(error: JiterError) -> Self {
-        Invalid::Syntax(error)
-    }
-}
-
+/// A number that is no integer of 64 bits becomes the nearest double. [`values::json`] keeps all digits.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Value, BadRecord> {
-    let mut parser = Jiter::new(bytes);
-    let mut whole = || {
-        let first = parser.peek()?;
-        let value = value(&mut parser, first, 0)?;
-        parser.finish()?;
-        Ok(value)
-    };
-    whole().map_err(|invalid| match invalid {
-        Invalid::Syntax(error) => format!("the record is not valid JSON: {}", error.description(&parser)).into(),
-        Invalid::Limit(reason) => format!("the record's JSON {reason}").into(),
-    })
+    serde_json::from_slice(bytes).map_err(|error| format!("the record is not valid JSON: {error}").into())
 }
 
 /// Calls `change` for everything in a value that is neither an array nor a record.
@@ -110,43 +86,6 @@ pub(crate) fn restore_types<'a>(output: &mut Typed<'a>, plain: &Value, typed: Ty
         }
     }
     has_changed
-}
-
-fn value(parser: &mut Jiter<'_>, first: Peek, depth: usize) -> Result<Value, Invalid> {
-    Ok(match first {
-        Peek::Null => parser.known_null().map(|()| Value::Null)?,
-        Peek::True | Peek::False => parser.known_bool(first)?.into(),
-        Peek::String => parser.known_str()?.into(),
-        Peek::Array | Peek::Object if depth == MAX_DEPTH => return Err(Invalid::Limit("is nested too deeply")),
-        Peek::Array => {
-            let (mut items, mut next) = (Vec::new(), parser.known_array()?);
-            while let Some(first) = next {
-                items.push(value(parser, first, depth + 1)?);
-                next = parser.array_step()?;
-            }
-            items.into()
-        }
-        Peek::Object => {
-            let (mut members, mut next) = (Map::new(), parser.known_object()?.map(str::to_owned));
-            while let Some(name) = next {
-                let first = parser.peek()?;
-                members.insert(name, value(parser, first, depth + 1)?);
-                next = parser.next_key()?.map(str::to_owned);
-            }
-            members.into()
-        }
-        _ if first.is_num() => {
-            number(parser.known_number_bytes(first)?).ok_or(Invalid::Limit("has a number that is out of range"))?.into()
-        }
-        // This is the error for a character that begins no value.
-        _ => parser.known_skip(first).map(|()| Value::Null)?,
-    })
-}
-
-fn number(digits: &[u8]) -> Option<Number> {
-    let text = std::str::from_utf8(digits).ok()?;
-    let integer = text.parse::<i64>().map(Number::from).or_else(|_| text.parse::<u64>().map(Number::from));
-    integer.ok().or_else(|| Number::from_f64(text.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! Reads the configuration of a connector that runs without a functions worker.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use function_model::{ConnectorConfig, Kind};
 use instance::{BrokerAccess, Start};
-use serde_json::{Map, Value};
+use serde::de::IgnoredAny;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -41,8 +42,8 @@ pub(crate) struct Options {
 /// Returns what a worker would have sent.
 pub(crate) fn start(kind: Kind, options: Options) -> Result<Start, String> {
     let file = options.config_file.display();
-    let text = std::fs::read_to_string(&options.config_file).map_err(|error| format!("cannot read {file}: {error}"))?;
-    let mut config = parse(kind, &text).map_err(|reason| format!("{file}: {reason}"))?;
+    let content = std::fs::read(&options.config_file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    let mut config = parse(kind, &content).map_err(|reason| format!("{file}: {reason}"))?;
     for (name, value) in config.secrets.iter_mut().flatten() {
         if let Ok(secret) = std::env::var(name) {
             *value = secret.into();
@@ -71,21 +72,15 @@ pub(crate) fn start(kind: Kind, options: Options) -> Result<Start, String> {
 }
 
 /// The messages of the parsers are not shown, because they could quote a secret.
-fn parse(kind: Kind, text: &str) -> Result<ConnectorConfig, String> {
-    let fields: Map<String, Value> = serde_saphyr::from_str(text).map_err(|error| {
-        let line = error.location().map(|location| format!(" in line {}", location.line()));
-        format!("this is not a YAML map: there is an error{}", line.unwrap_or_default())
-    })?;
-    for (name, value) in &fields {
-        if !ConnectorConfig::fields(kind).any(|field| field == name) {
-            let near = connector::nearest(name, ConnectorConfig::fields(kind)).unwrap_or_default();
-            return Err(format!("a {} has no field `{name}`: the nearest is `{near}`", kind.word()));
-        }
-        if serde_json::from_value::<ConnectorConfig>(serde_json::json!({name: value})).is_err() {
-            return Err(format!("the field `{name}` has a value of the wrong type"));
-        }
+fn parse(kind: Kind, content: &[u8]) -> Result<ConnectorConfig, String> {
+    let fields: BTreeMap<String, IgnoredAny> = yaml_file::read(content)
+        .map_err(|error| format!("this is not a YAML map: there is an error in line {}", error.line))?;
+    if let Some(name) = fields.keys().find(|name| !ConnectorConfig::fields(kind).any(|field| field == *name)) {
+        let near = connector::nearest(name, ConnectorConfig::fields(kind)).unwrap_or_default();
+        return Err(format!("a {} has no field `{name}`: the nearest is `{near}`", kind.word()));
     }
-    let mut config: ConnectorConfig = serde_json::from_value(fields.into()).map_err(|_| "a field is invalid")?;
+    let mut config: ConnectorConfig =
+        yaml_file::read(content).map_err(|error| format!("the value in line {} has the wrong type", error.line))?;
     if config.class_name.is_some() || config.builtin(kind).is_none() {
         let word = kind.word();
         return Err(format!("name a built-in {word} in `{word}Type`, and no class: `hulse-io connectors` lists them"));

@@ -230,8 +230,7 @@ fn no_credentials() -> Error {
 
 /// Escapes a key in the one way that signatures allow.
 fn escaped(key: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte);
-    key.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
+    key.split('/').map(url_encoding::escaped).collect::<Vec<_>>().join("/")
 }
 
 #[cfg(test)]

@@ -1,11 +1,15 @@
-//! Dates and times in the proleptic Gregorian calendar. The libraries end long before PostgreSQL's year 5 874 897.
+//! Dates and times in the proleptic Gregorian calendar.
+//!
+//! `chrono` ends long before PostgreSQL's year 5 874 897, so it gets each date moved by whole eras, after which the
+//! calendar repeats.
+
+use chrono::{Datelike as _, NaiveDate};
 
 pub const SECOND_NANOS: i64 = 1_000_000_000;
 pub const DAY_NANOS: i64 = 86_400 * SECOND_NANOS;
 
-/// The days of 400 years, after which the calendar repeats, and those from 0000-03-01 to 1970-01-01.
+const ERA_YEARS: i32 = 400;
 const ERA_DAYS: i64 = 146_097;
-const EPOCH_DAYS: i64 = 719_468;
 
 /// A date and a time of day. It may be invalid, as MySQL's `0000-00-00` is. The year 0 is 1 BC.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -19,14 +23,9 @@ pub struct Civil {
 impl Civil {
     /// Returns the midnight that is `days` after the start of 1970.
     pub fn from_days(days: i64) -> Option<Civil> {
-        // Years are counted from March, so that a leap day is the last of its year.
-        let days = days.checked_add(EPOCH_DAYS)?;
-        let (era, day) = (days.div_euclid(ERA_DAYS), days.rem_euclid(ERA_DAYS));
-        let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-        let day = (day - (365 * year + year / 4 - year / 100)) as u32;
-        let month = (5 * day + 2) / 153;
-        let year = (400 * era + year + i64::from(month >= 10)).try_into().ok()?;
-        Some(Civil { year, month: (month + 2) % 12 + 1, day: day - (153 * month + 2) / 5 + 1, nanos: 0 })
+        let date = NaiveDate::from_epoch_days(days.rem_euclid(ERA_DAYS) as i32)?;
+        let year = (days.div_euclid(ERA_DAYS) * i64::from(ERA_YEARS) + i64::from(date.year())).try_into().ok()?;
+        Some(Civil { year, month: date.month(), day: date.day(), nanos: 0 })
     }
 
     pub fn from_epoch_nanos(nanos: i128) -> Option<Civil> {
@@ -36,10 +35,8 @@ impl Civil {
 
     /// Returns the days since 1970, or `None` if the date is invalid.
     pub fn days(self) -> Option<i64> {
-        let (year, month) = (i64::from(self.year) - i64::from(self.month <= 2), (i64::from(self.month) + 9) % 12);
-        let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-        let days = 365 * year + leap_days + (153 * month + 2) / 5 + i64::from(self.day) - 1 - EPOCH_DAYS;
-        (Civil::from_days(days)? == Civil { nanos: 0, ..self }).then_some(days)
+        let date = NaiveDate::from_ymd_opt(self.year.rem_euclid(ERA_YEARS), self.month, self.day)?;
+        Some(i64::from(self.year.div_euclid(ERA_YEARS)) * ERA_DAYS + i64::from(date.to_epoch_days()))
     }
 
     pub fn epoch_nanos(self) -> Option<i128> {
@@ -78,20 +75,28 @@ pub fn time_text(nanos: i64, digits: Option<u8>) -> String {
     format!("{sign}{:02}:{:02}:{:02}{point}{fraction}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-/// Parses `[+|-]HH[:MM[:SS[.fffffffff]]]` to nanoseconds.
+/// Parses `[+|-]HH[:MM[:SS[.fffffffff]]]` to nanoseconds. Unlike a time of day, it may have more than 23 hours.
 pub fn parse_time(text: &str) -> Option<i64> {
-    let (sign, text) = text.strip_prefix('-').map_or((1, text), |text| (-1, text));
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let mut parts = whole.splitn(3, ':').map(|part| part.parse::<u16>().ok().map(i64::from));
-    let mut next = || parts.next().unwrap_or(Some(0));
-    let seconds = (next()? * 60 + next()?) * 60 + next()?;
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    let text = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (whole, fraction) = match text.split_once('.') {
+        Some((whole, _)) if whole.matches(':').count() != 2 => return None,
+        parts => parts.unwrap_or((text, "0")),
+    };
+    let mut parts = whole.splitn(3, ':');
+    let mut next = |limit: i64| number(parts.next().unwrap_or("0")).filter(|number| *number < limit);
+    let seconds = (next(1 << 16)? * 60 + next(60)?) * 60 + next(60)?;
     let unit = (fraction.len() <= 9).then(|| unit_nanos(fraction.len() as u8))?;
-    Some(sign * (seconds * SECOND_NANOS + i64::from(fraction.parse::<u32>().ok()?) * unit))
+    Some(sign * (seconds * SECOND_NANOS + number(fraction)? * unit))
+}
+
+fn number(digits: &str) -> Option<i64> {
+    digits.parse().ok().filter(|_| digits.starts_with(|first: char| first.is_ascii_digit()))
 }
 
 #[cfg(test)]
 mod tests {
-    use chrono::{DateTime, Datelike};
+    use chrono::DateTime;
 
     use super::*;
 
@@ -104,6 +109,19 @@ mod tests {
         }
         for invalid in ["0000-00-00", "1900-02-29", "2020-13-01", "2020-01-00"] {
             assert_eq!(Civil::parse(invalid).unwrap().days(), None);
+        }
+        // PostgreSQL 15 counts these days for its last date.
+        assert_eq!(Civil::parse("5874897-12-31").unwrap().days(), Some(2_145_042_905));
+        assert_eq!(Civil::from_days(2_145_042_905).unwrap().date_text(), "5874897-12-31");
+        assert_eq!([i64::MIN, i64::MAX].map(Civil::from_days), [None; 2]);
+    }
+
+    #[test]
+    fn a_time_that_no_clock_shows_is_refused() {
+        let read = |text| parse_time(text).map(|nanos| time_text(nanos, None));
+        assert_eq!(["-838:59:59.5", "+02"].map(read), [Some("-838:59:59.5".into()), Some("02:00:00".into())]);
+        for invalid in ["10:75:00", "10:00:60", "10.5", "10:30.5", "10:+5", "10:00:00.+5", "--1", "", "1:2:3:4"] {
+            assert_eq!(read(invalid), None, "{invalid}");
         }
     }
 }

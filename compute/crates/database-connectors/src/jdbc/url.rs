@@ -80,14 +80,14 @@ pub(super) fn parse(text: &str, dialect: Dialect) -> Result<JdbcUrl, String> {
         return Err(expected());
     }
     // The drivers decode the path as they decode a parameter.
-    let path = format!("={}", url.path().trim_start_matches('/'));
-    let database = ::url::form_urlencoded::parse(path.as_bytes()).next().map(|(_, name)| name.into_owned());
+    let database = url_encoding::decode_form(url.path().trim_start_matches('/'));
+    let database = database.ok_or("the database in jdbcUrl has an invalid escape: write `%` as `%25`")?;
     let mut endpoint = Endpoint {
         host,
         port: url.port().unwrap_or(port),
         user: String::new(),
         password: String::new(),
-        database: database.filter(|name| !name.is_empty()),
+        database: (!database.is_empty()).then(|| database.into_owned()),
         connect_timeout: Duration::from_secs(10),
         tls_mode: TlsMode::Prefer,
         trusted: None,
@@ -158,6 +158,7 @@ mod tests {
         use Dialect::{Mariadb, Postgres};
         check(Postgres, "jdbc:postgresql://db/shop", r#":@db 5432 Some("shop") Prefer"#);
         check(Postgres, "jdbc:postgresql://[::1]:7/a%20b?ssl=true", r#"@::1 7 Some("a b") VerifyFull"#);
+        check(Postgres, "jdbc:postgresql://db/r&d+%2B=1", r#"Some("r&d +=1")"#);
         check(Postgres, "jdbc:postgresql://db/?user=u&password=p%26&sslmode=verify-ca", "u:p&@db 5432 None VerifyCa");
         check(
             Mariadb,

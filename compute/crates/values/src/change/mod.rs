@@ -343,7 +343,7 @@ pub fn interval_micros(text: &str) -> Option<i64> {
             _ => return None,
         };
         let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-        let fraction = parse_time(&format!("0.{fraction}"))? / 1000 * if whole.starts_with('-') { -1 } else { 1 };
+        let fraction = parse_time(&format!("0:0:0.{fraction}"))? / 1000 * if whole.starts_with('-') { -1 } else { 1 };
         total = total.saturating_add(whole.parse::<i64>().ok()?.saturating_mul(unit_micros)).saturating_add(fraction);
     }
     Some(total)

@@ -93,8 +93,9 @@ impl Documents {
         }
         let (fields, key_fields) = (value.object()?, has_key_fields.then(|| key.object().ok()).flatten());
         let field = |name: &String| {
-            let field = fields.get(name).or_else(|| key_fields?.get(name)).filter(|field| !field.is_null());
-            field.cloned().ok_or_else(|| format!("the record lacks the primary field `{name}`"))
+            let in_value = fields.get(name).map(|field| id_part(value, name, field));
+            let field = in_value.or_else(|| Some(id_part(key, name, key_fields?.get(name)?)));
+            field.filter(|field| !field.is_null()).ok_or_else(|| format!("the record lacks the primary field `{name}`"))
         };
         let id = self.fields_id(self.primary_fields.iter().map(field).collect::<Result<_, _>>()?);
         Ok((Some(self.hashed(id)), text))
@@ -137,7 +138,7 @@ impl Documents {
                 if self.sorts_key_fields {
                     fields.sort_keys();
                 }
-                self.fields_id(fields.into_values().collect())
+                self.fields_id(fields.iter().map(|(name, field)| id_part(key, name, field)).collect())
             }
             SchemaType::None => {
                 key.text().map_or_else(|_| base64::prelude::BASE64_STANDARD.encode(bytes), Cow::into_owned)
@@ -159,6 +160,15 @@ impl Documents {
 
     fn hashed(&self, id: String) -> String {
         self.hash.filter(|_| id.len() > self.unhashed_bytes).map_or(id.clone(), |hash| hash(&id))
+    }
+}
+
+/// Returns a field of `datum` for an id. A number that no double holds is its digits, or two documents could get one id.
+fn id_part(datum: &Datum, name: &str, field: &Value) -> Value {
+    let row = field.is_f64().then(|| datum.row().ok()).flatten();
+    match row.as_ref().and_then(|row| row.get(name)) {
+        Some(number @ (Typed::Number(_) | Typed::Decimal(_))) if number.exact_f64().is_none() => number.text().into(),
+        _ => field.clone(),
     }
 }
 
@@ -224,6 +234,13 @@ mod tests {
             (json!({"copyKeyFields": true}), &two, r#"{"a":3}"#, Some(r#"- {"b":2,"a":3}"#)),
             (json!({"primaryFields": "a,b"}), &plain, r#"{"b":1,"a":"x"}"#, Some(r#"["x",1] {"b":1,"a":"x"}"#)),
             (json!({"primaryFields": "a"}), &plain, "{}", None),
+            (json!({"primaryFields": "a"}), &plain, r#"{"a":1.50}"#, Some(r#"1.5 {"a":1.50}"#)),
+            (
+                json!({"primaryFields": "a"}),
+                &plain,
+                r#"{"a":123456789012345678901}"#,
+                Some(r#"123456789012345678901 {"a":123456789012345678901}"#),
+            ),
             (
                 json!({"keyIgnore": false, "idHashingAlgorithm": "SHA256"}),
                 &Datum::string("abc"),
