@@ -150,6 +150,8 @@ struct Connection {
     /// The bytes other than deliveries that were queued since the output last had room.
     unread_bytes: usize,
     has_published: bool,
+    /// Whether a question about the bindings has been asked since the last read. It serves all messages of that read.
+    has_current_routes: bool,
     blocking: Blocking,
     throttled_until: Option<Instant>,
     /// The number of ticks since a frame has arrived.
@@ -260,7 +262,8 @@ impl Handler for Connection {
         self.intake
     }
 
-    fn poll_after_io(&mut self, _: Io, _: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+    fn poll_after_io(&mut self, io: Io, _: &mut Context<'_>) -> Poll<Result<(), Stop>> {
+        self.has_current_routes &= io.read_bytes == 0;
         let may_block = self.has_published || self.blocking.is_blocked();
         let has_changed = self.blocking.update(may_block && self.transport.is_paused(), Instant::now);
         if has_changed {
@@ -358,6 +361,7 @@ impl Connection {
             next_number: 0,
             unread_bytes: 0,
             has_published: false,
+            has_current_routes: false,
             blocking: Blocking::default(),
             throttle: PublishThrottle::default(),
             throttled_until: None,

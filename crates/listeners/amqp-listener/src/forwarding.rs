@@ -100,6 +100,7 @@ impl<T: Clone> Forwarder<T> {
             && let Some(letter) =
                 DeadLetter::of(message, &queue.name, &queue.current().arguments, Reason::MaxLength, now_ms())
         {
+            self.vhost.require_current().await?;
             self.send(route_dead_letter(&self.vhost, publisher, queue, &letter).await?, token).await;
         }
         Ok(fits)
@@ -161,14 +162,14 @@ pub(crate) fn size_of_message(message: &Message) -> usize {
     size_of::<Message>() + message.body.len() + native + properties.sum::<usize>()
 }
 
-/// Returns the copies of a dead letter of `source`, after checking that all of them are permitted.
+/// Returns the copies of a dead letter of `source`, after checking that all of them are permitted. Call
+/// [`VirtualHost::require_current`] first.
 pub(crate) async fn route_dead_letter(
     vhost: &Arc<VirtualHost>,
     session: &Session,
     source: &Queue,
     letter: &DeadLetter,
 ) -> Result<Vec<Copies>, BrokerError> {
-    vhost.require_current().await?;
     let mut copies = copies_of(vhost, source, letter);
     let session = &session.through(covering(vhost, &Routed::of(&letter.content, &letter.headers)));
     for queue in &copies.queues {

@@ -468,6 +468,9 @@ async fn remove(
     if ready <= after.permits {
         return Ok(false);
     }
+    if spec.arguments.dead_letter_exchange.is_some() {
+        vhost.require_current().await?;
+    }
     let (mut overflow, now) = (ready.saturating_sub(allowed.entries), now_ms());
     let mut forwarder =
         Forwarder::new(vhost, session.through(spec.arguments.dead_letter_exchange.as_deref())).for_copies();

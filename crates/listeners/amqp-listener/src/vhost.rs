@@ -26,7 +26,6 @@ use parking_lot::{Mutex, RwLock};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
-use self::announcing::CaughtUp;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use self::bindings::BindingNode;
 use self::changes::Changes;
@@ -51,7 +50,6 @@ pub(crate) struct VirtualHost {
     /// See [`OpenHosts::cycles`].
     pub(crate) cycles: Arc<AtomicU64>,
     store: Arc<dyn MetadataStore>,
-    caught_up: CaughtUp,
     /// When this broker last changed a record, in Unix milliseconds.
     changed_ms: AtomicU64,
     path: String,
@@ -93,7 +91,6 @@ impl VirtualHost {
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
-            caught_up: CaughtUp::default(),
             changed_ms: AtomicU64::new(0),
             network: network.clone(),
             path,

@@ -313,7 +313,7 @@ impl Connection {
             if self.vhost().broker().is_closing_clients() {
                 return Err(Closed::Stopping.into());
             }
-            if !self.vhost().is_current() {
+            if !self.has_current_routes {
                 Box::pin(self.await_current_routes()).await?;
             }
         }
@@ -369,6 +369,9 @@ impl Connection {
 
     /// Waits for [`VirtualHost::until_current`](crate::vhost::VirtualHost::until_current), or until the connection ends.
     async fn await_current_routes(&mut self) -> Result<(), Stop> {
+        if std::mem::replace(&mut self.has_current_routes, true) {
+            return Ok(());
+        }
         let vhost = self.vhost().clone();
         let mut current = pin!(vhost.until_current());
         // The usual short wait must not end because a client has gone, whose last messages still count.
@@ -454,7 +457,7 @@ impl Connection {
         let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.current().arguments, reason, now_ms()) else {
             return false;
         };
-        let outdated = (!self.vhost().is_current()).then(|| queue.clone());
+        let outdated = self.vhost().is_clustered().then(|| queue.clone());
         let copies = match outdated {
             Some(_) => Copies { message: letter.to_message(now_ms()), queues: Vec::new() },
             None => copies_of(self.vhost(), queue, &letter),

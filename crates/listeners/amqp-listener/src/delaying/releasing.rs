@@ -134,9 +134,7 @@ async fn take_messages(
     releaser: &mut Releaser<Queues>,
     batched: &mut BTreeMap<MessageId, Message>,
 ) {
-    if !vhost.is_current() {
-        Box::pin(vhost.until_current()).await;
-    }
+    Box::pin(vhost.until_current()).await;
     let mut is_current = None;
     while releaser.has_room()
         && let Some(Item { id, message: stored, is_batched, .. }) = feed.next()

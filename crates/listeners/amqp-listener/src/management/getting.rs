@@ -130,6 +130,7 @@ impl Call {
             let letter_for =
                 |reason| DeadLetter::of(&item.message, &queue.name, &queue.current().arguments, reason, now_ms());
             if let Some(letter) = reason.and_then(letter_for) {
+                vhost.require_current().await?;
                 forwarder.send(route_dead_letter(vhost, &self.session, queue, &letter).await?, ()).await;
             }
             feed.settle(item.id);

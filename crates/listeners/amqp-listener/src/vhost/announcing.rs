@@ -39,9 +39,6 @@ const PROOF_PATIENCE: Duration = Duration::from_secs(5);
 /// The pause after a reading that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-#[derive(Default)]
-pub(super) struct CaughtUp;
-
 impl VirtualHost {
     /// Returns when every broker of the cluster routes by the record as it is now.
     pub(crate) async fn announce(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
@@ -72,10 +69,6 @@ impl VirtualHost {
                 Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
             }
         })
-    }
-
-    pub(crate) fn is_current(&self) -> bool {
-        !self.is_clustered()
     }
 
     /// Returns when the copy has every change that was confirmed before this call. That may take as long as the broker is

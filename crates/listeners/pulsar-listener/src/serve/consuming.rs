@@ -313,9 +313,10 @@ impl Connection {
         self.start(async move {
             // A reader takes the answer for the end of the topic.
             let proving = async {
-                broker.proof().require(LAST_MESSAGE_PATIENCE).await?;
-                let Some(topic) = consumer.local_topic() else { return Ok(()) };
-                broker.owners().prove_ownership(topic).await
+                match consumer.local_topic() {
+                    Some(topic) => broker.owners().prove_ownership_within(topic, LAST_MESSAGE_PATIENCE).await,
+                    None => broker.proof().require(LAST_MESSAGE_PATIENCE).await,
+                }
             };
             if let Err(doubt) = Box::pin(proving).await {
                 return RequestOutcome::Answer(replies::last_message_id(request_id, Err(doubt), None));
