@@ -76,6 +76,32 @@ def test_a_search_crosses_ledgers_and_reads_a_compacted_topic(server):
     assert offsets("--key 6")[-1] == 796
 
 
+def test_the_list_of_messages_begins_in_the_compacted_ledger(server):
+    def publish(keys):
+        with contextlib.closing(client(server)) as app:
+            producer = app.create_producer("t")
+            sent = [producer.send(b"x", partition_key=key) for key in keys]
+        return [f"{one.ledger_id()}:{one.entry_id()}" for one in sent]
+
+    def listed(query=""):
+        return [one["id"] for one in server.get(f"{TOPICS}/t/entryIds?{query}")["ids"]]
+
+    _, *kept = publish("abac")
+    admin(server, "topics compact t")
+    until(lambda: server.get(f"{TOPICS}/t/compaction")["status"] == "SUCCESS")
+    assert server.call("PUT", f"{TOPICS}/t/unload")[0] == 204
+    until(lambda: server.get(f"{TOPICS}/t/internalStats")["numberOfEntries"] == 0)
+    assert listed() == listed("since=1") == kept[::-1]
+    assert server.get(f"{TOPICS}/t/stats")["compactedStorageSize"] > 0
+    entries = server.get(f"{TOPICS}/t/entries?upTo={kept[-1]}")["entries"]
+    assert [one["metadata"]["partition-key"] for one in entries] == ["c", "a", "b"]
+
+    kept += publish("d")
+    assert (listed("limit=2"), listed(f"upTo={kept[1]}")) == (kept[:1:-1], kept[1::-1])
+    assert (listed("order=oldest"), listed(f"order=oldest&after={kept[1]}")) == (kept, kept[2:])
+    assert (listed("order=oldest&offset=2&limit=1"), listed("before=1")) == (kept[1:2], [])
+
+
 def test_a_search_follows_a_topic_that_is_unloaded(server):
     assert server.call("PUT", f"{TOPICS}/t/subscription/keep")[0] == 204
     for text in ("hay", "hay", "straw"):

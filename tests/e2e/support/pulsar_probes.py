@@ -185,6 +185,15 @@ def reset_by_publish_time(topic):
     return topic.rest()
 
 
+@probe("The age of a message", pulsar="", hulse="slow")
+def expiry_with_a_slow_producer_clock(topic):
+    topic.producer().send(b"slow", time_ms=int(time.time() - 7200) * 1000)
+    topic.status("POST", f"{topic.path}/subscription/a/expireMessages/3600")
+    # Pulsar answers before it has searched.
+    time.sleep(2)
+    return topic.rest()
+
+
 @probe("Deduplication.", pulsar="m0 m1", hulse="m0 m1 m2 m3")
 def batch_that_is_partly_stored(topic):
     topic.set("deduplication", True)
@@ -243,6 +252,35 @@ def acknowledgement_after_a_removed_message(topic):
     consumer.acknowledge("a2")
     topic.unload()
     return topic.rest()
+
+
+def keep_only_compacted(topic):
+    """Leaves the entries 1 and 2, which were published at 2000 and 3000 ms, only in the compacted ledger."""
+    producer = topic.producer()
+    for second, key in enumerate("aab", 1):
+        producer.send(b"%d" % second, field(6, key), time_ms=1000 * second)
+    topic.compact()
+    for subscription in "ab":
+        topic.admin("DELETE", f"/subscription/{subscription}")
+    topic.unload()
+
+    def is_trimmed():
+        topic.status("POST", f"{topic.path}/trim")
+        return topic.get("/internalStats")["numberOfEntries"] == 0
+
+    until(lambda: time.sleep(0.2) or is_trimmed(), STALL_SECONDS, "the trimming")
+
+
+@same([1, 2])
+def id_by_time_in_the_compacted_ledger(topic):
+    keep_only_compacted(topic)
+    return [topic.get(f"/messageid/{time_ms}")["entryId"] for time_ms in (1, 2500)]
+
+
+@probe("Messages that only the compacted ledger has", pulsar=[412, 0], hulse=[200, 0])
+def examined_compacted_ledger(topic):
+    keep_only_compacted(topic)
+    return [topic.status("GET", f"{topic.path}/examinemessage"), topic.get("/stats")["storageSize"]]
 
 
 @probe("Truncating", pulsar=["a1 b1", "a1 b1"], hulse=["", ""])
@@ -432,7 +470,7 @@ def exceed_age(topic, policy):
 @probe("Backlog age", pulsar=[False, "old"], hulse=[True, "old"])
 def eviction_with_a_slow_producer_clock(topic):
     exceed_age(topic, "consumer_backlog_eviction")
-    return [topic.get("/stats")["oldestBacklogMessageAgeSeconds"] > 3600, topic.rest()]
+    return [0 <= topic.get("/stats")["oldestBacklogMessageAgeSeconds"] < 3600, topic.rest()]
 
 
 @same(True)

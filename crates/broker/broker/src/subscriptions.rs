@@ -4,6 +4,7 @@
 //! see [`FirstRefusal`]. An operation on a single message needs a partition, and fails with `NotAllowed` otherwise.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
 use managed_ledger::discarding::Reason;
@@ -13,7 +14,10 @@ use pulsar_proto::TopicName;
 use serde::Deserialize;
 use tenancy::StoredTopicInfo;
 use topics::options::SubscriptionFlag;
-use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequest, SubscriptionStart, TopicRequest};
+use topics::{
+    EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequest, SubscriptionStart, TopicRequest,
+    TrimmedEntries,
+};
 use transactions::TxnId;
 
 use crate::catalog::Creation;
@@ -299,7 +303,7 @@ impl Broker {
         let ResetTo { position, batch_index, excluded } = to;
         let is_earliest_or_latest = [Position::EARLIEST, Position::LATEST].contains(&position);
         let first = u32::try_from(batch_index).unwrap_or(0) + u32::from(excluded && batch_index >= 0);
-        let entry = if batch_index >= 0 { self.read_entry(topic, EntryChoice::At(position)).await? } else { None };
+        let entry = if batch_index >= 0 { self.entry_at(topic, position).await? } else { None };
         Ok(match entry.map(|entry| entry.facts.messages) {
             _ if is_earliest_or_latest => SeekTo::Position { position, ack_set: None },
             // The count is whatever the producer claimed.
@@ -374,9 +378,17 @@ impl Broker {
         &self,
         topic: &TopicName,
         subscription: &str,
-        n: u64,
+        mut n: u64,
     ) -> Result<Option<StoredMessage>, BrokerError> {
         self.check_not_partitioned(topic, "Peek messages on a partitioned topic is not allowed").await?;
+        if let Some(trimmed) = self.trimmed(topic, Some(subscription)).await? {
+            let ledgers = &self.inner().storage.ledgers;
+            let count = trimmed.count(ledgers).await?;
+            if n <= count {
+                return self.stored_message(topic, trimmed.nth(n, ledgers).await?).await;
+            }
+            n -= count;
+        }
         let entry = self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Peek { n, reply }).await;
         let entry = match entry {
             Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {
@@ -408,7 +420,7 @@ impl Broker {
 
     /// Returns the message at a position, or `None` if it does not exist (any more).
     pub async fn message(&self, topic: &TopicName, position: Position) -> Result<Option<StoredMessage>, BrokerError> {
-        let entry = self.read_entry(topic, EntryChoice::At(position)).await?;
+        let entry = self.entry_at(topic, position).await?;
         self.stored_message(topic, entry).await
     }
 
@@ -422,15 +434,67 @@ impl Broker {
     ) -> Result<Option<StoredMessage>, BrokerError> {
         let refusal = "Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition";
         self.check_not_partitioned(topic, refusal).await?;
-        if self.read_entry(topic, EntryChoice::Nth(1)).await?.is_none() {
+        let (trimmed, ledgers) = (self.trimmed(topic, None).await?, &self.inner().storage.ledgers);
+        let before_log = match &trimmed {
+            Some(trimmed) => trimmed.count(ledgers).await?,
+            None => 0,
+        };
+        if before_log == 0 && self.read_entry(topic, EntryChoice::Nth(1)).await?.is_none() {
             let message = "Could not examine messages due to the total message is zero";
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
-        let which = if from_oldest { EntryChoice::Nth(n) } else { EntryChoice::NthFromEnd(n) };
-        let entry = self.read_entry(topic, which).await?;
+        let entry = match (trimmed, from_oldest) {
+            (Some(trimmed), true) if n <= before_log => trimmed.nth(n, ledgers).await?,
+            (Some(trimmed), false) if n > trimmed.log_entries => {
+                trimmed.nth((before_log + trimmed.log_entries + 1).saturating_sub(n), ledgers).await?
+            }
+            (_, true) => self.read_entry(topic, EntryChoice::Nth(n - before_log)).await?,
+            (_, false) => self.read_entry(topic, EntryChoice::NthFromEnd(n)).await?,
+        };
         self.stored_message(topic, entry).await
     }
 
+    /// Returns the positions of the first `count` entries within a range that only the compacted ledger has, in order.
+    pub async fn first_trimmed(
+        &self,
+        topic: &TopicName,
+        within: Range<Position>,
+        count: u32,
+    ) -> Result<Vec<Position>, BrokerError> {
+        let Some(trimmed) = self.trimmed(topic, None).await? else { return Ok(Vec::new()) };
+        trimmed.first_positions(within, count, &self.inner().storage.ledgers).await
+    }
+
+    /// Like [`Self::first_trimmed`], for the last entries.
+    pub async fn last_trimmed(
+        &self,
+        topic: &TopicName,
+        within: Range<Position>,
+        count: u32,
+    ) -> Result<Vec<Position>, BrokerError> {
+        let Some(trimmed) = self.trimmed(topic, None).await? else { return Ok(Vec::new()) };
+        trimmed.last_positions(within, count, &self.inner().storage.ledgers).await
+    }
+
+    async fn trimmed(
+        &self,
+        topic: &TopicName,
+        subscription: Option<&str>,
+    ) -> Result<Option<TrimmedEntries>, BrokerError> {
+        let ask = |reply| TopicRequest::Trimmed { subscription: subscription.map(str::to_owned), reply };
+        self.ask_topic(topic, Creation::Never, ask).await
+    }
+
+    /// The log is asked first, so that an entry that is trimmed in between is found too.
+    async fn entry_at(&self, topic: &TopicName, position: Position) -> Result<Option<Entry>, BrokerError> {
+        if let Some(entry) = self.read_entry(topic, EntryChoice::At(position)).await? {
+            return Ok(Some(entry));
+        }
+        let Some(trimmed) = self.trimmed(topic, None).await? else { return Ok(None) };
+        trimmed.at(position, &self.inner().storage.ledgers).await
+    }
+
+    /// Reads an entry of the log.
     async fn read_entry(&self, topic: &TopicName, which: EntryChoice) -> Result<Option<Entry>, BrokerError> {
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Entry { which, reply }).await
     }
@@ -461,7 +525,13 @@ impl Broker {
 
     /// Returns the id of the topic's last message, or (-1,-1) if there is none.
     pub async fn last_message_id(&self, topic: &TopicName) -> Result<LastMessageId, BrokerError> {
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::LastMessageId { reply }).await
+        let mut last = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::LastMessageId { reply }).await?;
+        if last.position == Position::EARLIEST
+            && let Some((position, batch_index)) = self.trimmed(topic, None).await?.and_then(|all| all.last_message())
+        {
+            last = LastMessageId { position, batch_index, ..last };
+        }
+        Ok(last)
     }
 
     /// Reads a backlog from a position on, at most 10 000 entries, and counts what it contains.

@@ -68,7 +68,6 @@ async fn offsets(
     let last = admin.broker.last_message_id(&topic).await?.position;
     let start = log.earliest().await.map_err(unreadable)?;
     let end = log.offsets().map_err(unreadable)?.end;
-    // An entry that only a compacted ledger has is not found. The caller then reaches it with `from`.
     let wanted = match query.ledger_id.zip(query.entry_id) {
         Some((ledger, entry)) => admin.broker.message(&topic, Position::new(ledger, entry)).await.ok().flatten(),
         None => None,

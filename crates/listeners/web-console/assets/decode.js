@@ -11,6 +11,7 @@ import { protobufFields, readProtobuf, utf8 } from "./protobuf.js";
  * @property {Record<string, string>} properties
  * @property {Uint8Array} payload
  * @property {boolean} isNull
+ * @property {boolean} [isRemoved] Compaction has left only its place in the batch.
  */
 /** @typedef {Record<string, string | undefined>} Metadata Of an entry, by the names of Pulsar's headers without `x-pulsar-`. */
 /** @typedef {{format: string, text: string, isCut: boolean, whole: string}} Decoded `whole` is `text` before it was cut. */
@@ -36,7 +37,7 @@ export function messagesOf(entry, payload) {
   try {
     const [reader, messages] = [new Reader(payload), /** @type {Message[]} */ ([])];
     while (messages.length < count) {
-      // The fields of `SingleMessageMetadata`: 1 properties, 2 key, 3 payload size, 9 null value.
+      // The fields of `SingleMessageMetadata`: 1 properties, 2 key, 3 payload size, 4 compacted out, 9 null value.
       const metadata = protobufFields(reader.take(reader.view(4).getUint32(0)));
       const pairs = (metadata.get(1) ?? []).map((pair) => protobufFields(pair));
       const key = metadata.get(2)?.[0];
@@ -46,6 +47,7 @@ export function messagesOf(entry, payload) {
         properties: Object.fromEntries(pairs.map((pair) => [utf8(pair.get(1)?.[0]), utf8(pair.get(2)?.[0])])),
         payload: reader.take(Number(metadata.get(3)?.[0])),
         isNull: metadata.get(9)?.[0] === 1n,
+        isRemoved: metadata.get(4)?.[0] === 1n,
       });
     }
     return messages;

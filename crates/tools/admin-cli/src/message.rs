@@ -64,6 +64,9 @@ pub(crate) fn read(reply: &Reply) -> Result<Vec<Message>, Failure> {
     let mut messages = Vec::new();
     for (at, message) in BatchReader::new(reply.body.clone(), count).enumerate() {
         let message = message.map_err(|error| Failure::Answer(error.to_string()))?;
+        if message.metadata.compacted_out() {
+            continue;
+        }
         let pairs = message.metadata.properties.into_iter().map(|pair| (pair.key, pair.value.into()));
         let event_time = message.metadata.event_time.and_then(|time| i64::try_from(time).ok()).unwrap_or(0);
         messages.push(entry(Some(at), message.body.to_vec(), event_time, pairs.collect()));

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
 use broker::api::{
     Ack, AckId, AckRequest, Broker, CompactionStatus, ConsumerHandle, LastMessageId, OutgoingMessage, Policies,
-    Position, ProducerHandle, Redeliver, SeekTo, SubscriptionType,
+    Position, ProducerHandle, Redeliver, SeekTo, StoredMessage, SubscriptionType,
 };
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, TopicCompaction};
 use bytes::Bytes;
@@ -40,14 +40,15 @@ fn config() -> BrokerConfig {
     BrokerConfig { shards: Some(1), connection_liveness_check_timeout: Duration::ZERO, ..BrokerConfig::default() }
 }
 
-/// Publishes messages written as `key=value`, such as `a=1 b=`. An empty value removes its key.
+/// Publishes messages written as `key=value`, such as `a=1 b=`. An empty value removes its key, and a number
+/// is also the publish time.
 pub(crate) async fn send(client: &mut Client, producer: &ProducerHandle, messages: &str) -> Vec<Position> {
     let mut sent = Vec::new();
     for message in messages.split_whitespace() {
         let (key, value) = message.split_once('=').unwrap();
         let metadata = MessageMetadata {
             producer_name: "p".to_owned(),
-            publish_time: 1,
+            publish_time: value.parse().unwrap_or(1),
             partition_key: Some(key.to_owned()),
             ..MessageMetadata::default()
         };
@@ -366,6 +367,75 @@ async fn seeks_and_skips_reach_messages_that_only_the_compacted_ledger_has() {
     assert_eq!(rest(&broker, "s", "3").await, "d=1 end=1 end=2 end=3");
     broker.skip(&name, "s", 2).await.unwrap();
     assert_eq!(rest(&broker, "s", "4").await, "end=2 end=3 end=4");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn admin_requests_see_the_compacted_ledger_before_the_log() {
+    let (env, name) = (TestEnv::new(), topic(TOPIC));
+    let broker = env.start_with(config()).await;
+    let sent = compact_and_trim(&broker, "a=10 b=20 a=30 c=40").await;
+    assert_eq!(broker.last_message_id(&name).await.unwrap().position, sent[3]);
+    let stats = broker.topic_stats(&name).await.unwrap();
+    let bytes = broker.topic_internal_stats(&name).await.unwrap().compacted_ledger.size.unsigned_abs();
+    assert_eq!((stats.storage_size, stats.compacted_storage_size), (0, bytes));
+    broker.unload_topic(&name).await.unwrap();
+    assert_eq!(broker.closed_topics().storage_bytes(&name).await, Some(bytes));
+
+    // This opens the topic, and so waits for the compacted ledger.
+    assert_eq!(broker.message_id_by_time(&name, 0).await.unwrap(), sent[1]);
+    let mut client = Client::new(&broker);
+    let producer = client.produce_to(TOPIC).await.unwrap();
+    let stored = [&sent[1..], &send(&mut client, &producer, "d=50 e=60").await].concat();
+    for (at_ms, index) in [(10, 0), (20, 0), (21, 1), (40, 2), (41, 3), (51, 4)] {
+        assert_eq!(broker.message_id_by_time(&name, at_ms).await.unwrap(), stored[index], "{at_ms}");
+    }
+    let position = |message: Option<StoredMessage>| message.map(|message| message.position);
+    assert_eq!(position(broker.message(&name, sent[0]).await.unwrap()), None, "it was replaced");
+    for &at in &stored {
+        assert_eq!(position(broker.message(&name, at).await.unwrap()), Some(at));
+    }
+    for n in 1..=6 {
+        let (oldest, newest) = (stored.get(n as usize - 1).copied(), stored.iter().rev().nth(n as usize - 1).copied());
+        assert_eq!(position(broker.examine_message(&name, n, true).await.unwrap()), oldest, "{n}");
+        assert_eq!(position(broker.examine_message(&name, n, false).await.unwrap()), newest, "{n}");
+        assert_eq!(position(broker.peek(&name, "missing", n).await.unwrap()), oldest, "{n}");
+    }
+    let all = Position::EARLIEST..Position::LATEST;
+    assert_eq!(broker.first_trimmed(&name, all.clone(), 2).await.unwrap(), sent[1..3]);
+    assert_eq!(broker.last_trimmed(&name, all, 2).await.unwrap(), sent[2..]);
+    assert_eq!(broker.last_trimmed(&name, sent[2]..sent[3], 9).await.unwrap(), sent[2..3]);
+
+    // A peek shows what the consumers of the subscription get.
+    let consumer = subscribe(&mut client, "compacted").await;
+    until(&mut client, "e=60").await;
+    acknowledge(&mut client, &consumer, &[sent[2]]).await;
+    broker.create_subscription(&name, "plain", Position::EARLIEST).await.unwrap();
+    for (subscription, n, index) in [("compacted", 1, 0), ("compacted", 2, 2), ("compacted", 3, 3), ("plain", 1, 3)] {
+        assert_eq!(position(broker.peek(&name, subscription, n).await.unwrap()), Some(stored[index]), "{n}");
+    }
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_start_by_time_lies_within_the_compacted_ledger() {
+    let (env, name) = (TestEnv::new(), topic(TOPIC));
+    let broker = env.start_with(config()).await;
+    let now_ms = runtime::clock::unix_ms();
+    compact_and_trim(&broker, &format!("a=10 b=20 a=30 c={now_ms}")).await;
+    let mut client = Client::new(&broker);
+    let mut request = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
+    request.read_compacted = true;
+    request.durable = false;
+    request.start_at = Some(Position::EARLIEST);
+    request.start_rollback = Some(Duration::from_secs(3600));
+    let reader = broker.internal_session().subscribe(request).await.unwrap();
+    reader.flow(10);
+    assert_eq!(shown(&client.message().await), format!("c={now_ms}"));
+
+    subscribe(&mut client, "s").await.close().await;
+    broker.reset_cursor_to_time(&broker.find().subscription(&name, "s").await.unwrap(), 25).await.unwrap();
+    assert_eq!(rest(&broker, "s", "1").await, format!("a=30 c={now_ms} end=1"));
     broker.shutdown().await;
 }
 

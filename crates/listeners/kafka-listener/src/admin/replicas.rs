@@ -60,7 +60,10 @@ pub(super) async fn describe_log_dirs(cx: Cx, request: DescribeLogDirsRequest) -
 async fn storage_bytes(cx: &Cx, partition: &broker::api::TopicName) -> Option<u64> {
     match cx.broker().closed_topics().storage_bytes(partition).await {
         Some(bytes) => Some(bytes),
-        None => Some(cx.broker().topic_stats(partition).await.ok()?.storage_size),
+        None => {
+            let stats = cx.broker().topic_stats(partition).await.ok()?;
+            Some(stats.storage_size + stats.compacted_storage_size)
+        }
     }
 }
 

@@ -87,11 +87,10 @@ export async function messages(view, whole, partitions, mayProduce) {
 /** @param {Topic} topic */
 const partitionIndex = (topic) => /-partition-(\d+)$/.exec(topic.name)?.[1];
 
-/** Says which record a consumer gets at an offset that the log does not have. A search reads compacted records too.
+/** Says which record a consumer gets at an offset that no record has.
  * @param {import("../ui.js").View} view @param {Topic} topic @param {number} offset */
 async function nextRecord(view, topic, offset) {
   const [next] = (await get(`${topic.path}/search?from=${offset}&limit=1`)).messages;
-  if (next?.offset === offset) return card(`The compacted record at offset ${offset}`, hasMasks() ? MASK : facts({ Key: next.key, Value: h("code", {}, next.value) }));
   return notice("warn", `No record has the offset ${offset}`, next ? h("a", { href: view.link({ id: String(next.offset) }) }, `The next is at ${next.offset}.`) : "No later one was found.");
 }
 
@@ -154,7 +153,7 @@ function entryReader({ schemaPath }) {
       key: message.key && (isOpaque ? MASK : maskField("__key__", message.key)),
       properties: Object.fromEntries(Object.entries(message.properties).map(([name, value]) => [name, maskProperty(name, value)])),
       decoded: isOpaque ? MASKED_WHOLE : decode(message.payload, schema),
-    }));
+    })).filter((message) => !message.isRemoved);
   };
   return async (/** @type {Topic} */ topic, /** @type {string} */ last, /** @type {string} */ first, /** @type {number} */ limit) => {
     /** @type {Map<string, Shown[]>} */

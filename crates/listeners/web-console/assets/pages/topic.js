@@ -106,7 +106,7 @@ async function activity(view, topic, partitions, maySubscribe) {
         "Messages out": traffic.now("msgOutCounter"),
         Backlog: backlogFigure({ backlog: { ...stats.backlog, messages: stats.backlog.messages + kafkaLag, exact: stats.backlog.exact && isWhole } }),
         ...(hasGroups && { "Largest Kafka lag": groups.items[0].lag === null ? "–" : count(groups.items[0].lag) }),
-        Stored: bytes(stats.storageSize),
+        Stored: storedBytes(stats),
         ...(partitions > 0 && { Partitions: count(partitions) }),
         ...(stats.writeCache?.syncWithinMs > 0 && { "Write cache": stats.writeCache.active ? `${stats.writeCache.syncWithinMs} ms` : "Not active" }),
       }),
@@ -141,7 +141,7 @@ async function activity(view, topic, partitions, maySubscribe) {
         text("Broker", ([, one]) => one.ownerBroker),
         number("In/s", ([, one]) => rate(one.msgRateIn)),
         ...(subscriptions.length > 0 ? [number("Backlog", ([, one]) => backlogFigure(one))] : []),
-        number("Stored", ([, one]) => bytes(one.storageSize)),
+        number("Stored", ([, one]) => storedBytes(one)),
       ], parts)),
       replicators.length > 0 && card("Replication", table(replicatorColumns, replicators)),
       stats.ownerBroker && muted(`Served by ${stats.ownerBroker}`),
@@ -203,6 +203,9 @@ function addPartitions(topic, partitions) {
   });
 }
 
+/** As in Pulsar, `storageSize` leaves out the compacted ledger. @param {{storageSize: number, compactedStorageSize?: number}} stats */
+const storedBytes = (stats) => bytes(stats.storageSize + (stats.compactedStorageSize ?? 0));
+
 /** @param {Topic} topic */
 function unload(topic) {
   ask("Unload topic", "Unload", [muted("The topic is closed and its clients reconnect. No persistent message is lost.")], async () => {
@@ -214,7 +217,7 @@ function unload(topic) {
 /** @param {Topic} topic @param {number} partitions */
 async function remove(topic, partitions) {
   const stats = await getIfAvailable(`${topic.path}/${partitions ? "partitioned-stats" : "stats"}`).catch(() => null);
-  const lost = stats ? `${bytes(stats.storageSize)} of messages and ${plural(Object.keys(stats.subscriptions).length, "subscription")}` : "All messages and subscriptions";
+  const lost = stats ? `${storedBytes(stats)} of messages and ${plural(Object.keys(stats.subscriptions).length, "subscription")}` : "All messages and subscriptions";
   const force = checkbox("Also if it has clients or subscriptions", "force");
   askDestructive("Delete topic", topic.local, `${lost} will be deleted.`, [force], async (values) => {
     await request("DELETE", `${topic.path}${partitions ? "/partitions" : ""}?force=${"force" in values}`);

@@ -161,18 +161,31 @@ async fn stored(
     let stats = broker.topic_internal_stats(&topic).await?;
     let confirmed = position(&stats.last_confirmed_entry)?;
     let last = last.min(confirmed);
+    // The log may be trimmed meanwhile, so the compacted ledger stands only for what precedes these statistics.
+    let log_start = stats.ledgers.first().map_or(Position::LATEST, |one| Position::new(one.ledger_id, -1));
+    let before_log = first..log_start.min(Position::new(last.ledger.0, last.entry.0.saturating_add(1)));
     let ledgers = stats.ledgers.iter().filter(|one| (first.ledger.0..=last.ledger.0).contains(&one.ledger_id));
     let all = ledgers.flat_map(|one| {
         // The statistics leave out the entries of the open ledger.
         let end = if one.ledger_id == confirmed.ledger.0 { confirmed.entry.0 } else { one.entries as i64 - 1 };
         let end = if one.ledger_id == last.ledger.0 { end.min(last.entry.0) } else { end };
         let start = if one.ledger_id == first.ledger.0 { first.entry.0.max(0) } else { 0 };
-        (start..=end).map(move |entry| Position::new(one.ledger_id, entry).to_string())
+        (start..=end).map(move |entry| Position::new(one.ledger_id, entry))
     });
-    Ok(match order {
-        Order::NewestFirst => all.rev().take(count).collect(),
-        Order::OldestFirst => all.take(count).collect(),
-    })
+    let positions: Vec<Position> = match order {
+        Order::NewestFirst => {
+            let mut newest = Vec::from_iter(all.rev().take(count));
+            if newest.len() < count {
+                let missing = (count - newest.len()) as u32;
+                newest.extend(broker.last_trimmed(&topic, before_log, missing).await?.into_iter().rev());
+            }
+            newest
+        }
+        Order::OldestFirst => {
+            broker.first_trimmed(&topic, before_log, count as u32).await?.into_iter().chain(all).take(count).collect()
+        }
+    };
+    Ok(positions.iter().map(Position::to_string).collect())
 }
 
 pub(crate) async fn outline(broker: &Broker, question: &Question) -> Result<Outline, BrokerError> {
