@@ -1,5 +1,6 @@
 """SQL over topics against a real broker: what a query sees, the terminal, and the PostgreSQL port."""
 
+import contextlib
 import csv
 import datetime
 import decimal
@@ -149,6 +150,40 @@ def test_the_latest_view_has_the_newest_value_of_each_key(broker, rows):
     assert rows("SELECT count(*) FROM prices") == [(8,)]
 
 
+def test_a_table_has_the_messages_that_only_compaction_has_kept(broker, rows):
+    path = "/admin/v2/persistent/public/default/kept"
+    assert broker.call("PUT", path)[0] == 204
+    assert broker.call("POST", f"{path}/retention", {"retentionTimeInMinutes": 0, "retentionSizeInMB": 0})[0] == 204
+    # This subscription keeps the messages until they are compacted.
+    assert broker.call("PUT", f"{path}/subscription/hold")[0] == 204
+    producer = Producer(broker, "kept")
+    producer.send([("a", b"1"), ("b", b"1")])
+    producer.send([("a", b"2")])
+    producer.close()
+    assert broker.call("PUT", f"{path}/compaction")[0] == 204
+    until(lambda: broker.get(f"{path}/compaction")["status"] == "SUCCESS")
+    assert broker.call("DELETE", f"{path}/subscription/hold")[0] == 204
+    assert broker.call("PUT", f"{path}/unload")[0] == 204
+    until(lambda: broker.call("POST", f"{path}/trim") and not broker.get(f"{path}/internalStats")["numberOfEntries"])
+    everything = "SELECT __key__ || __text__ FROM kept"
+    assert rows(everything) == [("b1",), ("a2",)]
+    Producer(broker, "kept").send([("b", b"2")])
+    for condition in ("true", "__publish_time__ > now() - INTERVAL '1 day'"):
+        assert rows(f"{everything} WHERE {condition}") == [("b1",), ("a2",), ("b2",)]
+
+
+def test_the_bytes_of_pythons_json_schema_are_read_as_they_were_sent(broker, rows):
+    class Blob(pulsar.schema.Record):
+        raw = pulsar.schema.Bytes()
+
+    app, sent = client(broker), [b"test", "é".encode()]
+    producer = app.create_producer("blobs", schema=pulsar.schema.JsonSchema(Blob))
+    for raw in sent:
+        producer.send(Blob(raw=raw))
+    app.close()
+    assert rows("SELECT raw, __error__ FROM blobs") == [(raw, None) for raw in sent]
+
+
 def test_only_committed_transactions_are_seen_also_in_offloaded_ledgers(broker, rows):
     new_transaction, add_partition, end_transaction, connect = 50, 52, 56, 62
     producer = Producer(broker, "paid")
@@ -274,6 +309,23 @@ def test_the_terminal_gets_tables_csv_json_and_files(broker, tmp_path):
     assert "public/other,empty\n" in output("--format=csv", "-e", "SHOW TABLES")
     failed = shell(broker, "-e", "DROP TABLE orders")
     assert failed.returncode == 1 and b"read-only" in failed.stderr
+
+
+@pytest.mark.parametrize("style", ["table", "csv", "json"])
+def test_a_terminal_gets_no_control_character_of_a_value_a_name_or_an_error(broker, style):
+    Producer(broker, f"controls-{style}").send([("\x9b2J", "\x9b2J\x1b\x7f".encode())])
+    sql = f'SELECT __key__, __text__ AS "\x9b" FROM "controls-{style}"; SELECT __text__::int FROM "controls-{style}"'
+    ours, theirs = pty.openpty()
+    line = [*sql_support.command(broker), f"--format={style}", "-e", sql]
+    done = subprocess.run(line, stdout=theirs, stderr=theirs, env=sql_support.environment(), timeout=120, check=False)
+    os.close(theirs)
+    shown = bytearray()
+    # Linux ends the output of a closed terminal with an error.
+    with open(ours, "rb", buffering=0) as terminal, contextlib.suppress(OSError):
+        while part := terminal.read(4096):
+            shown.extend(part)
+    text = shown.decode().replace("\r\x1b[K", "")
+    assert (done.returncode, text.count(r"\u009b"), re.findall("[\x1b\x7f-\x9f]", text)) == (1, 4, []), text
 
 
 def test_the_prompt_completes_cancels_and_remembers(broker, tmp_path):

@@ -20,7 +20,7 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pulsar_proto::TopicName;
+use pulsar_proto::{MessageId, TopicName};
 
 use crate::decode::{ChangeDecoder, Decoder, EventTables, Layout};
 use crate::error::{ErrorKind, QueryError};
@@ -39,6 +39,7 @@ const RECENT_SECONDS: [u64; 3] = [10, 1_000, 100_000];
 /// Which messages of a topic a table has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum View {
+    /// Those of the log, and before them the older ones that only compaction has kept.
     All,
     /// The newest message of each key, unless it is a tombstone.
     Latest,
@@ -89,6 +90,10 @@ struct PartitionReader {
     request: Arc<Request>,
     progress: Arc<Progress>,
     batch_rows: usize,
+    /// It is read before `scan`.
+    kept: Option<Kept>,
+    /// The last entry that `kept` has given. If it was trimmed meanwhile, `scan` may still have it too.
+    last_kept: Option<Position>,
     /// `None` after the last entry.
     scan: Option<Scan>,
     /// The messages that are received, of which those from `next` on are not yet rows.
@@ -100,6 +105,34 @@ struct PartitionReader {
     /// The memory for the messages of [`View::Latest`].
     memory: MemoryReservation,
 }
+
+/// The entries of a partition's compacted ledger that its log no longer has.
+struct Kept {
+    scan: Scan,
+    /// The first entry of the log, unless that is empty.
+    log_start: Option<Position>,
+}
+
+/// What a scan has received besides messages.
+struct Entry {
+    position: Position,
+    /// Why the entry, or the rest of it, cannot be unpacked.
+    unreadable: Option<(MessageId, String)>,
+}
+
+/// A ledger id and an entry id.
+type Position = (i64, i64);
+
+/// What a scan reads of a partition.
+#[derive(Clone)]
+enum Part {
+    /// The log, as [`ScanOptions`] says for these publish times.
+    Log { from_ms: Option<u64>, within_ms: Option<RangeInclusive<u64>> },
+    /// The compacted ledger, and the log after that.
+    Compacted,
+}
+
+const WHOLE_LOG: Part = Part::Log { from_ms: None, within_ms: None };
 
 impl fmt::Debug for TopicTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -169,12 +202,14 @@ impl TopicTable {
     /// Returns the columns of the newest change event, which must be of the table `only` if that is given. A truncation
     /// that lacks their types counts only if there is no other event.
     pub(crate) async fn change_columns(&self, only: Option<&str>) -> Result<Columns, QueryError> {
-        let (mut tables, mut messages, mut newest) = (EventTables::new(only), Vec::new(), (0, None));
+        let (mut tables, mut messages) = (EventTables::new(only), Vec::new());
         let (now_ms, mut untyped) = (chrono::Utc::now().timestamp_millis().cast_unsigned(), None);
-        let starts = RECENT_SECONDS.map(|seconds| now_ms.checked_sub(1000 * seconds));
-        for published_from_ms in starts.into_iter().chain([None]) {
+        let recent =
+            RECENT_SECONDS.map(|seconds| Part::Log { from_ms: now_ms.checked_sub(1000 * seconds), within_ms: None });
+        for part in recent.into_iter().chain([WHOLE_LOG, Part::Compacted]) {
+            let mut lasts = Vec::new();
             for partition in self.partitions().await? {
-                let mut scan = self.open(&partition, published_from_ms, None).await?;
+                let (mut scan, mut last) = (self.open(&partition, part.clone(), BUFFER_BYTES).await?, None);
                 loop {
                     match scan.next_entry(&mut messages).await {
                         Ok(false) => break,
@@ -187,32 +222,50 @@ impl TopicTable {
                             untyped = Some(table);
                             continue;
                         }
-                        if message.publish_time_ms() >= newest.0 {
-                            newest = (message.publish_time_ms(), Some(table));
-                        }
+                        last = Some((message.publish_time_ms(), table));
                         break;
                     }
                 }
+                lasts.extend(last);
             }
-            if let Some(newest) = newest.1.take().or(untyped.take().filter(|_| published_from_ms.is_none())) {
+            // The order of a partition is the broker's. Only between partitions is there nothing but the producer's clock.
+            if let Some((_, newest)) = lasts.into_iter().max_by_key(|(time_ms, _)| *time_ms) {
                 return Ok(Columns::of_changes(ChangeDecoder { tables, newest }));
             }
+        }
+        if let Some(newest) = untyped {
+            return Ok(Columns::of_changes(ChangeDecoder { tables, newest }));
         }
         let of = only.map(|table| format!(" of the table {table}")).unwrap_or_default();
         let message = format!("{} has no change event{of} with the property hulse.types", self.topic);
         Err(QueryError::new(ErrorKind::Other, message))
     }
 
-    async fn open(
-        &self,
-        partition: &TopicName,
-        published_from_ms: Option<u64>,
-        published_within_ms: Option<RangeInclusive<u64>>,
-    ) -> Result<Scan, QueryError> {
-        let (name, read_compacted) = ("hulse-sql".to_owned(), self.view == View::Latest);
-        let options =
-            ScanOptions { name, published_from_ms, published_within_ms, read_compacted, buffer_bytes: BUFFER_BYTES };
+    async fn open(&self, partition: &TopicName, part: Part, buffer_bytes: usize) -> Result<Scan, QueryError> {
+        let read_compacted = matches!(part, Part::Compacted);
+        let (published_from_ms, published_within_ms) = match part {
+            Part::Log { from_ms, within_ms } => (from_ms, within_ms),
+            Part::Compacted => (None, None),
+        };
+        let name = "hulse-sql".to_owned();
+        let options = ScanOptions { name, published_from_ms, published_within_ms, read_compacted, buffer_bytes };
         Ok(self.client.scan(partition.as_str(), options).await?)
+    }
+
+    /// Returns `None` unless compaction has kept entries that are older than the log. The protocol tells that only by the
+    /// first entries of both.
+    async fn kept(&self, partition: &TopicName) -> Result<Option<Kept>, QueryError> {
+        // The segments of a scalable topic have no common order of ids.
+        if self.view != View::All || partition.is_scalable() {
+            return Ok(None);
+        }
+        let first = async |part| next_entry(&mut self.open(partition, part, 1).await?, &mut Vec::new()).await;
+        let (compacted, log) = tokio::try_join!(first(Part::Compacted), first(WHOLE_LOG))?;
+        let log_start = log.map(|entry| entry.position);
+        if !compacted.is_some_and(|entry| entry.precedes(log_start)) {
+            return Ok(None);
+        }
+        Ok(Some(Kept { scan: self.open(partition, Part::Compacted, BUFFER_BYTES).await?, log_start }))
     }
 
     /// Asks each time, because a prepared statement may be older than some partitions.
@@ -243,11 +296,19 @@ impl PartitionReader {
     async fn open(request: Arc<Request>, partition: TopicName, context: Arc<TaskContext>) -> Result<Self> {
         let table = &request.table;
         let from_ms = (request.from_ms > 0).then_some(request.from_ms.cast_unsigned());
-        let scan = table.open(&partition, from_ms, request.within_ms.clone()).await?;
+        let part = match table.view {
+            View::All => Part::Log { from_ms, within_ms: request.within_ms.clone() },
+            View::Latest => Part::Compacted,
+        };
+        // In this order, an entry that is trimmed in between is not missed by both.
+        let scan = table.open(&partition, part, BUFFER_BYTES).await?;
+        let kept = table.kept(&partition).await?;
         let config = context.session_config();
         let mut reader = PartitionReader {
             progress: config.get_extension().expect("each query sets its progress"),
             batch_rows: config.batch_size().min(request.limit.unwrap_or(usize::MAX)).max(1),
+            kept,
+            last_kept: None,
             scan: Some(scan),
             messages: Vec::new(),
             next: 0,
@@ -283,28 +344,39 @@ impl PartitionReader {
 
     /// Replaces `messages` with those of the next entry, which may be none. Returns `false` at the end.
     async fn receive(&mut self) -> Result<bool, QueryError> {
-        let Some(scan) = &mut self.scan else { return Ok(false) };
         self.next = 0;
-        let has_more = match scan.next_entry(&mut self.messages).await {
-            Ok(has_more) => has_more,
-            Err(ScanError::Receive(ReceiveError::Unreadable { id, reason, .. })) => {
-                self.rows.push_unreadable(id, &reason);
-                true
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let is_late = |message: &Message| message.publish_time_ms().cast_signed() > self.request.to_ms;
-        if self.messages.first().is_some_and(is_late) {
-            scan.skip_later();
-            self.messages.clear();
-        }
-        if !has_more {
+        let Some(entry) = self.next_entry().await? else {
             self.scan = None;
             self.messages.clear();
             return Ok(false);
+        };
+        if let Some((id, reason)) = entry.unreadable {
+            self.rows.push_unreadable(id, &reason);
         }
         self.progress.add(self.messages.len(), self.messages.iter().map(rows::size).sum())?;
         Ok(true)
+    }
+
+    async fn next_entry(&mut self) -> Result<Option<Entry>, QueryError> {
+        if let Some(kept) = &mut self.kept {
+            match next_entry(&mut kept.scan, &mut self.messages).await? {
+                Some(entry) if entry.precedes(kept.log_start) => {
+                    self.last_kept = Some(entry.position);
+                    return Ok(Some(entry));
+                }
+                _ => self.kept = None,
+            }
+        }
+        let Some(scan) = &mut self.scan else { return Ok(None) };
+        while let Some(entry) = next_entry(scan, &mut self.messages).await? {
+            let is_late = |message: &Message| message.publish_time_ms().cast_signed() > self.request.to_ms;
+            if self.messages.first().is_some_and(is_late) {
+                scan.skip_later();
+            } else if Some(entry.position) > self.last_kept {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
     }
 
     /// Reads the whole partition, and leaves the newest message of each key in `messages`. The broker's compacted
@@ -348,5 +420,26 @@ impl PartitionReader {
         }
         self.decoders.insert(version, decoder);
         Ok(())
+    }
+}
+
+impl Entry {
+    fn precedes(&self, log_start: Option<Position>) -> bool {
+        log_start.is_none_or(|start| self.position < start)
+    }
+}
+
+/// Replaces `messages` with those of the next entry that has any or is unreadable. Returns `None` at the end.
+async fn next_entry(scan: &mut Scan, messages: &mut Vec<Message>) -> Result<Option<Entry>, QueryError> {
+    loop {
+        let (id, reason) = match (scan.next_entry(messages).await, messages.first()) {
+            (Ok(false), _) => return Ok(None),
+            (Ok(true), None) => continue,
+            (Ok(true), Some(first)) => (first.id().id(), None),
+            (Err(ScanError::Receive(ReceiveError::Unreadable { id, reason, .. })), _) => (id, Some(reason)),
+            (Err(error), _) => return Err(error.into()),
+        };
+        let unreadable = reason.map(|reason| (id, reason));
+        return Ok(Some(Entry { position: (id.ledger_id, id.entry_id), unreadable }));
     }
 }

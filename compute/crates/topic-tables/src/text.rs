@@ -4,12 +4,47 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray as _, StringArray};
-use datafusion::arrow::datatypes::{DataType, Field};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type};
 use datafusion::arrow::error::ArrowError;
-use datafusion::arrow::json::writer::{EncoderOptions, make_encoder};
+use datafusion::arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder, make_encoder};
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 use datafusion_functions_json::{JsonUnionEncoder, JsonUnionValue};
 use serde_json::Value;
+use values::Times;
+
+/// Arrow writes NaN and the infinities as null. This writes them as strings, as PostgreSQL does.
+#[derive(Debug)]
+struct NonFinite;
+
+struct Floats(Vec<values::Value<'static>>);
+
+impl EncoderFactory for NonFinite {
+    fn make_default_encoder<'a>(
+        &self,
+        _: &'a FieldRef,
+        array: &'a dyn Array,
+        _: &'a EncoderOptions,
+    ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
+        let floats = if let Some(floats) = array.as_primitive_opt::<Float32Type>()
+            && !floats.values().iter().all(|one| one.is_finite())
+        {
+            floats.values().iter().copied().map(values::Value::Float).collect()
+        } else if let Some(doubles) = array.as_primitive_opt::<Float64Type>()
+            && !doubles.values().iter().all(|one| one.is_finite())
+        {
+            doubles.values().iter().copied().map(values::Value::Double).collect()
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(NullableEncoder::new(Box::new(Floats(floats)), array.nulls().cloned())))
+    }
+}
+
+impl Encoder for Floats {
+    fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
+        self.0[row].write_json(out, Times::Text);
+    }
+}
 
 /// Formats each value. Lists, structs and maps become JSON, and bytes become hexadecimal digits.
 pub fn to_text(array: &ArrayRef) -> Result<StringArray, ArrowError> {
@@ -47,7 +82,7 @@ fn encode(array: &ArrayRef) -> Option<StringArray> {
         return Some((0..array.len()).map(text).collect());
     }
     let field = Arc::new(Field::new("", array.data_type().clone(), true));
-    let options = EncoderOptions::default().with_explicit_nulls(true);
+    let options = EncoderOptions::default().with_explicit_nulls(true).with_encoder_factory(Arc::new(NonFinite));
     let mut encoder = make_encoder(&field, array, &options).ok()?;
     let text = |row| {
         (!encoder.is_null(row)).then(|| {

@@ -262,6 +262,7 @@ impl<'a> Input<'a> {
                     Some(Scalar::Bool(flag)) => flag.into(),
                     Some(Scalar::Int(number) | Scalar::Time(number, _)) => number.into(),
                     Some(Scalar::UInt(number)) => number.into(),
+                    Some(Scalar::Float(number)) if !number.is_finite() => values::Value::Double(number).text().into(),
                     Some(Scalar::Float(number)) => number.into(),
                     Some(Scalar::Text(text)) => text.into(),
                     Some(Scalar::Bytes(text)) if matches!(other, Node::String(_)) => {

@@ -8,10 +8,8 @@ use datafusion::arrow::array::{
 };
 use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::compute::kernels::cast_utils::{Parser, parse_decimal, string_to_datetime};
-use datafusion::arrow::datatypes::{
-    DataType, Date32Type, Decimal128Type, Field, Fields, Time64MicrosecondType, TimeUnit,
-};
+use datafusion::arrow::compute::kernels::cast_utils::{Parser, string_to_datetime};
+use datafusion::arrow::datatypes::{DataType, Date32Type, Field, Fields, Time64NanosecondType, TimeUnit};
 use datafusion::arrow::error::ArrowError;
 
 /// The time zone of all timestamps that have one.
@@ -377,11 +375,15 @@ fn integer(kind: &Kind, value: Scalar<'_>) -> Option<i64> {
         (_, Scalar::Float(number)) if number.fract() == 0.0 && number.abs() < 9e15 => number as i64,
         (Kind::Date, Scalar::Text(text)) => Date32Type::parse(text)?.into(),
         (Kind::Time(unit), Scalar::Text(text)) => {
-            rescale(Time64MicrosecondType::parse(text)?, TimeUnit::Microsecond, *unit)?
+            rescale(Time64NanosecondType::parse(text)?, TimeUnit::Nanosecond, *unit)?
         }
         (Kind::Timestamp { unit, .. }, Scalar::Text(text)) => {
             let zone: datafusion::arrow::array::timezone::Tz = UTC.parse().ok()?;
-            rescale(string_to_datetime(&zone, text).ok()?.timestamp_micros(), TimeUnit::Microsecond, *unit)?
+            let at = string_to_datetime(&zone, text).ok()?;
+            match unit {
+                TimeUnit::Nanosecond => at.timestamp_nanos_opt()?,
+                coarser => rescale(at.timestamp_micros(), TimeUnit::Microsecond, *coarser)?,
+            }
         }
         _ => return None,
     };
@@ -414,9 +416,7 @@ fn decimal(kind: &Kind, value: Scalar<'_>) -> Option<i128> {
     let (unscaled, from) = match value {
         Scalar::Decimal { unscaled, scale } => (unscaled, scale),
         Scalar::Int(number) => (number.into(), 0),
-        Scalar::Text(text) if text.len() < 100 => {
-            (parse_decimal::<Decimal128Type>(text, precision, scale).ok()?, scale)
-        }
+        Scalar::Text(text) => (values::decimal::scaled_integer(text, scale.into())?, scale),
         _ => return None,
     };
     let factor = 10_i128.checked_pow(scale.abs_diff(from).into())?;

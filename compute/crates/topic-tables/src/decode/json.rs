@@ -2,15 +2,24 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jiter::{Jiter, JiterError, NumberAny, NumberInt, Peek};
+use jiter::{Jiter, JiterError, Peek};
+use values::decimal;
 
 use super::column::{Column, Corrupt, Effort, Kind, Scalar};
+
+/// How a message has its bytes in strings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ByteForm {
+    Base64,
+    Plain,
+}
 
 pub(super) fn decode(bytes: &[u8], column: &mut Column, effort: &mut Effort) -> Result<(), Corrupt> {
     // Python writes NaN and Infinity without quotes.
     let mut input = Jiter::new(bytes).with_allow_inf_nan();
     let first = input.peek().map_err(invalid)?;
-    read(&mut input, first, column, effort)?;
+    let form = if values::json::has_plain_bytes(bytes) { ByteForm::Plain } else { ByteForm::Base64 };
+    read(&mut input, first, form, column, effort)?;
     input.finish().map_err(invalid)
 }
 
@@ -19,27 +28,35 @@ fn invalid(_: JiterError) -> Corrupt {
 }
 
 /// The recursion is as deep as the column's type.
-fn read(input: &mut Jiter<'_>, first: Peek, column: &mut Column, effort: &mut Effort) -> Result<(), Corrupt> {
+fn read(
+    input: &mut Jiter<'_>,
+    first: Peek,
+    form: ByteForm,
+    column: &mut Column,
+    effort: &mut Effort,
+) -> Result<(), Corrupt> {
     match (first, column.kind()) {
         (Peek::Null, _) => {
             input.known_null().map_err(invalid)?;
             column.push_null();
         }
-        (Peek::Object, Kind::Struct(_)) => read_object(input, column, effort)?,
+        (Peek::Object, Kind::Struct(_)) => read_object(input, form, column, effort)?,
         (Peek::Array, Kind::List(_)) => {
             let items = column.items().expect("it is a list");
             let mut next = input.known_array().map_err(invalid)?;
             while let Some(first) = next {
                 effort.spend(items.width())?;
-                read(input, first, items, effort)?;
+                read(input, first, form, items, effort)?;
                 next = input.array_step().map_err(invalid)?;
             }
             column.close();
         }
-        (Peek::String, Kind::Bytes) => match STANDARD.decode(input.known_str().map_err(invalid)?) {
-            Ok(bytes) => column.push(Scalar::Bytes(&bytes), effort),
-            Err(_) => column.push_mismatch(effort),
-        },
+        (Peek::String, Kind::Bytes) if form == ByteForm::Base64 => {
+            match STANDARD.decode(input.known_str().map_err(invalid)?) {
+                Ok(bytes) => column.push(Scalar::Bytes(&bytes), effort),
+                Err(_) => column.push_mismatch(effort),
+            }
+        }
         (Peek::String, kind) if *kind != Kind::Json => {
             column.push(Scalar::Text(input.known_str().map_err(invalid)?), effort);
         }
@@ -49,16 +66,30 @@ fn read(input: &mut Jiter<'_>, first: Peek, column: &mut Column, effort: &mut Ef
             raw(input, first)?;
             column.push_mismatch(effort);
         }
-        (_, Kind::Decimal { .. }) => column.push(Scalar::Text(&String::from_utf8_lossy(raw(input, first)?)), effort),
-        _ => match input.known_number(first).map_err(invalid)? {
-            NumberAny::Int(NumberInt::Int(number)) => column.push(Scalar::Int(number), effort),
-            other => column.push(Scalar::Float(other.into()), effort),
-        },
+        (_, kind) => {
+            let digits = std::str::from_utf8(input.known_number_bytes(first).map_err(invalid)?).unwrap_or_default();
+            match number(digits, kind) {
+                Some(number) => column.push(number, effort),
+                None => column.push_mismatch(effort),
+            }
+        }
     }
     Ok(())
 }
 
-fn read_object(input: &mut Jiter<'_>, column: &mut Column, effort: &mut Effort) -> Result<(), Corrupt> {
+/// Reads a number straight into the type of its column. A detour through a double could change it.
+fn number<'a>(digits: &'a str, kind: &Kind) -> Option<Scalar<'a>> {
+    let is_word = || !digits.ends_with(|last: char| last.is_ascii_digit());
+    let float = |number: f64| (number.is_finite() || is_word()).then_some(Scalar::Float(number));
+    match kind {
+        Kind::Decimal { .. } => Some(Scalar::Text(digits)),
+        Kind::Float32 => float(digits.parse::<f32>().ok()?.into()),
+        Kind::Float64 => float(digits.parse().ok()?),
+        _ => digits.parse().ok().or_else(|| decimal::scaled_integer(digits, 0)?.try_into().ok()).map(Scalar::Int),
+    }
+}
+
+fn read_object(input: &mut Jiter<'_>, form: ByteForm, column: &mut Column, effort: &mut Effort) -> Result<(), Corrupt> {
     let rows = column.len();
     let mut expected = 0;
     let mut next = input.known_object().map_err(invalid)?;
@@ -78,7 +109,7 @@ fn read_object(input: &mut Jiter<'_>, column: &mut Column, effort: &mut Effort) 
                     effort.spend(field.width())?;
                     field.truncate(rows);
                 }
-                read(input, first, field, effort)?;
+                read(input, first, form, field, effort)?;
             }
             None => input.known_skip(first).map_err(invalid)?,
         }

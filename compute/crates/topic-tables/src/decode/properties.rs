@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client::schema::{Codec, Schema, SchemaType, of};
 use datafusion::arrow::array::ArrayRef;
-use prost_reflect::prost::encoding::{bool, double, message, sint64, string, uint64};
+use prost_reflect::prost::encoding::{bool, double, encode_varint, message, sint64, string, uint64};
 use prost_reflect::prost_types::Timestamp;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use super::tests::{PROTOBUF, logical, protobuf_schema, record, with_properties};
 use super::{Effort, Layout};
 use crate::fuzz::{SEPARATOR, messages_to_columns};
-use crate::text::to_json;
+use crate::text::{to_json, to_text};
 
 const FLAT_FIELDS: &str = r#"[{"number":1,"name":"id","type":"UINT64"}, {"number":2,"name":"delta","type":"SINT64"},
     {"number":3,"name":"tags","type":"STRING","label":"LABEL_REPEATED"}, {"number":4,"name":"on","type":"BOOL"},
@@ -119,6 +119,38 @@ fn avro_and_json_records_keep_their_values_in_any_schema_version_and_projection(
             let codec = Codec::new(&written).unwrap();
             let payloads: Vec<Vec<u8>> = values.iter().map(|value| codec.encode(value).unwrap().into()).collect();
             assert_eq!(rows(&newest, &written, &payloads, |index| is_wanted[index]), expected, "{kind:?}");
+        }
+    });
+}
+
+/// Each number goes in as JSON and as Avro, and comes out as the text and as the JSON of the terminal.
+#[test]
+fn drawn_numbers_keep_every_digit() {
+    let money = json!({"type": "bytes", "logicalType": "decimal", "precision": 38, "scale": 18});
+    let types = [json!("float"), json!("double"), json!("long"), money];
+    let fields: Value = types.iter().zip(0..).map(|(of, at)| json!({"name": format!("f{at}"), "type": of})).collect();
+    let layouts = [SchemaType::Json, SchemaType::Avro].map(|kind| Layout::new(Some(&record(kind, fields.clone()))));
+    cases(2000, |random| {
+        let float = Some(f32::from_bits(random.random())).filter(|one| one.is_finite()).unwrap_or(0.1);
+        let double = Some(f64::from_bits(random.random())).filter(|one| one.is_finite()).unwrap_or(0.1);
+        let long = random.random::<i64>() >> random.random_range(0..64);
+        let unscaled = (random.random::<i128>() % 10_i128.pow(38)) >> random.random_range(0..127);
+        let decimal = values::decimal::from_unscaled(&unscaled.to_be_bytes(), 18).unwrap();
+        let text = format!(r#"{{"f0":{float:e},"f1":{double:e},"f2":{long},"f3":{decimal}}}"#);
+        let mut avro = [&float.to_le_bytes()[..], &double.to_le_bytes()].concat();
+        encode_varint(((long << 1) ^ (long >> 63)).cast_unsigned(), &mut avro);
+        avro.push(32);
+        avro.extend(unscaled.to_be_bytes());
+        for (layout, payload) in layouts.iter().zip([text.as_bytes(), &avro]) {
+            let mut records = layout.records(|_| true);
+            records.push(&layout.decoder(layout), None, Some(payload), &mut Effort::new(100)).unwrap();
+            let arrays: Vec<ArrayRef> = records.finish().unwrap().into_iter().flatten().collect();
+            for write in [to_text, to_json] {
+                let texts: Vec<String> = arrays.iter().map(|array| write(array).unwrap().value(0).into()).collect();
+                assert_eq!(texts[0].parse().map(f32::to_bits), Ok(float.to_bits()), "{text}");
+                assert_eq!(texts[1].parse().map(f64::to_bits), Ok(double.to_bits()), "{text}");
+                assert_eq!(texts[2..], [long.to_string(), decimal.clone()], "{text}");
+            }
         }
     });
 }

@@ -134,6 +134,39 @@ fn a_corrupt_json_message_leaves_its_neighbours_alone() {
 }
 
 #[test]
+fn bytes_in_json_are_read_as_their_client_writes_them() {
+    let fields =
+        json!([{"name": "a", "type": ["null", "bytes"]}, {"name": "l", "type": {"type": "array", "items": "bytes"}}]);
+    let schema = record(SchemaType::Json, fields);
+    // Python's client 3.13 writes the first for `test` and `é`. Java's writes the second, and Jackson can indent it.
+    let payloads = [
+        "{\n \"a\": \"test\",\n \"l\": [\n  \"\\u00e9\"\n ]\n}",
+        r#"{"a":"dGVzdA==","l":["w6k="]}"#,
+        "{\n  \"a\" : \"dGVzdA==\",\n  \"l\" : [ \"w6k=\" ]\n}",
+    ];
+    assert_eq!(decode(&schema, &schema, &payloads.map(str::as_bytes)), [r#"74657374 ["c3a9"]"#; 3]);
+}
+
+#[test]
+fn a_number_of_json_is_exact_or_an_error() {
+    for (of, number, expected) in [
+        // The nearest double lies halfway between two floats.
+        (json!("float"), "7.038531e-26", "7.038531e-26"),
+        (json!("float"), "1e39", "NULL !a is not a valid Float32"),
+        (json!("double"), "38.448624110701644", "38.448624110701644"),
+        (json!({"type": "array", "items": "double"}), "[NaN,-Infinity,0.5]", r#"["NaN","-Infinity",0.5]"#),
+        (json!("long"), "9007199254740993.0", "9007199254740993"),
+        (json!("long"), "1.0000000000000000001", "NULL !a is not a valid Int64"),
+        (logical("bytes", "decimal"), "1.25e1", "12.50"),
+        (logical("bytes", "decimal"), "1.255", "NULL !a is not a valid Decimal128(5, 2)"),
+        (logical("long", "timestamp-nanos"), r#""2026-01-31T00:00:00.000000001Z""#, "2026-01-31T00:00:00.000000001Z"),
+    ] {
+        let schema = record(SchemaType::Json, json!([{"name": "a", "type": of}]));
+        assert_eq!(decode(&schema, &schema, &[format!(r#"{{"a":{number}}}"#).as_bytes()]), [expected], "{of}");
+    }
+}
+
+#[test]
 fn primitives_and_pairs_have_the_bytes_of_the_java_client() {
     for (kind, bytes, expected) in [
         (SchemaType::Int8, &b"\x80"[..], "-128"),
