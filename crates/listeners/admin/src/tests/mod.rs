@@ -6,6 +6,7 @@ mod endpoints;
 mod fixture;
 mod input;
 mod last_hour;
+mod names;
 mod permission_checks;
 mod placement;
 mod producing;
