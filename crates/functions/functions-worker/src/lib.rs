@@ -48,12 +48,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::patterns::Pattern;
 use broker::api::Packages;
 use client::{ClientOptions, ServiceUrl};
 use function_model::WorkerInfo;
 use function_runtime::{BrokerAccess, StateStore, Supervisor};
 use metadata::MetadataStore;
-use patterns::Pattern;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::{BackgroundJob, TaskKind, clock};
 use tenant_budget::Pool;
