@@ -18,7 +18,7 @@ from kafka_transactions_wire import TransactionalWire
 assert kafka  # A fixture.
 
 UNKNOWN_TOPIC, LOAD_IN_PROGRESS, NON_EMPTY_GROUP, GROUP_NOT_FOUND, UNKNOWN_TOPIC_ID = 3, 14, 68, 69, 100
-UNSUPPORTED_VERSION = 35
+INCONSISTENT_PROTOCOL, UNSUPPORTED_VERSION = 23, 35
 LIST_CONFIG_RESOURCES, GROUP_RESOURCE = 74, 32
 SUBSCRIPTIONS = "/admin/v2/persistent/public/default/jobs-partition-0/subscriptions"
 
@@ -41,6 +41,30 @@ def take(session, count):
     while len(taken) < count:
         taken += session.poll(count - len(taken))
     return taken
+
+
+def test_an_id_belongs_to_one_kind_of_group(kafka):
+    server, _, _ = start(kafka, 2)
+    group = ShareGroup(server, "jobs", "jobs")
+    # These are the answers of Kafka 4.4.
+    not_found = "heartbeat", "commit", "old commit", "commit in a transaction", "describe", "delete offsets"
+    refused = dict.fromkeys(not_found, GROUP_NOT_FOUND)
+    refused |= {"join": INCONSISTENT_PROTOCOL, "fetch offsets": 0, "topics with offsets": 0}
+    epoch, _ = group.heartbeat(0)
+    assert group.use_as_consumer_group() == refused
+    assert group.heartbeat(epoch)[0] == epoch
+    group.leave()
+    assert group.alter(0) == [0]
+
+    # The workers of a live group need a moment to find the next coordinator.
+    server.stop()
+    server.start()
+    assert group.use_as_consumer_group() == refused
+    group.join()
+    group.leave()
+    assert group.delete() == 0
+    assert commit_from_outside(Wire(server.kafka_port), "jobs", "jobs", [1]) == 0
+    assert (group.try_join(), group.alter(0), group.is_listed()) == (GROUP_NOT_FOUND, [GROUP_NOT_FOUND], False)
 
 
 def test_offsets_are_set_described_and_deleted(kafka):

@@ -205,6 +205,23 @@ impl<'a> Group<'a> {
         Ok(Self { cx, id, tenure: groups.coordinator(&cx.shared, &log), log, admission })
     }
 
+    /// Fails with `code` if a share group has the id. Each call that can create a consumer group must pass this, because
+    /// that group would lock the share group's members out.
+    async fn check_not_share_group(&self, code: Code) -> Result<(), Refusal> {
+        let exists = crate::share_groups::exists(self.cx, self.id).await;
+        if matches!(exists, Ok(false)) {
+            return Ok(());
+        }
+        match self.ask(Call::Describe).await {
+            Err(Refusal { code: Code::GroupIdNotFound, .. }) => {
+                exists?;
+                Err(Refusal::new(code, "a share group has this id: choose another one, or delete that group"))
+            }
+            // A consumer group that has the id already keeps it.
+            described => described.map(drop),
+        }
+    }
+
     /// Makes a call that needs no topics.
     async fn ask(&self, call: Call) -> Result<Answer, Refusal> {
         Ok(ask(&self.tenure, to_group(self.id, call, Resolved::default())).await?)

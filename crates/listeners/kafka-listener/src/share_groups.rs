@@ -36,7 +36,7 @@ use broker::api::NamespaceName;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 
-pub(crate) use self::coordinator::{delete, list};
+pub(crate) use self::coordinator::{delete, exists, list};
 pub(crate) use self::offset_reset::OffsetReset;
 pub(crate) use self::versions::fuzz_requests;
 use crate::{Api, Area, Code, Refusal, Settings, api};

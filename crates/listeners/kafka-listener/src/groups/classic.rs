@@ -67,6 +67,9 @@ async fn try_join(cx: &Cx, request: &JoinGroupRequest) -> Result<Answer, Refusal
         // The lag of a group that has not committed is found through these.
         names.iter().filter_map(|name| cx.topic_name(name).ok()).map(|topic| topic.to_string()).collect()
     };
+    if identity.member_id.is_empty() {
+        group.check_not_share_group(Code::InconsistentGroupProtocol).await?;
+    }
     let protocol = |protocol: &JoinGroupRequestProtocol| {
         Ok(Protocol { name: owned(&protocol.name)?, metadata: Bytes::copy_from_slice(&protocol.metadata) })
     };

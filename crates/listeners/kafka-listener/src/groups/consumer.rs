@@ -82,6 +82,7 @@ async fn try_heartbeat(cx: &Cx, request: &ConsumerGroupHeartbeatRequest) -> Resu
             group.check_names(names).await?;
         }
         group.check_any_topic().await?;
+        group.check_not_share_group(Code::GroupIdNotFound).await?;
         let configs = cx.group_config(group.id).await.map_err(retriable)?;
         let config =
             |name: &str, default: u32| configs.get(name).and_then(|value| value.parse().ok()).unwrap_or(default);

@@ -283,6 +283,7 @@ impl Group<'_> {
         }
         if commit.member.generation < 0 {
             self.check_any_topic().await?;
+            self.check_not_share_group(Code::GroupIdNotFound).await?;
         }
         let timeout = self.cx.shared.settings.groups.commit_timeout;
         let answer = tokio::time::timeout(timeout, self.store_commit(commit)).await;

@@ -145,6 +145,11 @@ pub(super) async fn find(cx: &Cx, id: &str) -> Result<Option<FoundGroup>, Refusa
     Ok(found)
 }
 
+/// Returns whether a share group has this id. This broker must coordinate the id.
+pub(crate) async fn exists(cx: &Cx, id: &str) -> Result<bool, Refusal> {
+    Ok(check_id("group", id).is_ok() && find(cx, id).await?.is_some())
+}
+
 /// Changes the topics that the coordinator has in memory, and makes it know the group.
 pub(super) fn change_topics(
     cx: &Cx,
@@ -382,17 +387,17 @@ pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     let mut ids =
         BTreeSet::from_iter(directory(cx).0.lock().get(namespace).into_iter().flat_map(HashMap::keys).cloned());
     for id in cx.groups_with_nodes().await.map_err(retriable)? {
-        if ids.contains(&id) || cx.group_node(&id).await.map_err(retriable)?.share_topics.is_empty() {
-            continue;
-        }
-        match cx.shared.areas.groups.coordinate_share_group(&cx.shared, namespace, &id).await {
-            Ok(_) => _ = ids.insert(id),
-            Err(Refusal { code: Code::NotCoordinator | Code::GroupIdNotFound, .. }) => {}
-            Err(refusal) => return Err(refusal),
+        if !cx.group_node(&id).await.map_err(retriable)?.share_topics.is_empty() {
+            ids.insert(id);
         }
     }
     let mut listings = Vec::new();
     for id in ids {
+        match cx.shared.areas.groups.coordinate_share_group(&cx.shared, namespace, &id).await {
+            Ok(_) => {}
+            Err(Refusal { code: Code::NotCoordinator | Code::GroupIdNotFound, .. }) => continue,
+            Err(refusal) => return Err(refusal),
+        }
         if let Some(FoundGroup { has_members, topics, .. }) = find(cx, &id).await?
             && cx.admission(Operation::Describe, Kind::Group, &id).await?.is_some()
             && may_see(cx, &topics).await?

@@ -87,6 +87,7 @@ pub(super) async fn apply(
     let group = Group::find(&cx, &update.group).await?;
     group.check_topic(name).await?;
     group.check_any_topic().await?;
+    group.check_not_share_group(Code::GroupIdNotFound).await?;
     let is_apart = cx.group_config(group.id).await?.get(REPLICATE_OFFSETS).is_some_and(|value| value == "false");
     if is_apart || !shared.broker.config().replication.replicates_subscriptions {
         return Ok(vec![Outcome::Done; update.commits.len()]);
