@@ -47,6 +47,7 @@ public final class Main {
     /** These are long, or need a server that is prepared for them. */
     private static final Map<String, Scenario> NAMED = Map.of(
             "million", Exchanges::million,
+            "drawn-names", Names::drawn,
             "no-transactions", Operations::transactions,
             "transform", Transforming::run,
             "leave", Transactions::leave,
