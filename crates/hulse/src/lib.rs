@@ -71,6 +71,7 @@ mod broker;
 mod capacity;
 #[cfg(feature = "cli")]
 mod cli;
+mod clocks;
 #[cfg(feature = "cli")]
 mod cluster_init;
 #[cfg(feature = "cli")]

@@ -293,6 +293,7 @@ impl BoundListeners {
 
     /// Starts the listeners that have a port.
     pub(crate) async fn serve(self, services: &Services<'_>) -> Result<RunningListeners, AnyError> {
+        let clock = crate::clocks::start(services).await?;
         let mut wanted: Vec<_> =
             self.0.into_iter().filter(|(one, ports)| one.entry.is_primary || !ports.is_empty()).enumerate().collect();
         wanted.sort_by_key(|(_, (one, _))| one.entry.start_rank);
@@ -303,7 +304,13 @@ impl BoundListeners {
         }
         running.sort_by_key(|(place, _)| *place);
         let usage = ("usage", usage::serve(services.network));
-        Ok(RunningListeners(running.into_iter().map(|(_, served)| served).chain([usage]).collect()))
+        let stop = Box::pin(async move {
+            if let Some(listener) = clock {
+                listener.stop().await;
+            }
+        });
+        let clock = ("clock", Served { addresses: Vec::new(), samples: Arc::new(Vec::new), stop });
+        Ok(RunningListeners(running.into_iter().map(|(_, served)| served).chain([usage, clock]).collect()))
     }
 }
 

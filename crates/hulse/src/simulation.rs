@@ -8,6 +8,7 @@
 //! in a temporary directory.
 //!
 //! Even seeds play nodes instead ([`node_clusters`]), which also get the [`machine_faults`].
+//! Every 23rd seed draws wrong clocks and the [`lifting`] of policies.
 //!
 //! A test of one timer or fault is a [`script`], and those tests are in [`scripted`]. The [`schedules`] are scripts whose
 //! consumers act at random.
@@ -22,6 +23,7 @@ mod faults;
 mod groups;
 mod isolation;
 mod large_clusters;
+mod lifting;
 mod log;
 mod machine_faults;
 mod mqtt_moves;
@@ -75,6 +77,7 @@ fn any_cluster() -> History {
         const SHARDS: [usize; 7] = [2, 1, 3, 64, 7, 4, 16];
         let shards = SHARDS[seed as usize % SHARDS.len()];
         match seed % 2 {
+            _ if seed % 23 == 22 => Box::pin(lifting::history(seed, shards)).await,
             0 => Box::pin(node_clusters::history(seed, shards, true)).await,
             _ => Box::pin(history(seed, shards, Some(groups::Kind::of(seed / 2)))).await,
         }

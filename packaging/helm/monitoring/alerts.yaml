@@ -52,6 +52,16 @@ groups:
           description: 'The conditions of that check are unknown, so their absence proves nothing. Cure the other open conditions first. If this one stays, `hulse health` gives its reason.'
           runbook_url: docs/operating/runbooks.md#hulsecheckfailed
 
+      - alert: HulseClockContradicted
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseClockContradicted"}) > 10
+        for: 0m
+        labels: { severity: warning }
+        annotations:
+          summary: 'The clock of {{ $labels.server }} may be wrong by {{ $value | humanizeDuration }}.'
+          description: 'The server goes by the majority of the clocks. Without one, nothing expires and no delayed message is released before both the old and the new time say so. Correct the clock, for example with NTP. If it is right, run `hulse admin brokers update-dynamic-config --config confirmedUnixTime --value $(date +%s)`.'
+          runbook_url: docs/operating/runbooks.md#hulseclockcontradicted
+
       - alert: HulseJobFailing
         expr: >-
           max without (condition) (hulse_condition{condition="HulseJobFailing"}) > 300

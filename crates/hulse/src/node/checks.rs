@@ -204,7 +204,7 @@ impl Answerer {
 
     async fn answer(self: Arc<Self>, name: String) -> Result<(), MetadataError> {
         let (question, answer) = (format!("{QUESTIONS}/{name}"), format!("{ANSWERS}/{name}-{}", self.id));
-        let (clock_ms, store) = (clock::unix_ms(), &self.store);
+        let (clock_ms, store) = (clock::wall_ms(), &self.store);
         let targets =
             store.get(&question).await?.and_then(|node| serde_json::from_slice::<Vec<Target>>(&node.value).ok());
         let Some(mut targets) = targets else { return Ok(()) };

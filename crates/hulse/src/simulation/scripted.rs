@@ -8,6 +8,7 @@ mod caps;
 mod closed_topics;
 mod conditions;
 mod cut_off;
+mod discarding;
 mod due_messages;
 mod endpoints;
 mod final_answers;

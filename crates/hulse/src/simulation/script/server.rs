@@ -176,9 +176,15 @@ impl Server {
 
     /// Starts the process again after its end, and waits until it is ready.
     pub(crate) async fn start(&self) {
+        self.start_with(|_| {}).await;
+    }
+
+    /// Like [`Self::start`]. `prepare` gets the process before its first step.
+    pub(crate) async fn start_with(&self, prepare: impl FnOnce(simulation::Process)) {
         // The ports are free as soon as any time has passed.
         wait(MILLISECOND).await;
         self.0.node.restart(self.0.idle_disk.take().expect("the server has not ended"));
+        prepare(self.0.node.process());
         if let Some(speed) = self.0.speed.get() {
             self.set_disk_speed(speed);
         }

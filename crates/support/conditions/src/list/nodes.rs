@@ -58,7 +58,7 @@ conditions! {
         description: "The clocks of two nodes differ by more than {limit}.",
         unit: Unit::Seconds,
         warning: above(10.0, 0),
-        effect: "Retention, delays and tokens go by the clocks.",
+        effect: "Each node checks tokens and certificates by its own clock.",
         cure: "Synchronize them, for example with NTP.",
         ..NODE_STATUS
     };

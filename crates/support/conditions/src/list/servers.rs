@@ -48,6 +48,20 @@ conditions! {
         ..SERVER
     };
 
+    CLOCK_CONTRADICTED = Condition {
+        name: "HulseClockContradicted",
+        summary: "the clock of {server} may be wrong by {value}",
+        description: "The clock of a server has jumped, or differs from those of the other brokers, by more than {limit}.",
+        unit: Unit::Seconds,
+        warning: above(runtime::clock::TOLERANCE_MS as f64 / 1000.0, 0),
+        effect: "The server goes by the majority of the clocks. Without one, nothing expires and no delayed message is \
+            released before both the old and the new time say so.",
+        cure: "Correct the clock, for example with NTP. If it is right, run `hulse admin brokers update-dynamic-config \
+            --config confirmedUnixTime --value $(date +%s)`.",
+        details: Some("decisions/discarding.md#discarding-needs-an-agreed-time"),
+        ..SERVER
+    };
+
     JOB_FAILING = Condition {
         name: "HulseJobFailing",
         summary: "{server} has been unable to {task} for {value}",
