@@ -56,13 +56,14 @@ def celery(server, queue, *arguments):
             process.kill()
 
 
-def test_a_countdown_of_celery_passes_through_its_quorum_queues(configured, tmp_path):
+@pytest.mark.parametrize(("argument", "result", "rounds"), [("3", "3", 1), ("insist", "4", 3)])
+def test_a_countdown_of_celery_passes_through_its_quorum_queues(configured, tmp_path, argument, result, rounds):
     server, log = configured(**listening()), tmp_path / "worker.log"
     with celery(server, "quorum", *WORKER, "--loglevel", "info", "--logfile", log):
         until(lambda: log.exists() and "ready." in log.read_text(), SECONDS)
-        with celery(server, "quorum", "amqp_tasks.py", "3") as client:
-            assert client.communicate(timeout=SECONDS)[0].strip() == "3", log.read_text()
-    assert server.get("/admin/v2/persistent/public/default/celery_delayed_1/stats")["msgInCounter"] == 1
+        with celery(server, "quorum", "amqp_tasks.py", argument) as client:
+            assert client.communicate(timeout=SECONDS)[0].strip() == result, log.read_text()
+    assert server.get("/admin/v2/persistent/public/default/celery_delayed_1/stats")["msgInCounter"] == rounds
 
 
 def test_celery_runs_the_tasks_of_a_higher_priority_first(configured):

@@ -126,6 +126,24 @@ def test_messages_that_expire_while_their_queue_is_unloaded_have_one_dead_letter
     assert ready(channel, dead) == 3000
 
 
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_the_deaths_of_a_message_begin_again_when_a_worker_publishes_it(channel, kind):
+    def waiting_for(queue):
+        return declare(channel, queue_type=kind, message_ttl=1, dead_letter_exchange="", dead_letter_routing_key=queue)
+
+    first = waiting_for(second := waiting_for(work := declare(channel)))
+    inbox, headers = Inbox(channel, work), {}
+    for count, passed in enumerate([[first, second], [first, second], [second]], 1):
+        publish(channel, passed[0], b"job", headers=headers)
+        inbox.wait(count)
+        headers = inbox.got[-1][1].headers
+        assert [(death["queue"], death["count"]) for death in headers["x-death"]] == [(one, 1) for one in passed[::-1]]
+        assert (headers["x-first-death-queue"], headers["x-last-death-queue"]) == (passed[0], second)
+    publish(channel, work, b"job", headers=headers)
+    inbox.wait(4)
+    assert inbox.got[-1][1].headers == headers
+
+
 def test_higher_priorities_overtake_the_backlog(channel):
     name = declare(channel, max_priority=5)
     publish(channel, name, *numbers(150))
@@ -312,3 +330,24 @@ def test_a_consumer_that_holds_a_message_for_too_long_loses_its_channel(broker):
         worker.basic_get(name)
         until(lambda: serve(channel) or worker.is_closed)
         assert drain(channel, name) == [b"job"]
+
+
+def test_the_consumer_timeout_of_a_quorum_queue_cancels_only_that_consumer(broker):
+    with connect(broker, heartbeat=2) as connection:
+        channel, cancelled = confirming(connection), []
+        channel.add_on_cancel_callback(lambda frame: cancelled.append(frame.method.consumer_tag))
+        name, other = declare(channel, queue_type="quorum", consumer_timeout=100), declare(channel)
+        publish(channel, other, b"held")
+        beside = Inbox(channel, other)
+        beside.wait(1)
+        publish(channel, name, b"job")
+        slow = Inbox(channel, name)
+        until(lambda: serve(channel) or cancelled)
+        assert (cancelled, slow.wait(1)) == ([slow.tag], [b"job"])
+        # The late acknowledgement is no error, and removes nothing.
+        channel.basic_ack(slow.got[0][0].delivery_tag)
+        channel.basic_ack(beside.got[0][0].delivery_tag)
+        publish(channel, other, b"next")
+        assert beside.wait(2) == [b"held", b"next"]
+        method, properties, body = channel.basic_get(name, auto_ack=True)
+        assert (body, method.redelivered, properties.headers) == (b"job", True, {"x-acquired-count": 1})

@@ -167,6 +167,7 @@ def test_sends_keep_their_order_and_pulls_wait(configured):
 
 def test_a_filter_skips_only_what_the_current_subscription_excludes(configured):
     client = Client(listening(configured).rocketmq)
+    # An application's own `expires-at` hides no message.
     for properties in ({"TAGS": "a"}, {"TAGS": "b"}, {"TAGS": "a", "expires-at": int(time.time() - 1) * 1000}, {}):
         succeeded(client.send("T", b"x", properties))
     client.join("c", "T", tags="b", version=5)
@@ -174,7 +175,7 @@ def test_a_filter_skips_only_what_the_current_subscription_excludes(configured):
     def offsets(**options):
         return [message.offset for message in decode_messages(client.pull("T", 0, **options).body)]
 
-    assert (offsets(tags="a"), offsets(subVersion=5), offsets(subVersion=6)) == ([0], [1], [0, 1, 3])
+    assert (offsets(tags="a"), offsets(subVersion=5), offsets(subVersion=6)) == ([0, 2], [1], [0, 1, 2, 3])
     skipped = client.pull("T", 0, tags="c")
     assert (skipped.code, skipped.fields["nextBeginOffset"]) == (rocketmq.SKIPPED, "4")
 

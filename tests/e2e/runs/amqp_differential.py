@@ -1,12 +1,12 @@
 """Plays seeded operations on RabbitMQ and on two brokers of Hulse whose bundles move, and compares what clients see.
 
-Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more messages as redelivered; those are counted.
-RabbitMQ needs its plug-in for delayed exchanges; see `support/rabbitmq.py`.
-With `--policies` or `--attempts`, any RabbitMQ will do, and by default it is fetched from conda-forge.
+Hulse may flag more messages as redelivered; those are counted. By default, RabbitMQ is fetched from conda-forge.
+Delayed exchanges are drawn only if HULSE_RABBITMQ names a server with their plug-in; see `support/rabbitmq.py`.
 """
 
 import collections
 import contextlib
+import copy
 import pathlib
 import random
 import tempfile
@@ -23,8 +23,11 @@ from hulse import until
 from long_runs import Options
 
 QUEUES = ["a", "b", "c"]
-EXCHANGES = ["direct", "fanout", "topic", "headers", "x-delayed-message", "x-consistent-hash"]
-DELAYED, HASHED = EXCHANGES[-2:]
+DELAYED, HASHED = "x-delayed-message", "x-consistent-hash"
+HAS_DELAYS = bool(rabbitmq.PROGRAM)
+EXCHANGES = ["direct", "fanout", "topic", "headers", *[DELAYED] * HAS_DELAYS, HASHED]
+# A retry expires in each of these queues in turn, and then reaches the queue that its routing key names.
+WAITING = ["wait-1", "wait-2"]
 DELAYS = [20, "20", 0, "-5", 3_600_000, "3600000"]
 KEYS = ["", "x", "x.y", "y.x.z"]
 PATTERNS = [*KEYS, "#", "*", "x.#", "*.x.*"]
@@ -42,7 +45,7 @@ ARGUMENTS: list[dict[str, Any]] = [
     {"x-queue-type": "stream", "x-max-age": "1h", "x-max-length-bytes": 100},
 ]
 WEIGHTS = {"publish": 36, "get": 14, "settle": 32, "consume": 8, "cancel": 3, "close": 3, "purge": 2, "bind": 4}
-WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1, "delay": 8}
+WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1, "delay": 8 * HAS_DELAYS, "retry": 16}
 
 
 class Side:
@@ -60,7 +63,9 @@ class Side:
         self.returned: dict[str, set[int]] = collections.defaultdict(set)
         self.got: dict[str, list[Any]] = collections.defaultdict(list)
         self.flags: dict[str, list[bool]] = collections.defaultdict(list)
+        self.received: dict[str, list[Any]] = collections.defaultdict(list)
         self.count = 0
+        self.declare_waiting_queues()
         for kind in EXCHANGES:
             self.declare_exchange(kind)
         for queue in QUEUES:
@@ -88,7 +93,8 @@ class Side:
         return {"x-queue-type", "x-single-active-consumer"} <= self.queues.get(queue, {}).keys()
 
     def note(self, queue: str, method: Any, properties: Any, body: bytes, is_held: bool) -> None:
-        headers = properties.headers or {}
+        self.received[queue].append(properties.headers or {})
+        headers = copy.deepcopy(properties.headers or {})
         for death in headers.get("x-death", []):
             del death["time"]
         # RabbitMQ 4.2 counts all returns under the older name.
@@ -126,6 +132,14 @@ class Side:
         # routes nothing on RabbitMQ 4.2.5.
         own = {"x-delayed-type": self.random.choice(["fanout", "direct"])} if kind == DELAYED else alternate
         self.channel("admin").exchange_declare(self.prefix + kind, kind, durable=True, arguments=own)
+
+    def declare_waiting_queues(self) -> None:
+        names = [self.prefix + name for name in WAITING]
+        for name, following in zip(names, [*names[1:], ""], strict=True):
+            self.channel("admin").exchange_declare(name, "fanout", durable=True)
+            arguments = {"x-message-ttl": 1, "x-dead-letter-exchange": following}
+            self.channel("admin").queue_declare(name, durable=True, arguments=arguments)
+            self.channel("admin").queue_bind(name, name)
 
     def step(self) -> tuple[str, str, Any]:
         """Returns the operation, its queue and its outcome."""
@@ -205,6 +219,23 @@ class Side:
         self.channel("publisher").basic_publish(self.prefix + DELAYED, key, b"%d" % self.count, properties)
         time.sleep(0.1)
         return self.count, key, headers
+
+    def retry(self, queue: str) -> Any:
+        """A worker publishes a job or a dead letter again with its headers: at once, or through queues with a TTL."""
+        if not self.received:
+            return None
+        received = self.received[self.random.choice(sorted(self.received))][-3:]
+        # The counts of returns have other names in RabbitMQ 4.2, and only a delayed exchange observes `x-delay` there.
+        left_out = ("x-acquired-count", "x-delivery-count", "x-delay")
+        headers = {name: value for name, value in self.random.choice(received).items() if name not in left_out}
+        # Unlike a publish, a dead letter is not refused by a full queue of Hulse. A stream converts its `x-death`.
+        is_direct = "x-overflow" in self.queues.get(queue, {}) or self.is_stream(queue)
+        exchange = self.random.choice([""] if is_direct else ["", *[self.prefix + name for name in WAITING * 2]])
+        self.count += 1
+        properties = pika.BasicProperties(delivery_mode=2, headers=headers)
+        self.channel("publisher").basic_publish(exchange, self.prefix + queue, b"%d" % self.count, properties)
+        time.sleep(0.2 if exchange else 0)
+        return self.count, exchange, sorted(headers)
 
     def get(self, queue: str) -> Any:
         if self.is_stream(queue) or self.has_preemption(queue):
@@ -320,6 +351,7 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
         theirs = peer.step()
         history.append(theirs)
         assert ours == theirs, f"Hulse has {ours} after {history}"
+        totals["retries"] += ours[0] == "retry" and ours[2] is not None
         if ours[0] == "delay":
             until(lambda: has_routed_what_is_due(brokers[0]))
         # The sides also agree before an operation has taken effect on either, so they must agree twice.
@@ -330,7 +362,7 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
             flags = list(zip(peer.flags[queue], hulse.flags[queue], strict=True))
             assert (True, False) not in flags, f"a repeat in {queue} is not flagged after {history}"
             totals.update({"deliveries": len(flags), "flagged only by Hulse": flags.count((False, True))})
-            for header in ("x-delay", "x-stream-offset"):
+            for header in ("x-death", "x-delay", "x-stream-offset"):
                 totals[f"with {header}"] += sum(header in delivery[-1] for delivery in peer.got[queue])
         for side in (peer, hulse):
             side.got.clear()
@@ -340,7 +372,8 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
 
 def compare(folder: pathlib.Path, seeds: range, steps: int, totals: collections.Counter[str]) -> None:
     with contextlib.ExitStack() as cleanup:
-        peer = cleanup.enter_context(rabbitmq.running(folder))
+        plugins = rabbitmq.EXCHANGE_TYPES if HAS_DELAYS else "rabbitmq_consistent_hash_exchange"
+        peer = cleanup.enter_context(rabbitmq.running(folder, plugins))
         running = cleanup.enter_context(running_cluster(folder / "hulse"))
         brokers = [running.broker(**listening()) for _ in range(2)]
         for seed in seeds:
@@ -355,6 +388,8 @@ def compare(folder: pathlib.Path, seeds: range, steps: int, totals: collections.
                 for queue in QUEUES:
                     side.channel("admin").queue_delete(side.prefix + queue)
                     side.channel("admin").queue_delete(f"{side.prefix}dead-{queue}")
+                for queue in WAITING:
+                    side.channel("admin").queue_delete(side.prefix + queue)
                 for connection in side.connections:
                     connection.close()
 
@@ -366,8 +401,6 @@ def main() -> None:
     parser.add("--policies", False, "draw policies, queue types and their changes instead, on a standalone")
     parser.add("--attempts", False, "draw failures, delays and restarts instead, on a standalone")
     options = parser.parse_args()
-    if not rabbitmq.PROGRAM and not options.policies and not options.attempts:
-        parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")
     totals: collections.Counter[str] = collections.Counter()
     with tempfile.TemporaryDirectory(prefix="hulse-amqp-") as folder:
         run = amqp_policy_histories.compare if options.policies else compare

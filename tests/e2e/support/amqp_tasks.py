@@ -30,10 +30,20 @@ def note(number: int) -> list[int]:
     return seen
 
 
+@app.task(bind=True)
+def insist(task: celery.Task) -> int:
+    """Succeeds with its fourth run. Each retry passes through two queues with a TTL."""
+    if task.request.retries < 3:
+        raise task.retry(countdown=3)
+    return int(task.request.retries) + 1
+
+
 if __name__ == "__main__":
     if os.environ.get("AMQP_QUEUE") == "priorities":
         results = [app.send_task("amqp_tasks.note", (number,), priority=number) for number in (1, 9, 5)]
         print(results[0].get(timeout=240))
+    elif sys.argv[1:] == ["insist"]:
+        print(app.signature("amqp_tasks.insist").apply_async().get(timeout=120))
     else:
         countdown = int(sys.argv[1]) if sys.argv[1:] else None
         print(app.signature("amqp_tasks.add", (1, 2)).apply_async(countdown=countdown).get(timeout=120))

@@ -3,6 +3,7 @@
 mod arguments;
 mod attempts;
 mod busy_workers;
+mod copies;
 mod dead_letters;
 mod management;
 mod policies;
@@ -208,6 +209,32 @@ fn an_ordinary_exchange_delays_too_and_mandatory_goes_by_the_present_bindings() 
         assert_eq!(channel.try_publish("later", "k", &delayed("", json!(600_000))).await, Ok(()));
         assert_eq!(channel.try_publish("later", "other", &delayed("", json!(600_000))).await, Err(312));
         assert_eq!(channel.try_publish("later", "k", &delayed("", json!("5s"))).await, Err(406));
+    });
+}
+
+#[test]
+fn only_a_quorum_queue_waits_for_the_delivery_time_of_a_message() {
+    script(async || {
+        let server = standalone("--amqp").await;
+        let mut channel = server.amqp().await;
+        let due_ms = unix_ms() + 100_000;
+        let at = |body, time: Value| Content { headers: json!({"x-opt-delivery-time": time}), ..Content::new(body) };
+        for kind in ["classic", "quorum"] {
+            channel.declare(kind, json!({ "x-queue-type": kind })).await;
+            channel.bind(kind, "amq.fanout", "").await;
+        }
+        for content in [at("later", json!(due_ms)), at("past", json!(1)), at("text", json!(due_ms.to_string()))] {
+            channel.try_publish("amq.fanout", "", &content).await.unwrap();
+        }
+        assert_eq!([channel.ready("classic").await, channel.ready("quorum").await], [3, 2]);
+        server.crash().await;
+        let mut channel = server.amqp().await;
+        channel.consume("classic").await;
+        assert_eq!(channel.bodies(3).await, ["later", "past", "text"]);
+        channel.consume("quorum").await;
+        assert_eq!(channel.bodies(2).await, ["past", "text"]);
+        assert_eq!(channel.delivery().await.content.headers, json!({ "x-opt-delivery-time": due_ms }));
+        assert!((due_ms..due_ms + 1000).contains(&unix_ms()), "{} instead of {due_ms}", unix_ms());
     });
 }
 

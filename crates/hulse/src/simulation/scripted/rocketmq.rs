@@ -203,6 +203,23 @@ fn the_count_and_the_delay_of_a_retry_survive_moves_restarts_and_crashes() {
 }
 
 #[test]
+fn a_copied_count_or_expiry_costs_a_message_neither_its_delivery_nor_its_retries() {
+    script(async || {
+        let server = standalone("--rocketmq").await;
+        let mut client = server.rocketmq().await;
+        client.send("T", "first", NONE).await;
+        let mut copy = message("copy");
+        copy.properties = vec![("RECONSUME_TIME".into(), "17".into()), ("expires-at".into(), unix_ms().to_string())];
+        server.producer("rocketmq/default/T-partition-0").await.send(copy).await.unwrap();
+        let failed = client.receive("T", 1, 1).await.remove(0);
+        assert_eq!((&*failed.text(), failed.reconsume_times), ("copy", 0));
+        let send_back = json!({"group": "g", "offset": failed.physical_offset, "originTopic": "T", "delayLevel": 0});
+        client.must(SEND_BACK, send_back, b"").await;
+        assert_eq!(client.receive("%RETRY%g", 0, 1).await[0].reconsume_times, 1);
+    });
+}
+
+#[test]
 fn any_producer_of_the_group_is_asked_until_the_broker_gives_up() {
     script(async || {
         announce("no producer has decided a transactional message");

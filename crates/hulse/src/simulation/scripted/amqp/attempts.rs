@@ -158,6 +158,31 @@ fn a_waiting_retry_is_overtaken_and_survives_moves_restarts_and_crashes() {
 }
 
 #[test]
+fn waiting_retries_take_room_in_a_queue_that_rejects_its_overflow() {
+    // A message takes a little more than its body.
+    for (limit, value) in [("x-max-length", 5), ("x-max-length-bytes", 55_000)] {
+        script(async move || {
+            let server = standalone("--amqp").await;
+            let (mut channel, mut arguments) = (server.amqp().await, retrying("all", 60, 60));
+            arguments[limit] = value.into();
+            arguments["x-overflow"] = "reject-publish".into();
+            channel.declare("q", arguments).await;
+            let (mut working, job) = (worker(&server).await, Content::new(&"x".repeat(10_000)));
+            for _ in 0..5 {
+                channel.try_publish("", "q", &job).await.unwrap();
+                let tag = working.delivery().await.tag;
+                working.fail(tag).await;
+                wait(2 * SECOND).await;
+            }
+            assert_eq!(channel.try_publish("", "q", &job).await, Err(0), "{limit}");
+            let tag = working.delivery().await.tag;
+            working.acknowledge(tag).await;
+            assert_eq!(channel.try_publish("", "q", &job).await, Ok(()), "{limit}");
+        });
+    }
+}
+
+#[test]
 fn a_backlog_keeps_its_counts_and_delays_through_an_outage_with_a_restart() {
     script(async || {
         let (server, count) = (standalone("--amqp").await, 2500);
