@@ -90,7 +90,8 @@ impl EffectivePolicies {
         if is_amqp_delayed(topic) || holds_rocketmq_messages(topic) {
             keep_waiting_messages(Arc::make_mut(&mut all));
         } else if is_function_metadata(topic) {
-            all = Arc::new(all.discarding_nothing());
+            let Effective { compaction_threshold_bytes, is_in_doubt, .. } = *all;
+            all = Arc::new(Effective { compaction_threshold_bytes, is_in_doubt, ..all.discarding_nothing() });
         }
         if state.is_in_doubt(topic) {
             Arc::make_mut(&mut all).is_in_doubt = true;
@@ -268,5 +269,6 @@ mod tests {
         assert!(on("a/b/SCHEDULE_1_shop_TOPIC").message_ttl.is_some() && on("a/__b/t").message_ttl.is_some());
         let unlimited = RetentionPolicies { retention_time_in_minutes: -1, retention_size_in_mb: -1 };
         assert_eq!(on("public/functions/metadata").retention, Some(unlimited));
+        assert!(!on("public/functions/metadata").is_in_doubt);
     }
 }
