@@ -198,7 +198,8 @@ impl Inclusion<'_> {
         for (pattern, json) in node.members("patternProperties") {
             self.work.spend(PATTERN_STEPS + 100 * (pattern.len() + name.len()))?;
             let compiled = patterns::Pattern::compile(pattern, patterns::Extent::AnyPart, MAX_PATTERN_BYTES);
-            if compiled.is_ok_and(|pattern| pattern.matches(name)) {
+            // The work that is charged above does not cover backtracking.
+            if compiled.is_ok_and(|pattern| pattern.is_linear() && pattern.matches(name)) {
                 return Ok(node.at(json));
             }
         }
