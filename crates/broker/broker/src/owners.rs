@@ -181,11 +181,19 @@ impl Owners {
             return Ok(());
         }
         self.lifecycle.proof.require(patience).await?;
-        let is_served = self.owns_locally(topic).await || self.catalog.is_open(topic).await;
-        if !is_served || self.has_owner_node(topic).await {
+        if self.has_owner_node(topic).await {
             return Ok(());
         }
         Err(not_ready(format!("this broker may no longer own {topic}")))
+    }
+
+    /// Like [`Self::prove_ownership`], for a caller that has neither read from the topic nor opened it yet. It also succeeds
+    /// if this broker has nothing of the topic, because the caller will then find or become the owner.
+    pub async fn prove_no_former_owner(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if self.lifecycle.proof.is_required() && (self.owns_locally(topic).await || self.catalog.is_open(topic).await) {
+            self.prove_ownership(topic).await?;
+        }
+        Ok(())
     }
 
     async fn owns_locally(&self, topic: &TopicName) -> bool {

@@ -118,7 +118,7 @@ impl Proof {
     }
 }
 
-/// For the tasks that ask and answer. Each `until` method has one caller, and is cancel-safe.
+/// For the tasks that ask and answer. The `until` methods are cancel-safe.
 impl Proof {
     /// Until this call, everything counts as proven.
     pub fn begin_to_require(&self) {

@@ -394,6 +394,13 @@ impl Grant {
         self.verdict.as_ref().is_some_and(|verdict| !matches!(verdict.has_changed(), Ok(false)))
     }
 
+    /// Returns the error for the client if [`Self::is_revoked`] is true. Its kind is `Unauthorized` unless the permission
+    /// could not be checked.
+    pub fn revocation(&self) -> Option<BrokerError> {
+        let verdict = self.verdict.as_ref().filter(|_| self.is_revoked())?;
+        Some(verdict.borrow().clone().unwrap_or_else(BrokerError::stopping))
+    }
+
     /// Resolves with the error for the client once [`Self::is_revoked`] is true. This is cancel-safe.
     pub async fn revoked(&self) -> BrokerError {
         let Some(mut verdict) = self.verdict.clone() else { return pending().await };

@@ -100,7 +100,7 @@ pub(crate) async fn query(client: &Client, request: &Command) -> Result<Command,
         .session
         .authorize(&Access::Consume { topic: partition.clone(), subscription: Some(group.to_owned()) })
         .await?;
-    client.shared.broker.owners().prove_ownership(&partition).await?;
+    client.shared.broker.owners().prove_no_former_owner(&partition).await?;
     let queue = client.group_queues.get(group, &partition)?;
     let (mut cursor, mut log) = (queue.cursor.lock().await, client.session.open_log(&partition).await?);
     let offset = match queue.stored(client, &log).await? {

@@ -185,7 +185,7 @@ pub(crate) async fn describe_queue(client: &Client, request: &Command) -> Result
     if let Some(owner) = client.other_owner(&partition).await? {
         return client.forward(&owner, request).await;
     }
-    client.shared.broker.owners().prove_ownership(&partition).await?;
+    client.shared.broker.owners().prove_no_former_owner(&partition).await?;
     let _reading = client.reading.acquire().await;
     if [request::GET_MAX_OFFSET, request::GET_MIN_OFFSET].contains(&request.code) {
         client.session.authorize(&Access::Consume { topic: partition.clone(), subscription: None }).await?;
@@ -225,7 +225,7 @@ pub(crate) async fn view(client: &Client, request: &Command) -> Result<Command, 
     if let Some(owner) = client.other_owner(&partition).await? {
         return client.forward(&owner, request).await;
     }
-    client.shared.broker.owners().prove_ownership(&partition).await?;
+    client.shared.broker.owners().prove_no_former_owner(&partition).await?;
     let _reading = client.reading.acquire().await;
     let stored = read_one(client, &partition, at.offset).await?;
     Ok(Command { body: encode(client, topic, at.queue_id, stored).into(), ..Command::success() })

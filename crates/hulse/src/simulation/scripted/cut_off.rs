@@ -587,6 +587,8 @@ fn beside_a_node_of_an_earlier_release_only_the_store_gives_a_proof() {
         record["services"].as_object_mut().unwrap().remove("proof").unwrap();
         store.put(&path, record.to_string().into(), Expected::Any).await.unwrap();
         let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
+        publisher.declare("q", Value::Null).await;
+        publisher.bind("q", "amq.fanout", "").await;
         publisher.try_publish("amq.fanout", "", &content).await.unwrap();
         all.iter().for_each(Server::cut_from_store);
         assert!(timeout(3 * WAITING, publisher.try_publish("amq.fanout", "", &content)).await.is_err());

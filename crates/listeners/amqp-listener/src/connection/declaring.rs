@@ -181,6 +181,7 @@ impl Declaring {
             (queue, is_new)
         };
         vhost.touch(&queue).await?;
+        queue.until_no_former_owner(vhost.broker()).await?;
         sweeping::bring_up_to_date_briefly(&vhost, &queue).await;
         let depth = match unless_missing(queue.depth(vhost.broker()).await.map_err(Exception::from))? {
             Some(depth) => depth,

@@ -54,6 +54,10 @@ pub(crate) fn verdict(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>, since_ms: u6
     if !needs_answer(vhost, queue) {
         return Some(true);
     }
+    // The messages behind this one must not wait for a question that cannot be answered.
+    if vhost.broker().proof().is_store_silent() {
+        return Some(false);
+    }
     let mut state = queue.question.0.lock();
     match *state {
         State::Answered { asked_ms, until, is_confirmed } if since_ms < asked_ms && session_time() < until => {

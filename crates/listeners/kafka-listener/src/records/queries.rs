@@ -59,7 +59,7 @@ pub(super) async fn list_offsets(cx: Cx, request: ListOffsetsRequest) -> ListOff
         Box::pin(async move {
             let found = within(deadline, async {
                 let (topic, name) = resolve(cx, &name, index, DESCRIBE).await?;
-                cx.broker().owners().prove_ownership(&name).await?;
+                cx.broker().owners().prove_no_former_owner(&name).await?;
                 if let Some(offset) = closed_offset(cx, &name, timestamp).await {
                     return Ok(Some(Found { offset, timestamp_ms: -1 }));
                 }
@@ -157,7 +157,7 @@ pub(super) async fn offset_for_leader_epoch(
                 let answer = EpochEndOffset::default().with_partition(partition.partition);
                 let end = within(deadline, async {
                     let (topic, name) = resolve(cx, name, partition.partition, DESCRIBE).await?;
-                    cx.broker().owners().prove_ownership(&name).await?;
+                    cx.broker().owners().prove_no_former_owner(&name).await?;
                     if let Some(ends) = closed_ends(cx, &name).await {
                         return Ok(ends.history.end_of(partition.leader_epoch).unwrap_or(ends.end));
                     }

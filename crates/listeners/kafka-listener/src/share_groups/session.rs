@@ -446,10 +446,11 @@ impl OpenPartition {
     }
 
     fn check_grant(&self) -> Result<(), Refusal> {
-        if self.grant.is_revoked() {
-            return Err(Refusal::new(Code::TopicAuthorizationFailed, "the permission to consume has been revoked"));
+        match self.grant.revocation() {
+            None => Ok(()),
+            Some(reason) if reason.is_transient() => Err(Refusal::new(Code::NotLeaderOrFollower, reason.message)),
+            Some(_) => Err(Refusal::new(Code::TopicAuthorizationFailed, "the permission to consume has been revoked")),
         }
-        Ok(())
     }
 }
 

@@ -267,7 +267,13 @@ impl Connection {
             // Revocation takes priority, and the watcher is dropped with it.
             let changed = runtime::select! {
                 biased;
-                _ = grant.revoked() => return WatcherEvent::Revoked { watcher_id },
+                reason = grant.revoked() => {
+                    return match reason {
+                        reason if reason.is_stopping() => WatcherEvent::Ended(WatcherEnd::Stopping),
+                        reason if reason.is_transient() => WatcherEvent::Ended(WatcherEnd::Undecided),
+                        _ => WatcherEvent::Revoked { watcher_id },
+                    };
+                }
                 changed = watcher.changed() => changed,
             };
             match changed {
