@@ -93,7 +93,7 @@ def test_the_store_holds_no_secret(brokers):
         assert set(registration) == fields
         assert {"amqp-records-2", "pages-1"} <= set(registration["formats"])
         services = {"amqp", "mqtt", "mqtt-sessions", "pulsar", "rocketmq"}
-        services |= {"heartbeats", "inspection", "lifecycle", "metadata-changes", "proof", "usage"}
+        services |= {"clock", "heartbeats", "inspection", "lifecycle", "metadata-changes", "proof", "usage"}
         assert set(registration["services"]) == services
         assert all(set(each) == {"version", "ports", "advertised"} for each in registration["services"].values())
 
