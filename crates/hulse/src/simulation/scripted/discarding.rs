@@ -29,6 +29,7 @@ async fn backlog(server: &Server, name: &str) -> Value {
 /// Takes the store from the owner of a topic for 25 s. `lift` runs on another node at the beginning of that time.
 async fn lift_during_outage(all: &[Server], name: &str, lift: impl AsyncFnOnce(&Server)) {
     [warnings::STORE_OUTAGE, warnings::TAKEOVER, warnings::ABSENT_NODE].into_iter().for_each(announce_fault);
+    announce("cannot read changed policies");
     let (owner, other) = owner_and_other(all, name).await;
     owner.cut_from_store();
     tokio::join!(lift(other), wait(25 * SECOND));
@@ -69,10 +70,10 @@ fn a_ttl_that_is_lifted_while_the_owner_has_no_store_skips_nothing() {
 }
 
 #[test]
-fn the_ttl_of_an_amqp_policy_that_is_lifted_while_the_owner_has_no_store_drops_nothing() {
+fn an_amqp_policy_that_is_lifted_while_the_owner_has_no_store_deletes_no_queue() {
     script(async || {
         let all: [Server; 3] = nodes(&format!("{OFTEN} --amqp")).await;
-        let (path, policy) = ("/api/policies/%2F/p", json!({"pattern": "", "definition": {"message-ttl": 15_000}}));
+        let (path, policy) = ("/api/policies/%2F/p", json!({"pattern": "", "definition": {"expires": 15_000}}));
         assert_eq!(all[0].call("PUT", path, policy).await.0, 201);
         let mut channel = all[0].amqp().await;
         channel.declare("q", Value::Null).await;
@@ -133,6 +134,8 @@ fn a_lone_server_whose_clock_has_jumped_expires_nothing_until_that_is_confirmed(
             let mut kafka = Routed::new(server.host(), "k", "g");
             kafka.produce("key", "m").await;
             kafka.commit(1).await;
+            // Only the records of a closed ledger expire.
+            server.put(&topic("k-partition-0/unload"), ()).await;
             let away = || Login { expiry_s: 86_400, ..Login::lasting("away") };
             let mut device = server.mqtt(away()).await;
             device.subscribe("news").await;
@@ -152,7 +155,8 @@ fn a_lone_server_whose_clock_has_jumped_expires_nothing_until_that_is_confirmed(
             }
             let shared = ConsumerOptions { subscription_type: SubscriptionType::Shared, ..Default::default() };
             let waiting = server.subscribe_with("later", "s", shared).await;
-            assert!(tokio::time::timeout(11 * MINUTE, waiting.take(1)).await.is_err());
+            wait(11 * MINUTE).await;
+            assert!(tokio::time::timeout(SECOND, waiting.take(1)).await.is_err());
             let mut kafka = Routed::new(server.host(), "k", "g");
             assert_eq!(backlog(&server, "t").await, 1);
             assert_eq!((kafka.leader().await.log_start("k").await, kafka.committed().await), (0, Some(1)));
