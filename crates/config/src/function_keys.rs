@@ -67,7 +67,7 @@ impl Values {
         &mut self,
         path: &Path,
         is_own_process: bool,
-        parse_yaml: fn(&[u8]) -> Result<BTreeMap<String, Yaml>, u64>,
+        parse_yaml: impl FnOnce(&[u8]) -> Result<BTreeMap<String, Yaml>, u64>,
     ) -> Result<Vec<String>, ConfigError> {
         let unreadable = |source| ConfigError::Unreadable { path: path.to_owned(), source };
         let not_yaml = |line| format!("line {line}: expected YAML with one `key: value` for each key, in UTF-8");

@@ -21,7 +21,7 @@ assert kafka  # A fixture.
 
 
 def drawn_names():
-    """Any names, those that MQTT's names are stored under, and those that RocketMQ allows. Some differ only in an encoding."""
+    """Any names, the stored forms of MQTT's, and those that RocketMQ allows. Some differ only in an encoding."""
     draw = random.Random(0)
 
     def texts(alphabet, count):
@@ -29,7 +29,8 @@ def drawn_names():
 
     anything = [*"  ++%~*&=?#;:,@'\"()<>[]\\é中😀a", "%20", "%2B", "%2F"]
     of_mqtt = [quote_plus(text) for text in texts([*" /%é&a"], 6)]
-    return sorted({"t x", "t+x", "t%20x", "t%2Bx", "t%252Bx", *texts(anything, 20), *of_mqtt, *texts([*"%-_a", "%2B"], 4)})
+    alike = ["t x", "t+x", "t%20x", "t%2Bx", "t%252Bx"]
+    return sorted({*alike, *texts(anything, 20), *of_mqtt, *texts([*"%-_a", "%2B"], 4)})
 
 
 def stats_of(server, name):

@@ -161,7 +161,7 @@ async fn the_state_and_its_memory_go_with_the_namespace() {
     let node = Node::start(&TestEnv::new(), "one").await;
     node.add("a").await.unwrap();
     node.broker
-        .delete_namespace_with_topics(&node.broker.find().namespace(&topic(LOG).namespace()).await.unwrap())
+        .delete_namespace_with_state(&node.broker.find().namespace(&topic(LOG).namespace()).await.unwrap())
         .await
         .unwrap();
     eventually("the release", async || (node.charged_words() == 0).then_some(())).await;

@@ -529,7 +529,7 @@ impl Topic {
             }
             TopicRequest::LastMessageId { reply } => self.last_message_id(None, reply, ctx),
             TopicRequest::Entry { which, reply } => self.entry(which, reply, ctx),
-            TopicRequest::Trimmed { subscription, reply } => self.trimmed_entries(subscription, reply, ctx),
+            TopicRequest::Trimmed { subscription, reply } => peeks::trimmed_entries(self, subscription, reply, ctx),
             TopicRequest::FindPublished { at_ms, reply } => self.find_published(at_ms, reply, ctx),
             TopicRequest::Migrate { prepared, reply } => self.migrate(prepared.as_deref(), reply, ctx),
             TopicRequest::Terminate { reply } => self.terminate(reply, ctx),
@@ -672,7 +672,7 @@ impl Topic {
         match done {
             BackgroundTaskResult::Delays(done) => self.delay_done(*done, ctx),
             BackgroundTaskResult::Expired(result) => self.tell_retention(RetentionEvent::Checked(result), ctx),
-            BackgroundTaskResult::Found { token, result } => self.finish_search(token, result, ctx),
+            BackgroundTaskResult::Found { token, result } => peeks::TimeSearch::finish(self, token, result, ctx),
             BackgroundTaskResult::Read { reader, result, .. } if TokenOwner::of(reader) == TokenOwner::Replication => {
                 let result = result.map(|read| read.entries).map_err(|error| ErrorChain(&error).to_string());
                 self.follow(Followers::replication, ctx, |one, topic, ctx| {

@@ -120,20 +120,6 @@ impl Topic {
         self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
     }
 
-    /// Replies with the entries that only the compacted ledger has, once that is open.
-    pub(super) fn trimmed_entries(
-        &mut self,
-        subscription: Option<String>,
-        reply: Reply<Option<TrimmedEntries>>,
-        ctx: &mut ShardContext<'_>,
-    ) {
-        if !self.followers.compaction.has_ledger() {
-            return drop(reply.send(Ok(None)));
-        }
-        let query = CountedQuery::Trimmed { subscription, reply };
-        self.follow(Followers::compaction, ctx, |one, topic, ctx| one.count_for(query, topic, ctx));
-    }
-
     /// The `n`th entry that the subscription has neither acknowledged nor postponed, counted from 1.
     pub(super) fn peek(&mut self, name: &Arc<str>, n: u64, reply: Reply<Option<Entry>>, ctx: &mut ShardContext<'_>) {
         let position = self.consuming.subscriptions.get(name).and_then(|subscription| {
@@ -320,37 +306,11 @@ impl Topic {
             && self.followers.compaction.has_ledger()
         {
             let (reply, entries) = tokio::sync::oneshot::channel();
-            self.trimmed_entries(None, reply, ctx);
+            trimmed_entries(self, None, reply, ctx);
             return ctx.background_tasks.push(BackgroundTask::Find(FindTrimmed { token, at_ms, entries }));
         }
         let found = result.map(|last| TimeBoundary { last, next_trimmed: None });
-        self.finish_search(token, found.map_err(|error| read_error(&error)), ctx);
-    }
-
-    pub(super) fn finish_search(
-        &mut self,
-        token: u64,
-        found: Result<TimeBoundary, BrokerError>,
-        ctx: &mut ShardContext<'_>,
-    ) {
-        let Some(PendingOperation::Find(find)) = self.waiting.remove(&token) else { return };
-        let last = |found: TimeBoundary| found.last;
-        match find {
-            TimeSearch::Position { reply, .. } => {
-                let first = |TimeBoundary { last, next_trimmed }| {
-                    let in_log = last.map_or(self.ledger.start(), Position::next_entry);
-                    next_trimmed.unwrap_or_else(|| self.ledger.at_or_after(in_log))
-                };
-                drop(reply.send(found.map(first)));
-            }
-            TimeSearch::Seek { name, reply, .. } => match found.map(last) {
-                // If no entry is earlier, seek to the start of the topic.
-                Ok(last) => self.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, ctx),
-                Err(error) => drop(reply.send(Err(error))),
-            },
-            TimeSearch::Join { request, reply, .. } => self.on_rollback_found(request, reply, found.map(last), ctx),
-            TimeSearch::Expire { name, reason, reply } => self.expire_found(&name, found.map(last), reason, reply, ctx),
-        }
+        TimeSearch::finish(self, token, found.map_err(|error| read_error(&error)), ctx);
     }
 }
 
@@ -379,6 +339,35 @@ pub(super) enum TimeSearch {
 }
 
 impl TimeSearch {
+    /// Answers the search that waits under this token.
+    pub(super) fn finish(
+        topic: &mut Topic,
+        token: u64,
+        found: Result<TimeBoundary, BrokerError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(PendingOperation::Find(find)) = topic.waiting.remove(&token) else { return };
+        let last = |found: TimeBoundary| found.last;
+        match find {
+            TimeSearch::Position { reply, .. } => {
+                let first = |TimeBoundary { last, next_trimmed }| {
+                    let in_log = last.map_or(topic.ledger.start(), Position::next_entry);
+                    next_trimmed.unwrap_or_else(|| topic.ledger.at_or_after(in_log))
+                };
+                drop(reply.send(found.map(first)));
+            }
+            TimeSearch::Seek { name, reply, .. } => match found.map(last) {
+                // If no entry is earlier, seek to the start of the topic.
+                Ok(last) => topic.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, ctx),
+                Err(error) => drop(reply.send(Err(error))),
+            },
+            TimeSearch::Join { request, reply, .. } => topic.on_rollback_found(request, reply, found.map(last), ctx),
+            TimeSearch::Expire { name, reason, reply } => {
+                topic.expire_found(&name, found.map(last), reason, reply, ctx)
+            }
+        }
+    }
+
     fn time_to_find_in_compacted(&self) -> Option<u64> {
         match self {
             // A rewind needs no read of that ledger, and an expiry covers it with the first entry of the log.
@@ -388,6 +377,20 @@ impl TimeSearch {
             }
         }
     }
+}
+
+/// Replies with the entries that only the compacted ledger has, once that is open.
+pub(super) fn trimmed_entries(
+    topic: &mut Topic,
+    subscription: Option<String>,
+    reply: Reply<Option<TrimmedEntries>>,
+    ctx: &mut ShardContext<'_>,
+) {
+    if !topic.followers.compaction.has_ledger() {
+        return drop(reply.send(Ok(None)));
+    }
+    let query = CountedQuery::Trimmed { subscription, reply };
+    topic.follow(Followers::compaction, ctx, |one, topic, ctx| one.count_for(query, topic, ctx));
 }
 
 pub(super) fn read_error(error: &ReadError) -> BrokerError {

@@ -86,10 +86,13 @@ fn a_burst_far_above_the_rate_limit_of_a_queue_keeps_its_order_and_delays_no_oth
         runtime::simulation::speed_up_network();
         let nodes = nodes("--amqp").await;
         let (mut channel, began) = (beside_limited_queue(&nodes, 10).await, Instant::now());
+        let mut unconfirmed = Channel::open(nodes[0].host(), "public/one").await;
         for number in numbers(0..1000) {
             let content = Content { headers: json!({"x-delay": 10_000}), ..Content::new(&number) };
-            channel.try_publish("later", "held", &content).await.unwrap();
+            unconfirmed.try_publish("later", "held", &content).await.unwrap();
         }
+        // The answer follows the publishes.
+        assert_eq!(unconfirmed.ready("held").await, 0);
         assert!(began.elapsed() < 8 * SECOND, "too few are due at once after {:?}", began.elapsed());
         let content = Content { headers: json!({"x-delay": 10_000}), ..Content::new("other") };
         channel.try_publish("later", "other", &content).await.unwrap();
