@@ -310,7 +310,7 @@ pub(crate) async fn check_conditions(
     queue: &Queue,
     delete: &queue::Delete,
 ) -> Result<u64, Exception> {
-    patiently(|| vhost.broker().owners().prove_no_former_owner(&queue.topic)).await?;
+    vhost.until_no_former_owner(queue).await?;
     sweeping::bring_up_to_date(vhost, queue).await;
     let depth = match delete.if_unused {
         true => queue.settled_depth(vhost.broker()).await,

@@ -268,18 +268,6 @@ impl Queue {
         })
     }
 
-    /// Waits until [`Self::depth`] does not come from this broker if another one has taken the topic. It does not wait while
-    /// the store is away: clients repeat their declarations when they connect.
-    pub(crate) async fn until_no_former_owner(&self, broker: &Broker) -> Result<(), BrokerError> {
-        let proving = patiently(|| broker.owners().prove_no_former_owner(&self.topic));
-        // Both branches are cancel-safe.
-        runtime::select! {
-            biased;
-            () = broker.proof().until_store_is_silent() => Ok(()),
-            proven = Box::pin(proving) => proven,
-        }
-    }
-
     /// Takes the room for a message, if the queue is known to have it. Only a queue that rejects its overflow can lack it.
     pub(crate) fn take_known_room(&self, bytes: u64) -> bool {
         let arguments = &self.current().arguments;

@@ -181,7 +181,13 @@ impl Declaring {
             (queue, is_new)
         };
         vhost.touch(&queue).await?;
-        queue.until_no_former_owner(vhost.broker()).await?;
+        // Clients repeat their declarations when they connect, which must work while the store is away. Both branches are
+        // cancel-safe.
+        runtime::select! {
+            biased;
+            proven = Box::pin(vhost.until_no_former_owner(&queue)) => proven?,
+            () = Box::pin(vhost.until_store_is_away()) => {}
+        }
         sweeping::bring_up_to_date_briefly(&vhost, &queue).await;
         let depth = match unless_missing(queue.depth(vhost.broker()).await.map_err(Exception::from))? {
             Some(depth) => depth,

@@ -22,7 +22,9 @@ use tokio::time::{sleep, timeout};
 use super::{BindingNode, ROOT, VirtualHost, name_of, settings, store_failed};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
+use crate::queue::{Queue, patiently};
 use crate::routing::Name;
+use crate::sweeping;
 
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
@@ -35,6 +37,9 @@ const STORE_PATIENCE: Duration = Duration::from_millis(500);
 
 /// How long anything but a publish waits for a proof.
 const PROOF_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long the depth of a queue waits for a proof. A failure closes the client's connection.
+const OWNERSHIP_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The pause after a reading that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -90,6 +95,28 @@ impl VirtualHost {
             return Ok(());
         }
         timeout(PROOF_PATIENCE, Box::pin(self.until_current())).await.map_err(|_| Proof::refusal())
+    }
+
+    /// Waits until the depth of a queue no longer comes from this broker, if another one has taken its topic.
+    pub(crate) async fn until_no_former_owner(&self, queue: &Queue) -> Result<(), BrokerError> {
+        patiently(|| async {
+            if self.is_clustered() && sweeping::is_local(self, queue).await {
+                self.broker().owners().prove_ownership_within(&queue.topic, OWNERSHIP_PATIENCE).await?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns when the store does not answer. A late watch does not count.
+    pub(crate) async fn until_store_is_away(&self) {
+        loop {
+            self.broker().proof().until_store_is_silent().await;
+            if !self.reaches_store().await {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Like [`Self::catch_up`], for a message without a route, whose queue may not be announced yet. It goes on if the store
