@@ -333,7 +333,7 @@ impl From<OpenError> for Refused {
     fn from(error: OpenError) -> Self {
         use ServerError as Code;
         let (status, why) = match &error {
-            OpenError::Name(_) | OpenError::NoTopic => {
+            OpenError::Name(_) | OpenError::NoTopic | OpenError::Undecided { .. } => {
                 return Self::parameter(&error);
             }
             OpenError::Request { source, .. } => match source {

@@ -59,6 +59,8 @@ pub enum OpenError {
     /// A request failed. `doing` names the operation, such as "subscribe to".
     #[error("cannot {doing} {topic}")]
     Request { doing: &'static str, topic: String, source: RequestError },
+    #[error("cannot tell whether the pattern matches {topic}")]
+    Undecided { topic: String, source: patterns::Undecided },
     #[error("no topic was specified")]
     NoTopic,
 }

@@ -6,9 +6,8 @@
 //! Read first: [`Pattern`]. A pattern in RE2's syntax matches in linear time, and only the others use `backtracking`.
 //! The tests are in `tests`.
 
-#[cfg(feature = "backtracking")]
 mod backtracking;
-#[cfg(all(test, feature = "backtracking"))]
+#[cfg(test)]
 mod tests;
 
 use regex_automata::Input;
@@ -27,7 +26,6 @@ pub struct Pattern(Engine);
 #[derive(Clone, Debug)]
 enum Engine {
     Linear(Regex),
-    #[cfg(feature = "backtracking")]
     Backtracking(backtracking::Bounded),
 }
 
@@ -66,12 +64,8 @@ impl Pattern {
         let plain = without_quotes(text);
         let linear = with_ascii_escapes(&plain, WordBoundary::Ascii);
         // It is parsed alone first, because the group around it would make `a)(b` valid.
-        match syntax::parse(&linear) {
-            Ok(_) => {}
-            #[cfg(feature = "backtracking")]
-            Err(_) => return Self::backtracking(&plain, extent),
-            #[cfg(not(feature = "backtracking"))]
-            Err(error) => return Err(PatternError::Invalid(error.to_string())),
+        if syntax::parse(&linear).is_err() {
+            return Self::backtracking(&plain, extent);
         }
         let config = Regex::config().nfa_size_limit(Some(max_bytes)).which_captures(WhichCaptures::Implicit);
         match Regex::builder().configure(config.onepass(false)).build(&extent.around(&linear)) {
@@ -84,7 +78,6 @@ impl Pattern {
     }
 
     /// Compiles a pattern without `\Q…\E` for the backtracking engine, whether or not it needs that.
-    #[cfg(feature = "backtracking")]
     pub fn backtracking(text: &str, extent: Extent) -> Result<Pattern, PatternError> {
         let text = with_ascii_escapes(text, WordBoundary::Unicode);
         backtracking::Bounded::compile(&text, extent).map(|bounded| Pattern(Engine::Backtracking(bounded)))
@@ -94,7 +87,6 @@ impl Pattern {
     pub fn matches(&self, name: &str) -> bool {
         match &self.0 {
             Engine::Linear(regex) => regex.is_match(name),
-            #[cfg(feature = "backtracking")]
             Engine::Backtracking(bounded) => bounded.decide(name) == Ok(true),
         }
     }
@@ -108,7 +100,6 @@ impl Pattern {
                 let scratch = scratch.get_or_insert_with(|| regex.create_cache());
                 Ok(regex.search_half_with(scratch, &Input::new(name).earliest(true)).is_some())
             }
-            #[cfg(feature = "backtracking")]
             Engine::Backtracking(bounded) => bounded.decide(name),
         }
     }
@@ -122,7 +113,6 @@ impl Pattern {
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {
             Engine::Linear(regex) => regex.memory_usage(),
-            #[cfg(feature = "backtracking")]
             Engine::Backtracking(bounded) => bounded.memory_bytes(),
         }
     }
@@ -141,7 +131,6 @@ impl Extent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WordBoundary {
     Ascii,
-    #[cfg(feature = "backtracking")]
     Unicode,
 }
 

@@ -60,9 +60,12 @@ impl TopicPattern {
     }
 
     /// Returns whether the whole name matches. A partition matches if its partitioned topic does.
-    pub fn matches(&self, topic: &TopicName) -> bool {
-        (topic.domain(), topic.namespace_str()) == (self.scope.domain(), self.scope.namespace_str())
-            && self.local_name.matches(topic.partitioned_topic().local_name())
+    fn matches(&self, topic: &TopicName) -> Result<bool, OpenError> {
+        if (topic.domain(), topic.namespace_str()) != (self.scope.domain(), self.scope.namespace_str()) {
+            return Ok(false);
+        }
+        let decision = self.local_name.matcher()(topic.partitioned_topic().local_name());
+        decision.map_err(|source| OpenError::Undecided { topic: topic.to_string(), source })
     }
 }
 
@@ -144,8 +147,11 @@ impl Discovery {
         for pattern in &self.topics.patterns {
             let (namespace, domain) = (pattern.scope.namespace_str(), pattern.scope.domain());
             let names = client.retry("list the topics of", namespace, || client.topics(namespace, domain)).await?;
-            let names = names.iter().filter_map(|name| TopicName::parse(name).ok());
-            wanted.extend(names.filter(|name| pattern.matches(name)).map(|name| (name.to_string(), (name, true))));
+            for name in names.iter().filter_map(|name| TopicName::parse(name).ok()) {
+                if pattern.matches(&name)? {
+                    wanted.insert(name.to_string(), (name, true));
+                }
+            }
         }
         for topic in &self.topics.names {
             let name = TopicName::parse(topic)?;
@@ -179,11 +185,15 @@ mod tests {
             ("in", "in-partition-3", true),
             ("persistent://t/n/.*", "t/n/a", true),
             ("t/n/.*", "t/m/a", false),
+            ("(?!.*-DLQ).*", "in-DLQ", false),
             ("t/n/.*", "non-persistent://t/n/a", false),
         ] {
             let matches = TopicPattern::parse(pattern).unwrap().matches(&TopicName::parse(topic).unwrap());
-            assert_eq!(matches, expected, "{pattern} {topic}");
+            assert_eq!(matches.unwrap(), expected, "{pattern} {topic}");
         }
+        let slow = TopicPattern::parse("(?:a(?=a)|a)*(?=b)b").unwrap();
+        let undecided = slow.matches(&TopicName::parse(&"a".repeat(100)).unwrap());
+        assert!(matches!(undecided, Err(crate::OpenError::Undecided { .. })), "{undecided:?}");
         assert!(TopicPattern::parse("in-(").unwrap_err().to_string().contains("regular expression"));
     }
 }
