@@ -86,4 +86,7 @@ features! {
     PasswordUses: V0_8, "The last use of each password is stored, so that it is known after a restart.";
     TenantAudit: V0_8, "The administrators of a tenant can read its audit records from then on.";
     AmqpUsers: V0_8, "RabbitMQ's management API can set the tags and the permissions of users.";
+
+    ChangeDataRepairs: V0_9,
+        "Sources of change data stop at what they cannot publish, repair the rows that DDL changes, and empty the copies of dropped tables.";
 }

@@ -84,6 +84,7 @@ impl Drifts {
                 drift.has_left_rows = false;
                 is_new |= std::mem::take(&mut drift.is_dropped);
             }
+            drift.has_left_rows &= settings.empties_dropped_tables;
             if is_new {
                 drift.warn(settings.repair, output);
             }

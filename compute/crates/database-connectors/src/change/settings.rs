@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use connector::{Config, Error, Key};
+use connector::{Config, Error, Feature, Key};
 use regex::{Regex, RegexBuilder};
 
 use super::Change;
@@ -57,9 +57,8 @@ pub(crate) const KEYS: &[Key] = &[
     Key::choice(
         "gap.handling.mode",
         &["fail", "warn"],
-        "Whether a [change that cannot be published](change-data.md#gaps) stops the source, or is a warning. Not in Debezium.",
-    )
-    .default("fail"),
+        "Whether a [change that cannot be published](change-data.md#gaps) stops the source, or is a warning. The default is `fail`. Not in Debezium.",
+    ),
     Key::bool("tombstones.on.delete", "Whether a null value follows each delete.").default("true"),
     Key::choice("decimal.handling.mode", &["precise", "string", "double"], "How decimals are written.")
         .default("precise"),
@@ -158,6 +157,8 @@ pub(crate) struct Settings {
     /// The user has set `ddl.handling.mode=warn`, and so accepts what no snapshot repairs.
     pub(super) accepts_drift: bool,
     accepts_gaps: bool,
+    /// A sink of the previous release would lose the table's primary key with its rows.
+    pub(super) empties_dropped_tables: bool,
     /// Truncations are not published, although the user has not asked to skip them.
     pub misses_truncations: bool,
     pub(super) schemas: Filter,
@@ -254,6 +255,8 @@ impl Settings {
             _ => Snapshot::NoData,
         };
         let may_repeat_snapshots = matches!(snapshot, Snapshot::Initial | Snapshot::WhenNeeded);
+        let repairs_by_default = config.may_use(Feature::ChangeDataRepairs);
+        let is_warn = |key| config.optional(key).map_or(!repairs_by_default, |mode| mode == "warn");
         let mut settings = Settings {
             prefix: prefix.into(),
             offset_topic: config.optional("offset.storage.topic").map(Into::into),
@@ -265,12 +268,14 @@ impl Settings {
             repair: match config.optional("ddl.handling.mode") {
                 Some("snapshot") => Repair::Snapshot,
                 Some("replace") => Repair::Replace,
+                None if !repairs_by_default => Repair::Warn,
                 None if may_repeat_snapshots && has_transactions => Repair::Replace,
                 None if may_repeat_snapshots => Repair::Snapshot,
                 _ => Repair::Warn,
             },
-            accepts_drift: config.text("ddl.handling.mode") == "warn",
-            accepts_gaps: config.text("gap.handling.mode") == "warn",
+            accepts_drift: is_warn("ddl.handling.mode"),
+            accepts_gaps: is_warn("gap.handling.mode"),
+            empties_dropped_tables: repairs_by_default,
             misses_truncations: !names_skipped && !has_transactions,
             schemas: Filter::new(config, schemas)?,
             tables: Filter::new(config, "table")?,
