@@ -8,9 +8,10 @@ import cluster
 import pika
 import pytest
 from cluster_faults import frozen
+from ensembles import ZooKeeperEnsemble
 from hulse import until
 from machines import STORES, running_site
-from nodes import AFTER_A_FAULT
+from nodes import AFTER_A_FAULT, running_nodes
 from test_nodes import FEW_PARTITIONS
 from test_store_outage import WITHOUT_STORE
 
@@ -55,6 +56,63 @@ def test_a_node_that_is_cut_off_confirms_nothing_and_lets_its_clients_go(tmp_pat
         with contextlib.closing(connect(victim)) as connection:
             amqp.publish(amqp.confirming(connection), "", b"confirmed", exchange="amq.fanout")
         assert amqp.drain(channel, "q") == [b"confirmed"]
+
+
+def test_nodes_without_the_store_wait_for_the_binding_of_one_that_has_started_since(tmp_path):
+    with concurrent.futures.ThreadPoolExecutor() as pool, running_site(tmp_path) as site:
+        first, second, third = site.start(3, "--amqp", journalPrefillSegments=False, **FEW_PARTITIONS)
+        site.run("status", "--wait")
+        site.announce(f"{AFTER_A_FAULT}|{WITHOUT_STORE}")
+        third.stop()
+        publisher = amqp.confirming(connect(first))
+        publisher.queue_declare("q", durable=True)
+        chain = "add table inet faults; add chain inet faults {0} {{ type filter hook {0} priority 0; }}"
+        for node in (first, second):
+            for hook, port in [("output", "dport"), ("input", "sport")]:
+                rule = f"add rule inet faults {hook} tcp {port} {site.server.port} drop"
+                node.machine.run("nft", f"{chain.format(hook)}; {rule}")
+
+        third.start(wait=False)
+        until(third.healthy, SECONDS, "the start")
+        channel = amqp.confirming(connect(third))
+        channel.queue_bind("q", "amq.fanout")
+        publishing = pool.submit(amqp.publish, publisher, "", b"m", exchange="amq.fanout")
+        assert not concurrent.futures.wait([publishing], timeout=3).done
+
+        for node in (first, second):
+            node.machine.run("nft", "delete table inet faults")
+        try:
+            publishing.result(SECONDS)
+        except pika.exceptions.ConnectionClosedByBroker:
+            # The node was left behind meanwhile.
+            until(lambda: readiness(first) == 200, SECONDS, "the return")
+            amqp.publish(amqp.confirming(connect(first)), "", b"m", exchange="amq.fanout")
+        assert amqp.drain(channel, "q") == [b"m"]
+
+
+def test_a_leader_of_zookeeper_without_its_followers_gives_no_proof(tmp_path):
+    with (
+        concurrent.futures.ThreadPoolExecutor() as pool,
+        running_nodes(tmp_path, lambda folder: ZooKeeperEnsemble(folder, "127.0.0.1").start()) as nodes,
+    ):
+        ensemble = nodes.server
+        leader = next(server for index, server in enumerate(ensemble.servers) if not ensemble.is_follower(index))
+        started = [nodes.add(metadataStoreUrl=f"zk:{leader}", **amqp.listening(), **FEW_PARTITIONS) for _ in range(3)]
+        nodes.announce(f"{AFTER_A_FAULT}|{WITHOUT_STORE}")
+        for node in started:
+            node.start(wait=False)
+        until(lambda: all(node.healthy() for node in started), SECONDS, "the health checks")
+        # Each question now goes to the store.
+        started[2].stop()
+        publisher = amqp.confirming(amqp.connect(started[0], heartbeat=0))
+        publisher.queue_declare("q", durable=True)
+        publisher.queue_bind("q", "amq.fanout")
+        amqp.publish(publisher, "", b"before", exchange="amq.fanout")
+        with frozen(*ensemble.followers()):
+            publishing = pool.submit(amqp.publish, publisher, "", b"after", exchange="amq.fanout")
+            assert not concurrent.futures.wait([publishing], timeout=3).done
+        publishing.result(SECONDS)
+        assert amqp.drain(publisher, "q") == [b"before", b"after"]
 
 
 @pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])

@@ -49,7 +49,7 @@ pub use self::member::{Address, Member, Offer, Owner, PeerPort};
 use self::member::{Offered, Record};
 pub use self::proving::{PROOF, Standing};
 use self::registry::Registry;
-pub use self::registry::{Registration, is_offering};
+pub use self::registry::{COOKIES, Registration, is_offering};
 pub use self::wire::{FIRST_BYTE, answer_header};
 
 /// Something that a listener does for the same listener on other brokers.

@@ -25,6 +25,9 @@ use crate::{Service, legacy};
 /// How long a stop waits for the deletion of the registration, which otherwise ends with the session.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Has a child for each bookie that belongs to the cluster.
+pub const COOKIES: &str = "/ledgers/cookies";
+
 /// Keeps this broker's node in the store until it is withdrawn or dropped.
 pub struct Registration {
     store: Arc<dyn MetadataStore>,
@@ -62,7 +65,7 @@ struct Cache {
 struct Watches {
     hulse: Watch,
     pulsar: Watch,
-    nodes: Watch,
+    nodes: [Watch; 2],
 }
 
 /// Reads whether a broker is registered with this service. The caller need not be a broker.
@@ -143,7 +146,7 @@ impl Registry {
             // A broker's node for Pulsar is modified with each load report.
             members.take_if(|_| !matches!(event, Event::Modified { .. }));
         }
-        while watches.nodes.try_next().is_some() {
+        while watches.nodes.iter_mut().any(|watch| watch.try_next().is_some()) {
             *members = None;
             *of_nodes = None;
         }
@@ -155,8 +158,8 @@ impl Registry {
         let (mut known, of_nodes, watches) = match outdated {
             Some(cache) => (cache.records, cache.of_nodes, cache.watches),
             None => {
-                let [hulse, pulsar, nodes] =
-                    [HULSE_BROKERS, PULSAR_BROKERS, NODE_BROKERS].map(|root| self.store.watch(root));
+                let [hulse, pulsar] = [HULSE_BROKERS, PULSAR_BROKERS].map(|root| self.store.watch(root));
+                let nodes = [NODE_BROKERS, COOKIES].map(|root| self.store.watch(root));
                 (BTreeMap::new(), None, Watches { hulse, pulsar, nodes })
             }
         };
@@ -201,7 +204,11 @@ impl Registry {
 
     async fn read_brokers_of_nodes(&self) -> Result<Vec<String>, MetadataError> {
         let nodes = self.store.children_from_view(NODE_BROKERS).await?;
-        let read = async |node: &String| self.store.get_from_view(&format!("{NODE_BROKERS}/{node}")).await;
+        let read = async |node: &String| match self.store.get_from_view(&format!("{COOKIES}/{node}")).await? {
+            Some(_) => self.store.get_from_view(&format!("{NODE_BROKERS}/{node}")).await,
+            // Its bookie has been decommissioned, so the node cannot start again.
+            None => Ok(None),
+        };
         let found = try_join_all(Vec::from_iter(nodes.iter().map(read))).await?;
         Ok(found.iter().flatten().map(|node| String::from_utf8_lossy(&node.value).into_owned()).collect())
     }

@@ -36,7 +36,7 @@ pub(super) const WATCHED: WatchScope = WatchScope(&[
     broker::api::DELETED_TENANTS,
     "/kafka",
     "/ledgers/available",
-    "/ledgers/cookies",
+    peers::COOKIES,
     "/loadbalance",
     "/managed-ledgers",
     "/namespace",
@@ -49,6 +49,7 @@ pub(super) const WATCHED: WatchScope = WatchScope(&[
 pub(super) const SUBTREES: &[(&str, Remember)] = &[
     ("/hulse/brokers", SPARE),
     (broker::NODE_BROKERS, SPARE),
+    (peers::COOKIES, Remember { all: false, ..SPARE_WITH_ABSENCE }),
     ("/loadbalance/brokers", Remember { changes: false, ..SPARE }),
     // A client that is sent to a former owner looks its topic up again.
     ("/namespace", Remember { trust: Trust::Watched, ..SPARE }),

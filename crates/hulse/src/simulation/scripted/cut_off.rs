@@ -618,6 +618,24 @@ fn nodes_without_the_store_do_not_route_without_the_binding_of_one_that_has_star
     });
 }
 
+#[test]
+fn a_node_whose_bookie_is_decommissioned_is_not_asked() {
+    script(async || {
+        announce_fault(warnings::ABSENT_NODE);
+        let all: [Server; 3] = cluster().await;
+        all[2].stop().await;
+        let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
+        publisher.declare("q", Value::Null).await;
+        publisher.bind("q", "amq.fanout", "").await;
+        publisher.try_publish("amq.fanout", "", &content).await.unwrap();
+        let cookie = format!("{}/{}:3181", peers::COOKIES, all[2].host());
+        all[0].store().delete(&cookie, Expected::Any).await.unwrap();
+        wait(WAITING).await;
+        all[..2].iter().for_each(Server::cut_from_store);
+        assert_eq!(timeout(WAITING, publisher.try_publish("amq.fanout", "", &content)).await, Ok(Ok(())));
+    });
+}
+
 /// No duration makes a proof, so a stopped clock cannot extend one.
 #[test]
 fn a_node_gives_no_final_answer_from_the_moment_that_it_is_cut_off() {
