@@ -1,4 +1,4 @@
-//! Reads the chunks of a message from the end of a sealed segment, without its owner. It checks no permission.
+//! Reads the chunks of a message from the end of a segment, without its owner. It checks no permission.
 
 use std::collections::BTreeMap;
 
@@ -17,34 +17,35 @@ const READ_BYTES: usize = 1 << 20;
 
 impl ScalableTopics {
     /// Returns the positions of a message's chunks by their indexes, which `index_of` reads from an entry. The search
-    /// ends at the first chunk, or without any at the entries that were stored before `since_ms`.
+    /// goes back to the first chunk. No time bounds it, because a producer may pause for any time between two chunks.
+    ///
+    /// `confirmed` is the last confirmed entry of an active segment, and `None` for a sealed one.
     pub async fn find_chunks(
         &self,
         segment: &TopicName,
-        since_ms: u64,
+        confirmed: Option<Position>,
         index_of: impl Fn(Bytes) -> Option<i32>,
     ) -> Result<BTreeMap<i32, Position>, BrokerError> {
         let (stored, mut found) = (self.tenancy.stored_info(segment).await?.unwrap_or_default(), BTreeMap::new());
         for ledger in stored.ledgers.unwrap_or_default().into_iter().rev() {
-            if found.is_empty() && ledger.timestamp.is_some_and(|closed_ms| (1..since_ms as i64).contains(&closed_ms)) {
-                break;
-            }
             let last = stored.terminated_position.as_ref().filter(|last| last.ledger_id == ledger.ledger_id);
-            let entries = last.map(|last| last.entry_id + 1).or(ledger.entries);
+            let entries = match confirmed {
+                Some(confirmed) if confirmed.ledger.0 < ledger.ledger_id => continue,
+                Some(confirmed) if confirmed.ledger.0 == ledger.ledger_id => Some(confirmed.entry.0 + 1),
+                Some(_) | None => last.map(|last| last.entry_id + 1).or(ledger.entries),
+            };
             // A segment that was sealed with open transactions is terminated after the last of them.
             let mut end = entries.ok_or_else(|| not_ready(format!("{segment} is still being written")))?;
             while end > 0 {
-                let (start, mut is_old) = ((end - STEP_ENTRIES).max(0), false);
+                let start = (end - STEP_ENTRIES).max(0);
                 let mut next = Position::new(ledger.ledger_id, start);
                 while next.entry.0 < end {
                     for entry in self.read(next, Position::new(ledger.ledger_id, end - 1)).await? {
                         found.extend(index_of(entry.payload()).map(|index| (index, entry.position)));
-                        let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
-                        is_old |= stored_ms.or(entry.facts.publish_time_ms).is_some_and(|time_ms| time_ms < since_ms);
                         next = entry.position.next_entry();
                     }
                 }
-                if found.contains_key(&0) || found.is_empty() && is_old {
+                if found.contains_key(&0) {
                     return Ok(found);
                 }
                 end = start;

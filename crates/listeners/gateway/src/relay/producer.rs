@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::pieces::{Chunked, Cuts, Piece, Place, cut, uncut};
 use super::{ClientEnd, current, refusal};
 use crate::links::{PATIENCE, Relayed};
-use crate::{Gateway, LinkEvent, Links, ProducerId, now_ms};
+use crate::{Gateway, LinkEvent, Links, ProducerId};
 
 /// No publish is cut while pieces of this weight are unconfirmed. The listener has charged the publishes themselves.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -46,9 +46,6 @@ const MIXING_CHECK: Duration = Duration::from_secs(1);
 
 /// How many chunked messages are remembered. The threads of one producer can send several at once.
 const MAX_CHUNKED: usize = 32;
-
-/// How long before its publish time the chunks of a message are looked for, because that is the producer's clock.
-const CLOCK_SKEW_MS: u64 = 120_000;
 
 /// A later refusal is not marked as final, because the C++ client can crash on one for a send that has timed out.
 const PROMPT_REFUSAL: Duration = Duration::from_secs(1);
@@ -404,16 +401,29 @@ impl Relay {
 
     /// Copies the first `count` chunks of a message to its active segment, if a sealed one has them. Returns false if
     /// one has been deleted. They are read from storage, because the client may have sent them to an earlier relay.
+    ///
+    /// The newest segments are searched first, so only what was stored since the message began is read.
     async fn copy_chunks(&mut self, message: &Chunked, count: i32) -> Result<bool, BrokerError> {
         let (broker, layout) = (self.links.session().broker().clone(), self.layout.clone());
         let target = layout.route(message.hash).id;
-        let since_ms = message.publish_time_ms.min(now_ms()).saturating_sub(CLOCK_SKEW_MS);
-        for sealed in layout.segments.values().rev() {
-            if sealed.is_active() || !sealed.hash_range.contains((message.hash >> 16) as u16) {
-                continue;
+        let is_ancestor = |one: &&Segment| !one.is_active() && one.hash_range.contains((message.hash >> 16) as u16);
+        let ancestors: Vec<&Segment> = layout.segments.values().rev().filter(is_ancestor).collect();
+        let is_elsewhere = self.chunked.iter().any(|(known, _)| known == message);
+        if !is_elsewhere && !ancestors.is_empty() {
+            let segment = layout.segments[&target].topic(&self.request.topic);
+            let stats = broker.topic_internal_stats(&segment).await.ok();
+            let Some(confirmed) = stats.and_then(|stats| Position::parse(&stats.last_confirmed_entry)) else {
+                let why = format!("cannot find the last entry of {segment}");
+                return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, why));
+            };
+            let index_of = |entry| message.index_of(target, entry);
+            if broker.scalable().find_chunks(&segment, Some(confirmed), index_of).await?.contains_key(&(count - 1)) {
+                return Ok(true);
             }
+        }
+        for sealed in ancestors {
             let (segment, index_of) = (sealed.topic(&self.request.topic), |entry| message.index_of(sealed.id, entry));
-            let found = broker.scalable().find_chunks(&segment, since_ms, index_of).await?;
+            let found = broker.scalable().find_chunks(&segment, None, index_of).await?;
             if !found.contains_key(&(count - 1)) {
                 continue;
             }
@@ -442,8 +452,8 @@ impl Relay {
             }
             return Ok(true);
         }
-        // The active segment has confirmed the previous chunk, unless this relay knows that another one has.
-        Ok(!self.chunked.iter().any(|(known, _)| known == message))
+        // The previous chunk went to the active segment, unless this relay knows that it went to another one.
+        Ok(!is_elsewhere)
     }
 
     fn remember(&mut self, message: Chunked, segment: Option<SegmentId>) {
