@@ -5,7 +5,7 @@
 //! | 5 `replicated_from` | the source cluster |
 //! | 16 `schema_version` | the version that the same schema has in the remote cluster |
 //! | 22, 23: the transaction id | removed |
-//! | 1001 | the [`SourcePosition`] as three varints: epoch, ledger, entry |
+//! | 1001 | the [`SourcePosition`] as three varints: epoch, ledger, entry. A fourth is the broker's timestamp of the original, if that has one. |
 //! | 1002, 1003: the data of AMQP or MQTT | moved to the end |
 //!
 //! The last three are [`HulseField`]s. Pulsar's brokers and all clients skip them as unknown, so consumers see the
@@ -48,6 +48,8 @@ pub struct Header<'a> {
     pub marker_type: Option<i32>,
     /// Present in copies that a Hulse cluster has sent.
     pub source: Option<SourcePosition>,
+    /// When that cluster stored the original, in Unix milliseconds, if the copy tells.
+    pub source_stored_ms: Option<u64>,
     pub(crate) schema_version: Option<&'a [u8]>,
     /// Whether the producer has named the clusters that get the message.
     is_selective: bool,
@@ -62,6 +64,7 @@ pub struct Header<'a> {
 pub(crate) struct Additions<'a> {
     pub source_cluster: &'a str,
     pub source: Option<SourcePosition>,
+    pub source_stored_ms: Option<u64>,
     pub schema_version: Option<&'a [u8]>,
 }
 
@@ -82,7 +85,10 @@ impl<'a> Header<'a> {
                     header.has_local_fields = true;
                     header.native = HulseField::of(field.number, false).zip(field.bytes().ok());
                     if field.number == SOURCE_POSITION {
-                        header.source = field.bytes().ok().and_then(SourcePosition::decode);
+                        let mut numbers = field.bytes().unwrap_or_default();
+                        header.source = SourcePosition::decode(&mut numbers);
+                        // Further bytes are ignored, so that a later version can add some.
+                        header.source_stored_ms = encoding::decode_varint(&mut numbers).ok();
                     }
                 }
                 _ => {}
@@ -128,7 +134,7 @@ impl<'a> Header<'a> {
         }
         write_field(REPLICATED_FROM, additions.source_cluster.as_bytes(), scratch);
         if let Some(source) = additions.source {
-            source.encode(scratch);
+            source.encode(additions.source_stored_ms, scratch);
         }
         // Version 0.3.0 takes the last of Hulse's fields for this one, even if that is the source position.
         if let Some((field, bytes)) = self.native.filter(|_| !runtime::has_injected_bug("two owners of field 1001")) {
@@ -175,16 +181,17 @@ impl SourcePosition {
         format!("{}{source_cluster}/{}/{}", crate::PREFIX, self.epoch, self.position.ledger.0)
     }
 
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, stored_ms: Option<u64>, out: &mut Vec<u8>) {
         let numbers = [self.epoch, self.position.ledger.0 as u64, self.position.entry.0 as u64];
+        let numbers = numbers.into_iter().chain(stored_ms);
         encoding::encode_key(SOURCE_POSITION, WireType::LengthDelimited, out);
-        encoding::encode_varint(numbers.into_iter().map(encoding::encoded_len_varint).sum::<usize>() as u64, out);
-        numbers.into_iter().for_each(|number| encoding::encode_varint(number, out));
+        encoding::encode_varint(numbers.clone().map(encoding::encoded_len_varint).sum::<usize>() as u64, out);
+        numbers.for_each(|number| encoding::encode_varint(number, out));
     }
 
-    /// Bytes after the three numbers are ignored, so that a later version can add some.
-    fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let mut next = || encoding::decode_varint(&mut bytes).ok();
+    /// Takes the three numbers from the start of `bytes`.
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let mut next = || encoding::decode_varint(&mut *bytes).ok();
         Some(Self { epoch: next()?, position: position_of(next()?, next()?)? })
     }
 }
@@ -211,9 +218,15 @@ mod tests {
     use super::*;
 
     fn copy(block: &PayloadBlock, source: SourcePosition, schema_version: Option<&[u8]>) -> PayloadBlock {
-        let additions = Additions { source_cluster: "a", source: Some(source), schema_version };
+        copy_with(
+            block,
+            &Additions { source_cluster: "a", source: Some(source), source_stored_ms: None, schema_version },
+        )
+    }
+
+    fn copy_with(block: &PayloadBlock, additions: &Additions<'_>) -> PayloadBlock {
         let mut out = BytesMut::new();
-        Header::of(block).unwrap().write_copy(block, &additions, CommandSend::default(), &mut Vec::new(), &mut out);
+        Header::of(block).unwrap().write_copy(block, additions, CommandSend::default(), &mut Vec::new(), &mut out);
         let frame = FrameDecoder::new(1 << 20).decode(&mut out).unwrap().unwrap();
         assert!(out.is_empty());
         frame.payload.unwrap()
@@ -226,6 +239,17 @@ mod tests {
         let copy = copy(&PayloadBlock::build(&metadata, b"hello"), source, None);
         assert_eq!(copy.metadata().unwrap(), b"\x0a\x01p\x10\x07\x18\x00\x2a\x01a\xca\x3e\x04\xac\x02\x05\x06");
         assert_eq!(source.sequence_name("a"), "pulsar.repl.a/300/5");
+        assert_eq!(Header::of(&copy).unwrap().source_stored_ms, None);
+    }
+
+    #[test]
+    fn the_time_of_storing_follows_the_position() {
+        let source = Some(SourcePosition { epoch: 4, position: Position::new(5, 6) });
+        let additions = Additions { source_cluster: "a", source, source_stored_ms: Some(300), schema_version: None };
+        let copy = copy_with(&PayloadBlock::build_encoded(b"\x0a\x01p", b"x"), &additions);
+        assert_eq!(copy.metadata().unwrap(), b"\x0a\x01p\x2a\x01a\xca\x3e\x05\x04\x05\x06\xac\x02");
+        let header = Header::of(&copy).unwrap();
+        assert_eq!((header.source, header.source_stored_ms), (source, Some(300)));
     }
 
     #[test]

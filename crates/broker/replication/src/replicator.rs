@@ -311,7 +311,12 @@ impl Replicator {
             ..CommandSend::default()
         };
         let source = self.route.epoch.map(|epoch| SourcePosition { epoch, position: entry.position });
-        let additions = Additions { source_cluster: &self.route.local, source, schema_version };
+        let additions = Additions {
+            source_cluster: &self.route.local,
+            source,
+            source_stored_ms: entry.stored_ms(),
+            schema_version,
+        };
         if link.frames.is_empty() {
             link.frames.reserve(upcoming_bytes);
         }

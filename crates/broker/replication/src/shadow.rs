@@ -47,7 +47,7 @@ pub fn source_of_producer(name: &str, shadow: &TopicName) -> Option<TopicName> {
 pub fn announcement(id: &MessageIdData) -> PayloadBlock {
     let mut metadata = MessageMetadata { marker_type: Some(0), ..MessageMetadata::default() }.encode_to_vec();
     if let Some(position) = position_of(id.ledger_id, id.entry_id) {
-        SourcePosition { epoch: 0, position }.encode(&mut metadata);
+        SourcePosition { epoch: 0, position }.encode(None, &mut metadata);
     }
     PayloadBlock::build_encoded(&metadata, &[])
 }

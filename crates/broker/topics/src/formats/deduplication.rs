@@ -5,9 +5,10 @@
 //! | A producer's | Its last id, as in Pulsar |
 //! | `hulse.dedup.ids-1:RUNS:PRODUCER` | Its floor. A run is `DISTANCE+MORE,` or `DISTANCE,` from the id before it. |
 //! | `hulse.dedup.time-1:PRODUCER` | The latest publish time of the copies from one ledger of another cluster |
+//! | `hulse.dedup.stored-1:PRODUCER` | The latest time at which that cluster stored one of their originals |
 //! | `hulse.dedup.end-1:LEDGER:ENTRY`, the last entry that is covered | A checksum of all other properties |
 //!
-//! Pulsar and releases up to 0.4.0 take the last three for producers, and carry them along. The checksum tells whether
+//! Pulsar and releases up to 0.4.0 take all but the first for producers, and carry them along. The checksum tells whether
 //! such a broker has changed the snapshot.
 
 use std::fmt::Write as _;
@@ -21,6 +22,7 @@ use crate::topic::StoredIds;
 pub(crate) const RESERVED_PREFIX: &str = "hulse.dedup.";
 const IDS: &str = "hulse.dedup.ids-1:";
 const TIME: &str = "hulse.dedup.time-1:";
+const STORED: &str = "hulse.dedup.stored-1:";
 const END: &str = "hulse.dedup.end-1:";
 
 pub(crate) type Properties = Vec<(String, i64)>;
@@ -44,9 +46,12 @@ pub(crate) fn verify(properties: &mut Properties) -> Option<Position> {
     end
 }
 
-/// Returns the property for what the last id does not say.
-pub(crate) fn details(producer: &str, ids: &StoredIds) -> Option<(String, i64)> {
-    let Some((floor, runs)) = ids.details() else { return Some((format!("{TIME}{producer}"), ids.published_ms?)) };
+/// Returns the properties for what the last id does not say.
+pub(crate) fn details(producer: &str, ids: &StoredIds) -> Properties {
+    let Some((floor, runs)) = ids.details() else {
+        let times = [(TIME, ids.published_ms), (STORED, ids.stored_ms)];
+        return times.into_iter().filter_map(|(prefix, ms)| Some((format!("{prefix}{producer}"), ms?))).collect();
+    };
     let (mut name, mut before) = (IDS.to_owned(), floor);
     for &(first, last) in runs {
         let _ = match last.abs_diff(first) {
@@ -55,7 +60,7 @@ pub(crate) fn details(producer: &str, ids: &StoredIds) -> Option<(String, i64)> 
         };
         before = last;
     }
-    Some((name + ":" + producer, floor))
+    vec![(name + ":" + producer, floor)]
 }
 
 pub(crate) fn producers(properties: impl IntoIterator<Item = (String, i64)>) -> HashMap<String, StoredIds> {
@@ -70,6 +75,8 @@ pub(crate) fn producers(properties: impl IntoIterator<Item = (String, i64)>) -> 
         } else if let Some(ids) = name.strip_prefix(TIME).and_then(|producer| producers.get_mut(producer)) {
             // Copies leave no gaps.
             ids.published_ms = ids.details().is_none().then_some(value);
+        } else if let Some(ids) = name.strip_prefix(STORED).and_then(|producer| producers.get_mut(producer)) {
+            ids.stored_ms = ids.details().is_none().then_some(value);
         }
     }
     producers

@@ -222,13 +222,14 @@ fn with_sequence_ids<T>(
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
     // A copy is recognized by the position of its original, whatever its producer did.
     if metadata.replicated_from.is_some()
-        && let Some((cluster, source)) = replication::Header::of(&block)
-            .and_then(|header| header.original())
-            .or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
+        && let Some(header) = replication::Header::of(&block)
+        && let Some((cluster, source)) =
+            header.original().or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
     {
         let (name, entry) = (source.sequence_name(cluster), source.position.entry.0);
         let published_ms = Some(metadata.publish_time_ms as i64);
-        return Some(what(SequenceIds { published_ms, ..SequenceIds::in_order(&name, entry, entry) }));
+        let stored_ms = header.source_stored_ms.map(u64::cast_signed);
+        return Some(what(SequenceIds { published_ms, stored_ms, ..SequenceIds::in_order(&name, entry, entry) }));
     }
     if ProducerSequence::of(&metadata).is_some() || metadata.producer_name.starts_with(broker_types::REST_PRODUCER) {
         return None;

@@ -35,6 +35,8 @@ pub(super) struct SequenceIds<'a> {
     pub is_continued: bool,
     /// The publish time of a copy whose id is its position in another cluster.
     pub published_ms: Option<i64>,
+    /// When that cluster stored the original, if the copy tells.
+    pub stored_ms: Option<i64>,
 }
 
 impl<'a> SequenceIds<'a> {
@@ -66,17 +68,25 @@ impl<'a> SequenceIds<'a> {
             (Some(index), Some(count)) => index < count.saturating_sub(1),
             _ => false,
         };
-        Some(Self { producer: metadata.producer_name, first, last, runs, is_continued, published_ms: None })
+        Some(Self {
+            producer: metadata.producer_name,
+            first,
+            last,
+            runs,
+            is_continued,
+            published_ms: None,
+            stored_ms: None,
+        })
     }
 
     /// Returns the ids of an entry that follows all lower ones.
     pub(super) fn in_order(producer: &'a str, first: i64, last: i64) -> Self {
-        Self { producer, first, last, runs: Vec::new(), is_continued: false, published_ms: None }
+        Self { producer, first, last, runs: Vec::new(), is_continued: false, published_ms: None, stored_ms: None }
     }
 
     pub(super) fn with_producer(self, producer: &str) -> SequenceIds<'_> {
-        let Self { first, last, runs, is_continued, published_ms, .. } = self;
-        SequenceIds { producer, first, last, runs, is_continued, published_ms }
+        let Self { first, last, runs, is_continued, published_ms, stored_ms, .. } = self;
+        SequenceIds { producer, first, last, runs, is_continued, published_ms, stored_ms }
     }
 
     /// The ids of the messages, in ascending order.

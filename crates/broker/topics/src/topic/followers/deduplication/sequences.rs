@@ -110,7 +110,9 @@ impl Sequences {
         let stored = &mut self.producer_state(message.producer).stored;
         StoredIds::replay(stored, message);
         if let Some(ids) = stored {
-            (ids.last, ids.published_ms) = (ids.last.min(told), None);
+            ids.last = ids.last.min(told);
+            ids.published_ms = None;
+            ids.stored_ms = None;
         }
     }
 
@@ -276,12 +278,13 @@ impl Sequences {
             if left < MAX_DETAIL_BYTES / 2 {
                 ids.raise_floor(ids.last);
             }
-            match snapshot::details(name, ids).filter(|(text, _)| text.len() + SNAPSHOT_OVERHEAD_BYTES <= left) {
-                Some(property) => {
-                    left -= property.0.len() + SNAPSHOT_OVERHEAD_BYTES;
-                    properties.push(property);
-                }
-                None => *ids = StoredIds::up_to(ids.last),
+            let details = snapshot::details(name, ids);
+            let bytes: usize = details.iter().map(|(text, _)| text.len() + SNAPSHOT_OVERHEAD_BYTES).sum();
+            if bytes <= left {
+                left -= bytes;
+                properties.extend(details);
+            } else {
+                *ids = StoredIds::up_to(ids.last);
             }
         }
     }

@@ -21,6 +21,8 @@ pub struct StoredIds {
     runs: Vec<Run>,
     /// The latest publish time of the stored copies, if it is known for all of them.
     pub(crate) published_ms: Option<i64>,
+    /// The latest time at which their cluster stored one of the originals, if it is known for all of them.
+    pub(crate) stored_ms: Option<i64>,
 }
 
 impl StoredIds {
@@ -30,11 +32,11 @@ impl StoredIds {
     }
 
     pub(crate) fn up_to(last: i64) -> Self {
-        Self { last, floor: last, runs: Vec::new(), published_ms: None }
+        Self { last, floor: last, runs: Vec::new(), published_ms: None, stored_ms: None }
     }
 
     pub(crate) fn new(last: i64, floor: i64, runs: &[Run]) -> Self {
-        let mut ids = Self { last, floor, runs: Vec::new(), published_ms: None };
+        let mut ids = Self { last, floor, runs: Vec::new(), published_ms: None, stored_ms: None };
         ids.insert(runs);
         ids
     }
@@ -54,17 +56,24 @@ impl StoredIds {
 
     /// Whether a copy has a known position but cannot be one of the stored ones. Its cluster has then been restored from
     /// a backup or set up again, and uses the positions a second time.
+    ///
+    /// A resend has the times of its first copy, so either time can prove that. The publish time, which a slow
+    /// producer's clock sets back, is all that Pulsar's copies have.
     pub(super) fn are_reused_by(&self, copy: &SequenceIds<'_>) -> bool {
-        copy.first <= self.last && self.published_ms.is_some() && copy.published_ms > self.published_ms
+        let is_later = |new: Option<i64>, latest: Option<i64>| latest.is_some() && new > latest;
+        copy.first <= self.last
+            && (is_later(copy.stored_ms, self.stored_ms) || is_later(copy.published_ms, self.published_ms))
     }
 
     /// Records an entry that has become durable.
     pub(super) fn add(known: &mut Option<Self>, entry: &SequenceIds<'_>) {
         let ids = known.get_or_insert_with(|| Self {
             published_ms: entry.published_ms,
+            stored_ms: entry.stored_ms,
             ..Self::up_to(entry.lowest().min(0).saturating_sub(1))
         });
         ids.published_ms = ids.published_ms.zip(entry.published_ms).map(|(before, new)| before.max(new));
+        ids.stored_ms = ids.stored_ms.zip(entry.stored_ms).map(|(before, new)| before.max(new));
         let is_overtaken = entry.first <= ids.last;
         ids.last = ids.last.max(entry.last);
         if !entry.runs.is_empty() {
@@ -105,6 +114,7 @@ impl StoredIds {
         if known.as_ref().is_some_and(|ids| entry.first <= ids.last && ids.contains(entry.lowest())) {
             *known = Some(Self {
                 published_ms: entry.published_ms,
+                stored_ms: entry.stored_ms,
                 ..Self::new(entry.last, entry.lowest().saturating_sub(1), &[])
             });
         }

@@ -425,11 +425,31 @@ fn a_copy_that_is_younger_than_all_stored_ones_is_new() {
 }
 
 #[test]
+fn a_copy_whose_original_was_stored_later_is_new_whatever_its_publish_time() {
+    use Verdict::{Duplicate, New};
+
+    let copy = |entry, stored_ms| SequenceIds { published_ms: Some(5), stored_ms, ..single("a", entry) };
+    let mut sequences = Sequences::default();
+    let history = [(0, 20, New), (1, 21, New), (0, 20, Duplicate), (0, 30, New), (1, 30, New), (0, 30, Duplicate)];
+    for (entry, ms, expected) in history {
+        assert_eq!(sequences.classify(copy(entry, Some(ms)), 0, 0), expected, "{entry} at {ms}");
+        sequences.stored(0);
+        sequences = Sequences::restore(sequences.snapshot(1), 0);
+    }
+    let golden = [("a", 1), ("hulse.dedup.time-1:a", 5), ("hulse.dedup.stored-1:a", 30)];
+    assert_eq!(sequences.snapshot(1), golden.map(|(name, value)| (name.to_owned(), value)));
+    // An upgraded broker resends what its earlier release has sent without that time.
+    assert_eq!(sequences.classify(copy(2, None), 0, 0), New);
+    sequences.stored(0);
+    assert_eq!(sequences.classify(copy(2, Some(40)), 0, 0), Duplicate);
+}
+
+#[test]
 fn golden_snapshot() {
     let ids = StoredIds::new(1, 1, &[(3, 3), (5, 8)]);
     let golden = [("p:1", 1), ("hulse.dedup.ids-1:2,2+3,:p:1", 1), ("hulse.dedup.end-1:3:4", 7_127_754_875)];
     let mut golden = golden.map(|(name, value)| (name.to_owned(), value)).to_vec();
-    let written = vec![("p:1".to_owned(), 1), snapshot::details("p:1", &ids).unwrap()];
+    let written = [vec![("p:1".to_owned(), 1)], snapshot::details("p:1", &ids)].concat();
     assert_eq!(snapshot::seal(written, Position::new(3, 4)), golden);
     golden.reverse();
     assert_eq!(snapshot::verify(&mut golden), Some(Position::new(3, 4)));
