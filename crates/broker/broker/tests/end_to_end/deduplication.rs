@@ -144,6 +144,33 @@ async fn store_and_crash(env: &TestEnv, ids: std::ops::Range<u64>) -> Vec<Positi
 }
 
 #[tokio::test]
+async fn a_replay_counts_sequence_ids_for_the_producer_that_has_sent_them() {
+    let env = TestEnv::new();
+    let broker = env.start_with(config()).await;
+    let mut client = Client::new(&broker);
+    let request = client.producer(TOPIC, Some("stranger"));
+    let (impostor, _) = broker.internal_session().create_producer(request).await.unwrap();
+    let node = env.store.get(CURSOR).await.unwrap().unwrap().value;
+    // Its message carries the producer name `p`.
+    send_ids(&impostor, [100]);
+    assert_eq!(receipts(&mut client, 1).await, "100");
+    broker.shutdown().await;
+    env.store.put(CURSOR, node, Expected::Any).await.unwrap();
+
+    let broker = env.start_with(config()).await;
+    let mut client = Client::new(&broker);
+    let (producer, last) = connect(&mut client).await.unwrap();
+    assert_eq!(last, -1);
+    send_ids(&producer, [0]);
+    assert_eq!(receipts(&mut client, 1).await, "0");
+    let mut other = Client::new(&broker);
+    let request = other.producer(TOPIC, Some("stranger"));
+    let (_impostor, created) = broker.internal_session().create_producer(request).await.unwrap();
+    assert_eq!(created.last_sequence_id, 100);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
 async fn entries_after_the_last_snapshot_are_replayed() {
     let env = TestEnv::new();
     store_and_crash(&env, 0..4).await;

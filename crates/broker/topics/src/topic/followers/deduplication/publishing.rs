@@ -2,6 +2,7 @@
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
+use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 
 use super::numbering::SequenceIds;
@@ -35,6 +36,7 @@ impl Deduplication {
         // Use the producer's registered name, because a message's metadata may claim another one. A replicator sends
         // the messages of many producers.
         let judge = |message: SequenceIds<'_>| {
+            let claims_other_name = !producer.is_replicator && message.producer != &*producer.name;
             let name = if producer.is_replicator { message.producer } else { &*producer.name };
             let name = if runtime::has_injected_bug("producers share sequence ids") { "" } else { name };
             let verdict = state.sequences.classify(message.with_producer(name), token, ctx.now.monotonic_ms);
@@ -44,6 +46,10 @@ impl Deduplication {
                 && let Some(rest) = remainder::new_messages(stored, publish, max_bytes)
             {
                 *publish = rest;
+            }
+            // A replay knows only the stored name. It would count the ids for that producer, and drop its next messages.
+            if claims_other_name && matches!(verdict, Verdict::New | Verdict::PartlyNew) {
+                set_producer_name(publish, &producer.name);
             }
             verdict
         };
@@ -184,4 +190,18 @@ impl Deduplication {
             state.waiting.push(joining);
         }
     }
+}
+
+/// Appends the name to the metadata. The last value of a Protobuf field counts, and unknown fields stay as they are.
+#[cold]
+fn set_producer_name(publish: &mut Publish, name: &str) {
+    const PRODUCER_NAME: u32 = 1;
+
+    let Ok(block) = PayloadBlock::parse(publish.payload.clone()) else { return };
+    let (Ok(metadata), Ok(payload)) = (block.metadata(), block.payload()) else { return };
+    let mut metadata = metadata.to_vec();
+    prost::encoding::string::encode(PRODUCER_NAME, &name.to_owned(), &mut metadata);
+    let named = PayloadBlock::build_encoded(&metadata, &payload);
+    publish.payload_crc = crc32c::crc32c(named.bytes());
+    publish.payload = named.into_bytes();
 }
