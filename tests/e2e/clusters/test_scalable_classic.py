@@ -219,19 +219,18 @@ def test_the_chunks_before_a_split_are_copied_to_the_child(configured, is_killed
             assert client.subscribe("x", name, kind).receive(30_000).data() == b"01234"
 
 
-def test_chunks_are_found_behind_the_messages_of_a_slow_clock(configured):
-    # Without the broker's timestamps, the publish times are all that the entries have.
-    server, now = configured(brokerEntryMetadataInterceptors=""), int(time.time() * 1000)
+def test_a_new_relay_finds_chunks_behind_other_messages(server):
+    ahead = int(time.time() * 1000) + 3_600_000
     create(server, "x", "s")
     for index in range(2):
         connection = wire.Connection(server.port, 60)
         connection.command(wire.PRODUCER, field(1, "x") + field(2, 1) + field(3, 1) + field(4, f"wire-{index}"))
         connection.read()
-        chunk = field(3, now) + field(6, "a") + field(26, "wire-0") + field(27, 2) + field(28, 2) + field(29, index)
+        chunk = field(3, ahead) + field(6, "a") + field(26, "wire-0") + field(27, 2) + field(28, 2) + field(29, index)
         assert wire.send(connection, b"%d" % index, more=chunk)[0] == wire.SEND_RECEIPT
         if index == 0:
             for _ in range(70):
-                assert wire.send(connection, b"old", more=field(3, 1) + field(6, "a"))[0] == wire.SEND_RECEIPT
+                assert wire.send(connection, b"old", more=field(6, "a"))[0] == wire.SEND_RECEIPT
             change(server, "x", 0)
         connection.close()
     with contextlib.closing(quiet_client(server)) as client:
