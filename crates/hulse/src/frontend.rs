@@ -321,6 +321,14 @@ impl Frontend {
         let web_service_url_tls = broker_https_url.or(https_url);
         let web_service_url = broker_http_url.or(http_url).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
         let budget = *budget;
+        // The broker protects this state also if its own worker or Kafka listener is off.
+        let value_of = |key: &str| {
+            let mut all = deployment.runtime.iter().chain(deployment.functions.runtime());
+            all.find(|(name, _)| *name == key).map(|(_, value)| value.clone()).unwrap_or_default()
+        };
+        let kafka_metadata_tenant = value_of("kafkaMetadataTenant");
+        let function_metadata_topic =
+            format!("persistent://{}/{}", value_of("pulsarFunctionsNamespace"), value_of("functionMetadataTopicName"));
         let configure = move |keys: &ServingKeys, load_balancer: Option<&LoadBalancerKeys>| BrokerConfig {
             load_balancing: load_balancer.map(LoadBalancerKeys::settings).unwrap_or_default(),
             cluster: cluster.clone(),
@@ -329,6 +337,8 @@ impl Frontend {
                 max_active: hulse_config::limit(keys.max_active_transactions).map(|limit| limit as usize),
             }),
             offload: offload.clone(),
+            function_metadata_topic: function_metadata_topic.clone(),
+            kafka_metadata_tenant: kafka_metadata_tenant.clone(),
             broker_id: broker_id.clone(),
             service_url: service_url.clone(),
             service_url_tls: service_url_tls.clone(),

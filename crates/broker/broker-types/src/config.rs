@@ -12,6 +12,7 @@ use crate::limits::RatesConfig;
 use crate::load_balancing::LoadBalancing;
 use crate::replication::ReplicationConfig;
 use crate::schema::SchemaCompatibility;
+use crate::system_topics::DEFAULT_FUNCTION_METADATA;
 
 /// The kind of topic that is created automatically on first use (`allowAutoTopicCreationType`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -259,6 +260,11 @@ pub struct BrokerConfig {
     pub failure_domains: bool,
     /// `enablePackagesManagement`
     pub packages: bool,
+    /// The full name of `functionMetadataTopicName` in `pulsarFunctionsNamespace`. Only its retention keeps the
+    /// functions and connectors.
+    pub function_metadata_topic: String,
+    /// `kafkaMetadataTenant`. Its system logs also serve the clients of other tenants.
+    pub kafka_metadata_tenant: String,
     /// `forceDeleteTenantAllowed`
     pub force_delete_tenant_allowed: bool,
     /// `forceDeleteNamespaceAllowed`
@@ -437,6 +443,8 @@ impl Default for BrokerConfig {
             max_namespaces_per_tenant: None,
             failure_domains: false,
             packages: false,
+            function_metadata_topic: DEFAULT_FUNCTION_METADATA.to_owned(),
+            kafka_metadata_tenant: "public".to_owned(),
             force_delete_tenant_allowed: false,
             force_delete_namespace_allowed: false,
             max_subscriptions_per_topic: None,

@@ -11,7 +11,7 @@ use pulsar_proto::TopicName;
 use runtime::HashMap;
 
 use crate::limits::SharedLimits;
-use crate::system_topics::{holds_rocketmq_messages, is_amqp_delayed, is_function_metadata, is_system};
+use crate::system_topics::{DEFAULT_FUNCTION_METADATA, holds_rocketmq_messages, is_amqp_delayed, is_system};
 
 /// The current policies of a namespace and its topics. They are read only when a topic opens or its policies change.
 pub struct EffectivePolicies {
@@ -36,6 +36,8 @@ struct State {
     log_records: HashMap<TopicName, KnownRecord>,
     /// The broker's retention.
     default_retention: RetentionPolicies,
+    /// The full name of the topic that has the functions and connectors.
+    function_metadata_topic: String,
     is_loaded: bool,
     /// Topics have stopped waiting for `topic_policies`, which have not been read yet.
     is_provisional: bool,
@@ -60,6 +62,7 @@ impl EffectivePolicies {
             group,
             log_records: HashMap::default(),
             default_retention: RetentionPolicies::default(),
+            function_metadata_topic: DEFAULT_FUNCTION_METADATA.to_owned(),
         };
         Self { state: RwLock::new(state) }
     }
@@ -68,6 +71,13 @@ impl EffectivePolicies {
     #[must_use]
     pub fn with_default_retention(mut self, retention: RetentionPolicies) -> Self {
         self.state.get_mut().default_retention = retention;
+        self
+    }
+
+    /// Names the topic that has the functions and connectors, from which no policy discards.
+    #[must_use]
+    pub fn with_function_metadata(mut self, topic: String) -> Self {
+        self.state.get_mut().function_metadata_topic = topic;
         self
     }
 
@@ -89,7 +99,7 @@ impl EffectivePolicies {
         let mut all = layers.fold(state.namespace.clone(), |below, own| Arc::new(below.of_topic(own)));
         if is_amqp_delayed(topic) || holds_rocketmq_messages(topic) {
             keep_waiting_messages(Arc::make_mut(&mut all));
-        } else if is_function_metadata(topic) {
+        } else if topic.as_str() == state.function_metadata_topic {
             let Effective { compaction_threshold_bytes, is_in_doubt, .. } = *all;
             all = Arc::new(Effective { compaction_threshold_bytes, is_in_doubt, ..all.discarding_nothing() });
         }
@@ -270,5 +280,8 @@ mod tests {
         let unlimited = RetentionPolicies { retention_time_in_minutes: -1, retention_size_in_mb: -1 };
         assert_eq!(on("public/functions/metadata").retention, Some(unlimited));
         assert!(!on("public/functions/metadata").is_in_doubt);
+        let moved = EffectivePolicies::new(namespace, SharedLimits::default())
+            .with_function_metadata("persistent://a/b/jobs".to_owned());
+        assert_eq!(moved.enforced_on(&TopicName::parse("a/b/jobs").unwrap()), on("public/functions/metadata"));
     }
 }

@@ -2,6 +2,11 @@
 
 use pulsar_proto::TopicName;
 
+use crate::config::BrokerConfig;
+
+/// The default of [`BrokerConfig::function_metadata_topic`].
+pub(crate) const DEFAULT_FUNCTION_METADATA: &str = "persistent://public/functions/metadata";
+
 /// The local name of the topic in which the messages of a namespace's delayed AMQP exchanges wait.
 pub const AMQP_DELAYED: &str = "__amqp_delayed__";
 
@@ -30,12 +35,12 @@ pub fn is_system(topic: &TopicName) -> bool {
 ///
 /// No policy and no request about a whole namespace discards any of it. It is deleted with its tenant, or by a forced
 /// deletion that names the topic.
-pub fn holds_broker_state(topic: &TopicName) -> bool {
+pub fn holds_broker_state(topic: &TopicName, config: &BrokerConfig) -> bool {
     is_system_log(topic)
         || is_coordinator(topic)
         || is_coordinator_log(topic)
         || holds_rocketmq_messages(topic)
-        || is_function_metadata(topic)
+        || topic.as_str() == config.function_metadata_topic
 }
 
 /// Whether the topic is one of Kafka's system logs, of which each tenant has its own. The other state serves all tenants.
@@ -48,11 +53,6 @@ pub(crate) fn holds_rocketmq_messages(topic: &TopicName) -> bool {
     let name = topic.local_name();
     is_in_reserved_namespace(topic)
         && (name.starts_with("SCHEDULE_") && name.contains("_TOPIC") || name == "RMQ_SYS_TRANS_HALF_TOPIC")
-}
-
-/// Whether the topic has the functions and connectors, by its default name. Only its retention keeps them.
-pub(crate) fn is_function_metadata(topic: &TopicName) -> bool {
-    topic.as_str() == "persistent://public/functions/metadata"
 }
 
 fn is_in_reserved_namespace(topic: &TopicName) -> bool {

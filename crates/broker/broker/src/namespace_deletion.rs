@@ -37,12 +37,16 @@ impl Broker {
     /// keep for this tenant. Otherwise it changes nothing.
     pub async fn delete_state_namespaces(&self, tenant: &Found<Tenant>) -> Result<(), BrokerError> {
         let Tenant(name) = tenant.name();
+        if *name == self.config().kafka_metadata_tenant {
+            return Ok(());
+        }
         let finder = self.find().within(tenant.guard());
         let mut namespaces = Vec::new();
         for name in self.namespaces(name).await? {
             let Ok(name) = NamespaceName::parse(&name) else { return Ok(()) };
             let topics = self.all_topics(&name).await?;
-            let is_disposable = |topic| holds_tenant_state(topic) || is_system(topic) && !holds_broker_state(topic);
+            let is_disposable =
+                |topic| holds_tenant_state(topic) || is_system(topic) && !holds_broker_state(topic, self.config());
             if !topics.iter().any(holds_tenant_state) || !topics.iter().all(is_disposable) {
                 return Ok(());
             }
@@ -109,7 +113,8 @@ impl Broker {
     }
 
     async fn check_no_broker_state(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        let Some(topic) = self.all_topics(namespace).await?.into_iter().find(holds_broker_state) else { return Ok(()) };
+        let topics = self.all_topics(namespace).await?;
+        let Some(topic) = topics.iter().find(|topic| holds_broker_state(topic, self.config())) else { return Ok(()) };
         let message = format!(
             "Cannot delete non empty namespace: {topic} holds the brokers' state. To discard that, delete the tenant, \
              or delete that topic with --force"
@@ -199,7 +204,7 @@ impl Broker {
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
             let topic = parse(&topic)?;
             match bundle.covers(&topic) {
-                true if force && !holds_broker_state(&topic) => {
+                true if force && !holds_broker_state(&topic, self.config()) => {
                     ignore_not_found(self.delete_topic(&finder.topic(&topic).await?, true).await)?
                 }
                 true => {

@@ -588,7 +588,7 @@ impl Broker {
     /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
     /// ledger that is being written is kept with its contents. A compacted ledger is deleted.
     pub async fn truncate_topic(&self, topic: &Found<TopicName>) -> Result<(), BrokerError> {
-        check_not_system_topic(topic.name(), "Truncation")?;
+        check_not_system_topic(topic.name(), self.config(), "Truncation")?;
         let request = || ForwardedRequest::Truncate { incarnation: topic.incarnation() };
         self.at_owner(topic.name(), || self.truncate_here(topic), request).await
     }
@@ -612,7 +612,7 @@ impl Broker {
     /// and idempotent. Fails with `NotAllowed` for a partitioned topic.
     pub async fn terminate_topic(&self, found: &Found<TopicName>) -> Result<Position, BrokerError> {
         let topic = found.name();
-        check_not_system_topic(topic, "Termination")?;
+        check_not_system_topic(topic, self.config(), "Termination")?;
         self.check_not_partitioned(topic, "Termination of a partitioned topic is not allowed").await?;
         self.scalable().mark_if_migrated(topic).await?;
         self.inner().router.ask_found_topic(found, |reply| TopicRequest::Terminate { reply }).await
@@ -673,8 +673,12 @@ pub(crate) fn bit_set(first: u32, end: u32) -> Box<[i64]> {
 }
 
 /// Refuses an operation on a system topic, because it would break topic policies or discard the brokers' state.
-fn check_not_system_topic(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
-    if broker_types::is_system(topic) || broker_types::holds_broker_state(topic) {
+fn check_not_system_topic(
+    topic: &TopicName,
+    config: &broker_types::BrokerConfig,
+    what: &str,
+) -> Result<(), BrokerError> {
+    if broker_types::is_system(topic) || broker_types::holds_broker_state(topic, config) {
         return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{what} of a system topic is not allowed")));
     }
     Ok(())

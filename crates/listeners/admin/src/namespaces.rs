@@ -319,7 +319,9 @@ impl TopicSelection {
     ) -> Result<Vec<(TopicName, String)>, Refusal> {
         self.check_bundle(admin).await?;
         let mut all = Vec::new();
-        for topic in self.topics(admin).await?.into_iter().filter(|topic| !holds_broker_state(topic)) {
+        let mut topics = self.topics(admin).await?;
+        topics.retain(|topic| !holds_broker_state(topic, admin.broker.config()));
+        for topic in topics {
             let names = match &self.subscription {
                 Some(one) => vec![one.clone()],
                 None => admin.broker.subscriptions(&topic).await?,

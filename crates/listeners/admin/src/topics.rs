@@ -260,7 +260,7 @@ async fn remove(
 ) -> Answer {
     crate::scalable::check_not_segment(&topic)?;
     let found = meant.topic(&admin, &topic).await?;
-    check_may_delete(&topic, &query)?;
+    check_may_delete(&admin, &topic, &query)?;
     if admin.broker.partitioned_metadata(&topic).await?.is_some() {
         let reason = format!(
             "{topic} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."
@@ -389,14 +389,14 @@ async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Quer
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
     let found = found?;
-    check_may_delete(&topic, &query)?;
+    check_may_delete(&admin, &topic, &query)?;
     admin.broker.delete_partitioned_topic(&found, query.force()).await?;
     reply::no_content()
 }
 
 /// The brokers' state is in use even while its topic has no producer or consumer.
-fn check_may_delete(topic: &TopicName, query: &ForceQuery) -> Result<(), Refusal> {
-    if holds_broker_state(topic) && !query.force() {
+fn check_may_delete(admin: &Admin, topic: &TopicName, query: &ForceQuery) -> Result<(), Refusal> {
+    if holds_broker_state(topic, admin.broker.config()) && !query.force() {
         return Err(Refusal::precondition(format!("{topic} holds the brokers' state: use --force to discard that")));
     }
     Ok(())

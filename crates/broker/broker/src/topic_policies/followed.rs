@@ -167,7 +167,8 @@ impl FollowedNamespaces {
                 return followed.clone();
             }
             let of_namespace = namespace.effective_policies(&self.settings.current().policies());
-            let effective = EffectivePolicies::new(of_namespace, namespace.group.clone());
+            let effective = EffectivePolicies::new(of_namespace, namespace.group.clone())
+                .with_function_metadata(self.config.function_metadata_topic.clone());
             let followed =
                 Arc::new(FollowedNamespace::new(effective.with_default_retention(self.default_retention.clone())));
             all.insert(name.clone(), followed.clone());

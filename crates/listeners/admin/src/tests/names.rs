@@ -121,6 +121,36 @@ fn a_request_about_a_namespace_keeps_the_state_of_the_brokers() {
 }
 
 #[test]
+fn the_state_of_the_brokers_is_kept_under_its_configured_names() {
+    let config = BrokerConfig {
+        force_delete_namespace_allowed: true,
+        force_delete_tenant_allowed: true,
+        function_metadata_topic: "persistent://public/jobs/all".to_owned(),
+        kafka_metadata_tenant: "kafka".to_owned(),
+        ..Default::default()
+    };
+    with_fixture(config, Settings::default(), async |fixture| {
+        let broker = &fixture.admin.broker;
+        let cluster = &broker.config().cluster;
+        fixture.check(&format!(r#"PUT /admin/v2/tenants/kafka {{"allowedClusters":["{cluster}"]}} => 204"#)).await;
+        broker.create_system_log(&TopicName::parse("kafka/__kafka/__consumer_offsets").unwrap(), 2).await.unwrap();
+        let table = r#"
+            DELETE /admin/v2/tenants/kafka => 409
+            GET /admin/v2/persistent/kafka/__kafka/partitioned?includeSystemTopic=true => 200 ["persistent://kafka/__kafka/__consumer_offsets"]
+            DELETE /admin/v2/tenants/kafka?force=true => 204
+
+            PUT {n}/public/jobs => 204
+            PUT /admin/v2/persistent/public/jobs/all => 204
+            DELETE {n}/public/jobs?force=true => 409
+            DELETE /admin/v2/persistent/public/jobs/all/truncate => 405
+            DELETE /admin/v2/persistent/public/jobs/all => 412
+            DELETE /admin/v2/persistent/public/jobs/all?force=true => 204
+        "#;
+        check(&fixture, table).await;
+    });
+}
+
+#[test]
 fn a_partition_without_the_subscription_does_not_keep_a_request_from_the_next() {
     with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
