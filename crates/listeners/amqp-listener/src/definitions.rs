@@ -313,13 +313,15 @@ pub(crate) fn checked_table(fields: Value) -> Result<FieldTable, Exception> {
                 let is_valid = |name: &str| name.len() <= 255 && !name.starts_with(RESERVED_PREFIX);
                 levels > 0 && fields.iter().all(|(name, value)| is_valid(name) && fits(value, levels - 1))
             }
+            // AMQP has no larger integer, and a double would round it.
+            Value::Number(number) => number.is_i64() || number.is_f64(),
             _ => true,
         }
     }
     if !fits(&fields, codec::MAX_DEPTH) {
         return Err(invalid(format!(
-            "its arguments or headers nest too deeply, or have a name of more than 255 bytes or with the prefix \
-             {RESERVED_PREFIX}"
+            "its arguments or headers nest too deeply, have an integer above 2^63 - 1, or have a name of more than 255 \
+             bytes or with the prefix {RESERVED_PREFIX}"
         )));
     }
     Ok(table_of(&object(fields)?))

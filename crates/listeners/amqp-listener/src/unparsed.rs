@@ -151,6 +151,8 @@ mod tests {
             (json!(vec![0; MAX_VALUES - 10]), false),
             (nested(MAX_DEPTH - 1), true),
             (nested(MAX_DEPTH), false),
+            (json!([i64::MAX]), true),
+            (json!([1_u64 << 63]), false),
             (json!({"$serde_json::private::RawValue": "{"}), false),
         ] {
             let rest = Some(Box::new(Object::from_iter([("a".to_owned(), value)])));
