@@ -111,7 +111,7 @@ export async function request(method, path, body, moreHeaders) {
   const response = await fetch(path.startsWith("/") ? path : `/admin/v2/${path}`, {
     method,
     headers,
-    body: isForm || body instanceof Blob ? body : JSON.stringify(body),
+    body: isForm || body instanceof Blob ? body : jsonText(body),
     cache: "no-store",
     redirect: "manual",
     // Under the page's own policy, a browser may send `Origin: null`.
@@ -134,11 +134,24 @@ export async function request(method, path, body, moreHeaders) {
   throw new ApiError(kind, reason ?? `The server responded with status ${status}.`);
 }
 
-/** Returns the JSON at a path, or `null` if the response is empty. @param {string} path @returns {Promise<Json>} */
-export async function get(path) {
+/** Returns the JSON at a path, or `null` if the response is empty. @param {string} path @param {(text: string) => Json} [parse] @returns {Promise<Json>} */
+export async function get(path, parse = JSON.parse) {
   const text = await (await request("GET", path)).text();
-  return text ? JSON.parse(text) : null;
+  return text ? parse(text) : null;
 }
+
+/** Like `get`, for settings: see `numberOf`. @param {string} path */
+export const getExact = (path) => get(path, parseExact);
+
+/** An integer that a number would round becomes a `bigint`. @param {string} text */
+export const numberOf = (text) => (/^-?\d+$/.test(text) && !Number.isSafeInteger(Number(text)) ? BigInt(text) : Number(text));
+
+/** Parses JSON with `numberOf`. @param {string} text @returns {Json} */
+export const parseExact = (text) =>
+  JSON.parse(text, (_, value, /** @type {Json} */ context = {}) => (typeof value === "number" && context.source ? numberOf(context.source) : value));
+
+/** The inverse of `parseExact`. @param {Json} value */
+export const jsonText = (value) => JSON.stringify(value, (_, one) => (typeof one === "bigint" ? /** @type {Json} */ (JSON).rawJSON(String(one)) : one));
 
 /** Like `get`, but gives `null` if the server declines, for the parts that a page can do without. @param {string} path */
 export function getIfAvailable(path) {

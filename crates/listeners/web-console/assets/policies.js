@@ -1,6 +1,6 @@
 // The policies of a namespace or topic: the value in effect, where it comes from, and forms to change it.
 
-import { get, getIfAvailable, namespacePath, request, server } from "./api.js";
+import { getExact, getIfAvailable, namespacePath, numberOf, request, server } from "./api.js";
 import { ask } from "./dialog.js";
 import { badge, card, changeButton, changeColumn, checkbox, facts, h, input, muted, row, table, text } from "./ui.js";
 
@@ -43,11 +43,11 @@ export function policies(view, namespace, topic) {
     const path = pathOf(policy);
     const levels = topic ? { Topic: path, "Topic, global": `${path}?isGlobal=true`, Namespace: inNamespace(policy) } : { Namespace: path };
     for (const [origin, at] of Object.entries(levels)) {
-      const value = await get(at);
+      const value = await getExact(at);
       if (value !== null) return { policy, origin, value };
     }
     const ofBroker = policy.path === "persistence" ? server.persistence : configuration && Object.fromEntries(policy.keys.map((key) => [key, configuration[key]]));
-    const value = policy.path === "writeCache" ? null : topic ? await get(`${path}?applied=true`) : ofBroker;
+    const value = policy.path === "writeCache" ? null : topic ? await getExact(`${path}?applied=true`) : ofBroker;
     return { policy, origin: "Broker default", value };
   }
 
@@ -60,7 +60,7 @@ export function policies(view, namespace, topic) {
       ? checkbox("Enabled", name, start[name])
       : input(isScalar ? policy.title : name, name, { type: "number", value: start[name], required: true }));
     ask(`${policy.title} of ${topic?.local ?? namespace}`, "Save", fields, async (values) => {
-      const given = Object.fromEntries(names.map((name) => [name, typeof start[name] === "boolean" ? name in values : Number(values[name])]));
+      const given = Object.fromEntries(names.map((name) => [name, typeof start[name] === "boolean" ? name in values : numberOf(values[name])]));
       // A topic's TTL is the only policy that is sent in the query.
       const query = topic && policy.path === "messageTTL" ? `?messageTTL=${given.value}` : "";
       await request("POST", pathOf(policy) + query, isScalar ? given.value : { ...start, ...given });
@@ -89,7 +89,7 @@ export function policies(view, namespace, topic) {
 
 /** The policies in which two namespaces differ. @param {string[]} namespaces */
 export async function differences(namespaces) {
-  const both = await Promise.all(namespaces.map(async (name) => flatten(await get(`namespaces/${namespacePath(name)}`))));
+  const both = await Promise.all(namespaces.map(async (name) => flatten(await getExact(`namespaces/${namespacePath(name)}`))));
   const names = [...new Set(both.flatMap((one) => [...one.keys()]))].filter((name) => both[0].get(name) !== both[1].get(name)).sort();
   return card("Differences", table([
     text("Policy", (name) => name),

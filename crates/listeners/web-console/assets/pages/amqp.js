@@ -1,6 +1,6 @@
 // The queues, exchanges, bindings and connections of an AMQP virtual host, from RabbitMQ's management API.
 
-import { get, segment, server } from "../api.js";
+import { get, getExact, jsonText, segment, server } from "../api.js";
 import { ago, count } from "../format.js";
 import { badge, card, changeButton, changeColumn, empty, facts, h, heading, input, link, linkForm, listTable, muted, number, row, select, table, tabs, text, tiles, topicLink } from "../ui.js";
 import { DEFAULT_EXCHANGE, bind, declare, disconnect, publish, purge, remove, unbind } from "./declare.js";
@@ -27,7 +27,7 @@ const COLUMNS = {
   bindings: [
     text("From exchange", (one) => linkTo(one.vhost, "exchange", one.source)),
     text("Routing key", (one) => h("code", {}, one.routing_key)),
-    text("Arguments", (one) => (Object.keys(one.arguments).length > 0 ? h("code", {}, JSON.stringify(one.arguments)) : "–")),
+    text("Arguments", (one) => (Object.keys(one.arguments).length > 0 ? h("code", {}, jsonText(one.arguments)) : "–")),
     text("To", (one) => [badge(one.destination_type), " ", linkTo(one.vhost, one.destination_type, one.destination)]),
   ],
   connections: [
@@ -69,7 +69,7 @@ export async function amqp(view) {
   const [kind, name] = [Object.hasOwn(COLUMNS, view.param("tab")) ? view.param("tab") : "queues", view.param("filter")];
   const list = await view.live(async () => {
     const [path, advice] = kind === "connections" ? [`vhosts/${segment(vhost)}/${kind}`, "No client that your role may see is connected."] : [`${kind}/${segment(vhost)}`, "None has been declared."];
-    const page = await get(`/api/${path}?${new URLSearchParams({ name, page: "1" })}`);
+    const page = await getExact(`/api/${path}?${new URLSearchParams({ name, page: "1" })}`);
     return card(`Virtual host ${vhost}`, listTable(columnsOf(kind), { items: page.items, more: page.page_count > 1 }, empty(`No ${kind}`, name ? `No name contains "${name}".` : advice)));
   });
   return [
@@ -88,7 +88,7 @@ function details(view, vhost, kind) {
   const query = `${segment(vhost)}?${new URLSearchParams(isQueue ? { name } : {})}`;
   return view.live(async () => {
     /** @type {[Json, Json[], Json[]]} */
-    const [one, bindings, consumers] = await Promise.all([get(`/api/${kind}s/${segment(vhost)}/${segment(name)}`), get(`/api/bindings/${query}`), isQueue ? get(`/api/consumers/${query}`) : []]);
+    const [one, bindings, consumers] = await Promise.all([getExact(`/api/${kind}s/${segment(vhost)}/${segment(name)}`), getExact(`/api/bindings/${query}`), isQueue ? getExact(`/api/consumers/${query}`) : []]);
     const settings = Object.entries({ ...one.arguments, ...one.effective_policy_definition })
       .map(([key, value]) => [key, key.endsWith("-exchange") ? linkTo(vhost, "exchange", value) : String(value)]);
     const incoming = bindings.filter((binding) => binding.destination_type === kind && binding.destination === one.name);

@@ -1,6 +1,6 @@
 // The dialogs that change an AMQP virtual host, through RabbitMQ's management API.
 
-import { request, segment } from "../api.js";
+import { parseExact, request, segment } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { checkbox, href, input, muted, pairsOf, select, textArea } from "../ui.js";
 
@@ -24,10 +24,11 @@ const tableField = (label, example) => [
 /** @param {string} lines */
 const tableOf = (lines) => Object.fromEntries(pairsOf(lines).map(([name, value]) => [name.trim(), typed(value.trim())]));
 
-/** A number that JavaScript would round stays text. @param {string} text */
+/** A number that would be rounded, here or in a field table, stays text. @param {string} text */
 function typed(text) {
   try {
-    const value = JSON.parse(text);
+    const value = parseExact(text);
+    if (typeof value === "bigint") return BigInt.asIntN(64, value) === value ? value : text;
     return typeof value === "number" && String(value) !== text ? text : value;
   } catch {
     return text;
