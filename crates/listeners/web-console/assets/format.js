@@ -20,6 +20,9 @@ export function bytes(value) {
   return `${scaled.toFixed(power > 0 && scaled < 100 ? 1 : 0)} ${units[power]}`;
 }
 
+/** As in Pulsar, `storageSize` leaves out the compacted ledger. @param {{storageSize: number, compactedStorageSize?: number}} stats */
+export const storedBytes = (stats) => bytes(stats.storageSize + (stats.compactedStorageSize ?? 0));
+
 /** @param {number} seconds */
 export function duration(seconds) {
   if (seconds < 120) return `${Math.max(0, Math.round(seconds))} s`;

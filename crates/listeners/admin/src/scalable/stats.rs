@@ -249,6 +249,9 @@ fn rename(stats: &mut Value, names: &[[&str; 2]]) {
 
 fn add_segment(all: &mut Value, id: SegmentId, stats: &Value) {
     add(all, stats, TOPIC_SUMS);
+    if stats.get("compactedStorageSize").is_some() {
+        add(all, stats, &["compactedStorageSize"]);
+    }
     add_clients(&mut all["producers"], id, &stats["producers"], "producerName", PRODUCER_SUMS);
     for (name, own) in stats["subscriptions"].as_object().into_iter().flatten() {
         let sum = &mut all["subscriptions"][name];

@@ -4,7 +4,7 @@ import { allowed } from "../allowed.js";
 import { get, getIfAvailable, namespacePath, parseTopic, request } from "../api.js";
 import { backlogFigure, withBacklogs } from "../backlog.js";
 import { ask, askDestructive } from "../dialog.js";
-import { ago, bytes, count, rate } from "../format.js";
+import { ago, count, rate, storedBytes } from "../format.js";
 import { policies } from "../policies.js";
 import { badge, card, changeButton, changeColumn, checkbox, heading, href, link, muted, number, row, table, tabs, text, tiles, topicLink } from "../ui.js";
 
@@ -45,7 +45,7 @@ export async function scalable(view) {
       return one.active && row(change("Split", one.segmentId), next && change("Merge", one.segmentId, next.segmentId));
     });
     return [
-      stats && tiles({ "In/s": rate(stats.msgRateIn), "Out/s": rate(stats.msgRateOut), Backlog: backlogFigure(stats), Stored: bytes(stats.storageSize) }),
+      stats && tiles({ "In/s": rate(stats.msgRateIn), "Out/s": rate(stats.msgRateOut), Backlog: backlogFigure(stats), Stored: storedBytes(stats) }),
       card("Segments", table([
         text("Segment", (one) => topicLink(nameOf(one), `Segment ${one.segmentId}`)),
         text("Key hashes", range),

@@ -7,7 +7,7 @@ import { Traffic } from "../chart.js";
 import { indent } from "../decode.js";
 import { diagnose } from "../diagnosis.js";
 import { ask, askDestructive } from "../dialog.js";
-import { bytes, count, dateTime, plural, rate } from "../format.js";
+import { count, dateTime, plural, rate, storedBytes } from "../format.js";
 import { groupColumn, kafkaList, lagColumns, transactionColumns } from "../kafka.js";
 import { policies } from "../policies.js";
 import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, heading, href, input, link, listTable, muted, notice, number, table, tabs, text, tiles, topicLink, unanswered } from "../ui.js";
@@ -202,9 +202,6 @@ function addPartitions(topic, partitions) {
     return `${topic.local} has ${total} partitions.`;
   });
 }
-
-/** As in Pulsar, `storageSize` leaves out the compacted ledger. @param {{storageSize: number, compactedStorageSize?: number}} stats */
-const storedBytes = (stats) => bytes(stats.storageSize + (stats.compactedStorageSize ?? 0));
 
 /** @param {Topic} topic */
 function unload(topic) {
