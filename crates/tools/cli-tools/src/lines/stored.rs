@@ -36,7 +36,7 @@ pub(super) async fn read(
     anchor: Option<Anchor>,
     mut visit: impl AsyncFnMut(&[Message], Option<ReceiveError>) -> Result<ControlFlow<()>, Failure>,
 ) -> Result<(), Failure> {
-    // A compacted ledger cannot be searched by time.
+    // A compacted topic is read from its start, so no scan begins after the anchor.
     let anchor = anchor.filter(|_| !options.read_compacted);
     let mut margins_ms = MARGINS_MS.into_iter();
     let mut messages = Vec::new();

@@ -135,7 +135,8 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         topic = parts[0].clone();
     }
     let rules = rest.rules(&topic).await;
-    // A compacted ledger cannot be searched by time, so it is read from its start.
+    // A compacted topic is read from its start, and the printer leaves out what is earlier. That does not depend on
+    // whether the broker can search a compacted ledger by time.
     let read_compacted = rules.is_compacted && from_ms.is_some();
     let start = Start { from_ms: if read_compacted { Some(0) } else { from_ms }, read_compacted };
     let reading = Reading {
