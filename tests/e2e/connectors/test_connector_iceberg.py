@@ -19,7 +19,7 @@ import languages
 import pytest
 import sql_support
 import wire
-from connector_suite import ADMIN, PATIENCE, details_of, hulse_io
+from connector_suite import ADMIN, PATIENCE, Bench, details_of, hulse_io
 from harness import ROOT
 from hulse import until
 from lake import Catalog, Files, record
@@ -161,6 +161,28 @@ def test_a_new_subscription_continues_the_table_and_may_not_start_at_the_end(ben
         instance.stop()
         until(lambda: bench.server.call("DELETE", f"{ADMIN}in/subscription/c")[0] == 204)
     assert numbers(bench.target.rows()) == [0, 1]
+
+
+def test_another_cluster_with_the_same_ids_and_earlier_times_has_nothing_skipped(bench, configured):
+    bench = bench(Files)
+    other = Bench(configured(), bench.target)
+    other.instances = bench.instances
+    with contextlib.closing(other.client):
+        # Both servers are new, so they give the same ids.
+        for one, rows in ((other, [3, 4]), (bench, [1, 2])):
+            one.listen("in", "kept")
+            one.send(plain(*(b'{"n":%d}' % n for n in rows)), batching_enabled=False)
+        instance = bench.start()
+        bench.settle()
+        instance.stop()
+        moved = other.start()
+        moved.until(lambda: "does not deliver the one that was written" in moved.error(), "the reason")
+        moved.stop()
+        assert (other.backlog(), len(bench.target.rows())) == (2, 2)
+        renamed = other.start(name="renamed")
+        renamed.until(lambda: other.backlog("in", "renamed") == 0, "the rows")
+        renamed.stop()
+    assert len(bench.target.rows()) == 4
 
 
 def test_a_large_answer_fails_no_commit_and_large_metadata_has_a_way_out(bench):

@@ -2,7 +2,7 @@
 //!
 //! The sink converts records as they come, so only their ids wait for the commit. A commit that fails is repeated.
 //! After any other failure the broker delivers all that is unacknowledged again, and the stored positions tell what the
-//! target has.
+//! target has. Before it skips a message, the sink reads ahead for the [`Proofs`] that they are about these messages.
 //!
 //! **Invariant:** a message is acknowledged only when a stored position covers it. Its dead letter is stored before that.
 
@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use client::{Client, Consumer, Message, MessageId, SubscriptionType};
+use crc32c::crc32c_append;
 use instance::{Fatal, Process, STOP_STEP, chain};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -18,13 +19,16 @@ use tracing::info;
 
 use super::driver::{DeadLetterTopic, IDLE_TIME, Parts, RECEIVER_QUEUE_BYTES, is_part_of};
 use super::intake::Intake;
-use super::positions::Positions;
+use super::positions::{Position, Positions, Witness};
+use super::proofs::Proofs;
 use super::{Batching, Reads, Rejection};
 use crate::status::Status;
 use crate::{Error, Record, backoff};
 
 /// How long the first commit of a process collects a backlog whose time is up already.
 const LEAST_FIRST_DELAY: Duration = Duration::from_secs(1);
+/// The time without a message of its partition after which a witness counts as missing.
+const WITNESS_WAIT: Duration = Duration::from_secs(10);
 
 /// Appends records to a target that has atomic commits. The sink limits the time of its own requests.
 #[async_trait(?Send)]
@@ -76,12 +80,15 @@ struct Driver {
     /// they came again after a repair of the table, they would bring back the column that this entry conflicts with.
     refused: Option<MessageId>,
     has_committed: bool,
+    proofs: Proofs,
 }
 
 /// Why the work on a commit has ended without one.
 enum Interruption {
     /// Another instance has written some of the messages.
     Overtaken,
+    /// The messages have been read only to find their witnesses.
+    ReadAhead,
     Failed(Error),
     Fatal(Fatal),
 }
@@ -115,6 +122,7 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts<dyn Ap
         failures: 0,
         refused: None,
         has_committed: false,
+        proofs: Proofs::default(),
     };
     info!(sink = settings.function, instance = process.start.instance_id, "instance started");
     process.report_ready();
@@ -135,6 +143,7 @@ impl Driver {
             match self.attempt().await {
                 Err(Interruption::Fatal(fatal)) => return fatal,
                 Err(Interruption::Overtaken) => info!("another instance has written the messages first"),
+                Err(Interruption::ReadAhead) => {}
                 Err(Interruption::Failed(error)) => self.pause(&error).await,
             }
             self.consumer.redeliver_unacknowledged();
@@ -161,7 +170,7 @@ impl Driver {
                 self.consumer.receive_entry(&mut entry).await.map_err(|error| Interruption::Fatal(error.into()))?;
             }
             self.commit_from(&mut entry).await?;
-            // An entry that is left has been refused before, so the sink has not recovered yet.
+            // An entry that is left has been refused before, or lacks its proof, so the sink may not have recovered.
             if entry.is_empty() {
                 self.status.available();
                 self.failures = 0;
@@ -190,8 +199,15 @@ impl Driver {
             if first == self.refused && !ids.is_empty() {
                 break;
             }
+            if self.lacks_proof(entry).await? {
+                if !ids.is_empty() {
+                    break;
+                }
+                self.find_witnesses(entry).await?;
+                return Err(Interruption::ReadAhead);
+            }
             for message in entry.drain(..) {
-                ids.push(message.id());
+                ids.push((message.id(), message.connection()));
                 if !is_part_of(message.topic(), &self.dead_letters.name) && self.admit(&message).await? {
                     new.push(message);
                 }
@@ -208,8 +224,10 @@ impl Driver {
         self.sink.verify().await?;
         self.has_committed = true;
         self.status.stats.lock().processed(written);
+        // The acknowledgements of a former connection may be lost. Later ones would then remove the witness of those messages.
+        ids.retain(|(id, connection)| self.consumer.connection_of(*id) == Some(*connection));
         // A cumulative acknowledgement could cover the first chunks of a later message. A lost one does no harm.
-        ids.into_iter().for_each(|id| _ = self.consumer.acknowledge(id));
+        ids.into_iter().for_each(|(id, _)| _ = self.consumer.acknowledge(id));
         self.consumer.flush_acknowledgements();
         Ok(())
     }
@@ -217,9 +235,53 @@ impl Driver {
     /// Returns whether a message belongs to this commit. The sink judges one that no table takes.
     async fn admit(&mut self, message: &Message) -> Result<bool, Error> {
         let Some(positions) = self.sink.positions(&message.properties).await? else { return Ok(true) };
-        let id = message.id().id();
-        let at = (id.ledger_id, id.entry_id, id.batch_index);
-        positions.admit(message.topic(), at, message.publish_time_ms()).map_err(Error::Unavailable)
+        let topic = message.topic();
+        let is_new =
+            positions.admit(topic, position(message), message.publish_time_ms()).map_err(Error::Unavailable)?;
+        if is_new {
+            positions.set_witness(topic, as_witness(message));
+        }
+        Ok(is_new)
+    }
+
+    /// Returns the witness that a message which is not new needs, unless its connection has delivered that.
+    async fn lacking_witness(&mut self, message: &Message) -> Result<Option<Witness>, Error> {
+        if is_part_of(message.topic(), &self.dead_letters.name) {
+            return Ok(None);
+        }
+        let Some(positions) = self.sink.positions(&message.properties).await? else { return Ok(None) };
+        let witness = positions.witness(message.topic(), position(message));
+        Ok(witness.filter(|witness| !self.proofs.has(*witness, message.connection())))
+    }
+
+    async fn lacks_proof(&mut self, entry: &[Message]) -> Result<bool, Error> {
+        for message in entry {
+            if self.lacking_witness(message).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Reads on until the witnesses of all messages on the way have come. It keeps no message, so a replay may have any size.
+    async fn find_witnesses(&mut self, entry: &mut Vec<Message>) -> Result<(), Interruption> {
+        self.proofs.begin_search();
+        let mut due = Instant::now() + WITNESS_WAIT;
+        loop {
+            for message in entry.drain(..) {
+                if let Some(witness) = self.lacking_witness(&message).await? {
+                    self.proofs.expect(message.topic(), witness);
+                }
+                let compared = self.proofs.compare(message.topic(), as_witness(&message), message.connection());
+                if compared.map_err(Error::Unavailable)? {
+                    due = Instant::now() + WITNESS_WAIT;
+                }
+            }
+            let Some(reason) = self.proofs.missing() else { return Ok(()) };
+            if !self.receive(entry, due).await? {
+                return Err(Error::Unavailable(reason).into());
+            }
+        }
     }
 
     async fn commit(&mut self) -> Result<bool, Error> {
@@ -249,8 +311,34 @@ impl Driver {
     }
 }
 
+fn position(message: &Message) -> Position {
+    let id = message.id().id();
+    (id.ledger_id, id.entry_id, id.batch_index)
+}
+
+fn as_witness(message: &Message) -> Witness {
+    let texts = [message.topic(), message.producer_name(), message.key.as_deref().unwrap_or_default()];
+    let checksum = checksum(texts, [message.sequence_id, message.publish_time_ms()], &message.payload);
+    Witness { at: position(message), checksum }
+}
+
+/// Targets store the result, so neither its parts nor their order may change.
+fn checksum(texts: [&str; 3], numbers: [u64; 2], payload: &[u8]) -> u32 {
+    let sum = texts.iter().fold(0, |sum, text| crc32c_append(sum, text.as_bytes()));
+    let sum = numbers.iter().fold(sum, |sum, number| crc32c_append(sum, &number.to_be_bytes()));
+    crc32c_append(sum, payload)
+}
+
 #[expect(clippy::disallowed_methods, reason = "a wrong clock only makes one commit early")]
 fn age(message: &Message) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_millis(message.publish_time_ms()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_stored_checksum() {
+        assert_eq!(super::checksum(["topic", "producer", "key"], [1, 2], b"payload"), 1_267_517_186);
+    }
 }

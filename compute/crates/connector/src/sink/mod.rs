@@ -1,6 +1,6 @@
 //! Sinks: `delivery` decides what is written and acknowledged, `intake` makes the records, and `driver` does the I/O.
 //! `transactional` runs the sinks whose transactions outlast a batch, and `appending` those that write each
-//! message once by its `positions`.
+//! message once by its `positions` and their `proofs`.
 
 pub(crate) mod appending;
 mod delivery;
@@ -9,6 +9,7 @@ mod driver;
 mod histories;
 mod intake;
 mod positions;
+mod proofs;
 mod transactional;
 
 use std::time::Duration;

@@ -2,7 +2,8 @@
 //!
 //! The target stores, with each commit, the range of messages that it has of every partition:
 //! `{"version":1,"topics":{"NAME":{"first":[ledger,entry,index],"last":[…],"newestMs":…}}}`. Version 2 adds the
-//! `gaps` that a rollback of the target has left in a range, and is written only if there are any.
+//! `gaps` that a rollback of the target has left in a range, and is written only if there are any. The optional
+//! `lastChecksum` makes the last message a [`Witness`].
 //!
 //! **Invariant:** a commit continues each of its partitions exactly where the stored range ends.
 
@@ -13,9 +14,16 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 
 /// Ledger, entry and batch index.
-type Position = (i64, i64, i32);
+pub(super) type Position = (i64, i64, i32);
 
 const BEFORE_ALL: Position = (-1, -1, -1);
+
+/// A message by which a partition is recognized. See [`proofs`](super::proofs).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Witness {
+    pub(super) at: Position,
+    pub(super) checksum: u32,
+}
 
 /// The stored ranges when a commit was begun, and those that it extends.
 #[derive(Default)]
@@ -31,8 +39,11 @@ pub struct Positions {
 struct Range {
     first: Position,
     last: Position,
-    /// The latest publish time. Another cluster, or one that has started afresh, has the same ids for other messages.
+    /// The latest publish time. Without `last_checksum`, only this tells the messages from those of another cluster.
     newest_ms: u64,
+    /// An earlier release removes it whenever it commits, so it never belongs to a former `last`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_checksum: Option<u32>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     gaps: Vec<Gap>,
 }
@@ -86,11 +97,13 @@ impl Positions {
         // A replay that was going on then has moved on since.
         topics.values_mut().flat_map(|range| &mut range.gaps).for_each(|gap| gap.is_replaying = false);
         for (topic, lost) in Self::parse(Some(newest))?.stored {
-            let nothing = Range { first: BEFORE_ALL, last: BEFORE_ALL, newest_ms: 0, gaps: Vec::new() };
+            let nothing =
+                Range { first: BEFORE_ALL, last: BEFORE_ALL, newest_ms: 0, last_checksum: None, gaps: Vec::new() };
             let range = topics.entry(topic).or_insert(nothing);
             if lost.last > range.last {
                 range.gaps.push(Gap { after: range.last, last: lost.last, is_replaying: false });
                 (range.last, range.newest_ms) = (lost.last, range.newest_ms.max(lost.newest_ms));
+                range.last_checksum = lost.last_checksum;
             }
         }
         Ok(text_of(topics))
@@ -102,10 +115,13 @@ impl Positions {
     /// The message is neither new nor one that the target is known to have.
     pub fn admit(&mut self, topic: &str, at: Position, publish_time_ms: u64) -> Result<bool, String> {
         let range = match self.extended.get(topic).or_else(|| self.stored.get(topic)) {
-            None => Range { first: at, last: at, newest_ms: publish_time_ms, gaps: Vec::new() },
-            Some(range) if at > range.last => {
-                Range { last: at, newest_ms: range.newest_ms.max(publish_time_ms), ..range.clone() }
-            }
+            None => Range { first: at, last: at, newest_ms: publish_time_ms, last_checksum: None, gaps: Vec::new() },
+            Some(range) if at > range.last => Range {
+                last: at,
+                newest_ms: range.newest_ms.max(publish_time_ms),
+                last_checksum: None,
+                ..range.clone()
+            },
             Some(range) if at >= range.first && publish_time_ms <= range.newest_ms => {
                 let (distrusted, reason) = &self.distrusted;
                 match range.filled(at) {
@@ -126,6 +142,19 @@ impl Positions {
             None => _ = self.extended.insert(topic.to_owned(), range),
         }
         Ok(true)
+    }
+
+    /// Returns the message that the partition must deliver before the one `at` may be skipped.
+    pub(super) fn witness(&self, topic: &str, at: Position) -> Option<Witness> {
+        let range = self.extended.get(topic).or_else(|| self.stored.get(topic)).filter(|range| at <= range.last)?;
+        Some(Witness { at: range.last, checksum: range.last_checksum? })
+    }
+
+    /// Notes a message that has been admitted, if it is the last one of its range.
+    pub(super) fn set_witness(&mut self, topic: &str, message: Witness) {
+        if let Some(range) = self.extended.get_mut(topic).filter(|range| range.last == message.at) {
+            range.last_checksum = Some(message.checksum);
+        }
     }
 
     /// Returns a topic of which `current` has less than the `committed` positions had.
@@ -182,7 +211,7 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
-    use super::Positions;
+    use super::{Positions, Witness};
 
     const GOLDEN: &str = r#"{"version":1,"topics":{"t":{"first":[3,1,-1],"last":[4,0,2],"newestMs":70}}}"#;
 
@@ -196,6 +225,24 @@ mod tests {
             assert_eq!(stored().admit("t", at, time).ok(), expected, "{at:?} {time}");
         }
         assert!(Positions::parse(Some(&GOLDEN.replacen('1', "3", 1))).is_err() && Positions::parse(Some("")).is_err());
+    }
+
+    #[test]
+    fn the_last_message_is_the_witness_also_after_a_rollback() {
+        let (mut positions, last) = (Positions::parse(Some(GOLDEN)).unwrap(), Witness { at: (4, 4, -1), checksum: 9 });
+        assert_eq!(positions.witness("t", (4, 0, 2)), None);
+        assert_eq!(positions.admit("t", last.at, 1), Ok(true));
+        positions.set_witness("t", last);
+        let newest = positions.after(Some(GOLDEN)).unwrap().unwrap();
+        assert_eq!(
+            newest,
+            r#"{"version":1,"topics":{"t":{"first":[3,1,-1],"last":[4,4,-1],"newestMs":70,"lastChecksum":9}}}"#
+        );
+
+        let mut positions = Positions::parse(Some(&Positions::rolled_back(&newest, Some(GOLDEN)).unwrap())).unwrap();
+        assert_eq!(positions.admit("t", (4, 1, -1), 1), Ok(true));
+        positions.set_witness("t", Witness { at: (4, 1, -1), checksum: 1 });
+        assert_eq!([4, 5].map(|entry| positions.witness("t", (4, entry, -1))), [Some(last), None]);
     }
 
     #[test]
