@@ -652,6 +652,15 @@ def test_a_cascading_foreign_key_stops_the_source_unless_gaps_are_accepted(bench
     instance.until(lambda: instance.count("processed") and not instance.error(), "the next change")
 
 
+@on(Mariadb)
+def test_a_cascading_foreign_key_on_text_stops_the_copy_of_a_database(bench, db):
+    db.sql("CREATE TABLE p (code varchar(9) PRIMARY KEY)")
+    db.sql("CREATE TABLE u (code varchar(9), FOREIGN KEY (code) REFERENCES p (code) ON DELETE CASCADE)")
+    db.sql("INSERT INTO p VALUES ('a')", "INSERT INTO u VALUES ('A')")
+    bench.source({"topic.mode": "database", "table.include.list": "shop[.].*"})
+    assert "gap.handling.mode=warn" in bench.wait_for_error("in shop.u: a copy with another collation")
+
+
 @on(*ALL)
 def test_only_a_table_that_is_added_later_gets_a_snapshot(bench, db):
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')", "CREATE TABLE u AS SELECT * FROM t")

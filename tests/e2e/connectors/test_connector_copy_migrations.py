@@ -171,8 +171,9 @@ def test_cascades_reach_tables_without_foreign_keys(bench, db, databases, target
         "INSERT INTO g VALUES (1, 1), (1, 1010), (2, 1), (2, 1), (2, NULL), (3, 1), (4, 1)",
         "INSERT INTO s VALUES (1, 'a'), (2, 'b'), (3, NULL)",
     )
-    tables = ["p", "c", "g", "s"]
-    start(copy, tables, batchSize=500)
+    # The key of `s` is on text, which equals that of its parent exactly.
+    tables, accepted = ["p", "c", "g", "s"], {"gap.handling.mode": "warn"}
+    start(copy, tables, accepted, batchSize=500)
     db.sql("DELETE FROM p WHERE id = 1", "UPDATE p SET id = 5, code = 'e' WHERE id = 2")
     db.sql("SET foreign_key_checks = 0", "DELETE FROM p WHERE id = 3")
     copy.wait(*tables)
@@ -189,7 +190,7 @@ def test_cascades_reach_tables_without_foreign_keys(bench, db, databases, target
         "ALTER TABLE tree ADD FOREIGN KEY (up) REFERENCES tree (id) ON DELETE SET NULL",
         "DELETE FROM tree WHERE id = 6",
     )
-    copy.start_source()
+    copy.start_source(accepted)
     copy.wait("tree", *tables)
     assert snapshots(copy) == sorted(tables)
     indexes = (

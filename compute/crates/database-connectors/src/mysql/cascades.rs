@@ -32,13 +32,6 @@ pub(super) struct Cascades {
     repeats_deletes: bool,
 }
 
-#[derive(PartialEq)]
-pub(super) struct Limit {
-    pub text: String,
-    /// The copy does not learn of the cascade.
-    pub is_gap: bool,
-}
-
 impl Cascades {
     pub(super) fn of(settings: &Settings, catalogue: &Catalogue, table: &TableName) -> Option<Cascades> {
         let (name, definition) = (catalogue.folded(table), catalogue.get(table)?);
@@ -153,25 +146,23 @@ impl MysqlSource {
 }
 
 /// Describes each key that the copy of a database cannot follow exactly.
-pub(super) fn limits(settings: &Settings, catalogue: &Catalogue) -> Vec<Limit> {
+pub(super) fn gaps(settings: &Settings, catalogue: &Catalogue) -> Vec<String> {
     let keys = catalogue.foreign_keys.iter().flat_map(|keys| &keys.keys);
-    let limit = |key: &ForeignKey| {
+    let gap = |key: &ForeignKey| {
         let child = TableName::from(key.child.clone());
         let definition = catalogue.get(&child).filter(|_| captures(settings, &child))?;
         let mut kinds =
             key.columns.iter().filter_map(|column| Some(&definition.columns[definition.position(column)?].kind));
-        let is_gap = !is_published(settings, key);
-        let advice = if is_gap {
+        let advice = if !is_published(settings, key) {
             "capture its parent, and the columns of both sides"
         } else if kinds.any(|kind| matches!(kind, Kind::Text(charset) if charset != "binary")) {
-            "if its texts can differ from the parent's in case, accents or spaces, the copy needs the same collation"
+            "a copy with another collation misses the rows whose texts differ from the parent's in case, accents or spaces"
         } else {
             return None;
         };
-        let text = format!("the binlog lacks what the foreign key {} changes in {child}: {advice}", key.name);
-        Some(Limit { text, is_gap })
+        Some(format!("the binlog lacks what the foreign key {} changes in {child}: {advice}", key.name))
     };
-    keys.filter(|key| key.changes_rows()).filter_map(limit).collect()
+    keys.filter(|key| key.changes_rows()).filter_map(gap).collect()
 }
 
 fn is_published(settings: &Settings, key: &ForeignKey) -> bool {

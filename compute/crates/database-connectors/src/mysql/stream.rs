@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{BinlogStream, BinlogStreamRequest, Conn};
 
-use super::cascades::{Cascades, Limit};
+use super::cascades::Cascades;
 use super::catalogue::TableName;
 use super::charsets::Conversion;
 use super::connection::{describe, texts, unavailable};
@@ -152,12 +152,12 @@ impl MysqlSource {
         })
     }
 
-    /// Completes the foreign keys, and warns of their limits unless those are among the `reported` ones.
+    /// Completes the foreign keys, and reports their gaps unless those are among the `reported` ones.
     async fn check_foreign_keys(
         &self,
         follower: &mut Follower<'_>,
         output: &Output,
-        reported: &mut Option<Vec<Limit>>,
+        reported: &mut Option<Vec<String>>,
     ) -> Result<(), Error> {
         if self.lacks_foreign_keys(&follower.catalogue) {
             let mut connection = self.connect().await?;
@@ -166,11 +166,11 @@ impl MysqlSource {
             follower.note_foreign_keys();
         }
         if !self.logs_cascades.get() && (reported.is_none() || follower.has_new_catalogue) {
-            let limits = cascades::limits(&self.settings, &follower.catalogue);
-            for limit in limits.iter().filter(|limit| !reported.iter().flatten().any(|old| old == *limit)) {
-                if limit.is_gap { self.pass_gap(output, &limit.text).await } else { output.warn(&limit.text) }
+            let gaps = cascades::gaps(&self.settings, &follower.catalogue);
+            for gap in gaps.iter().filter(|gap| !reported.iter().flatten().any(|old| old == *gap)) {
+                self.pass_gap(output, gap).await;
             }
-            *reported = Some(limits);
+            *reported = Some(gaps);
         }
         Ok(())
     }
