@@ -201,7 +201,7 @@ fn primitive_kind(of: SchemaType) -> Kind {
         SchemaType::LocalDateTime => Kind::Timestamp { unit: TimeUnit::Microsecond, is_utc: false },
         SchemaType::LocalDate => Kind::Date,
         SchemaType::Time => Kind::Time(TimeUnit::Millisecond),
-        SchemaType::LocalTime => Kind::Time(TimeUnit::Microsecond),
+        SchemaType::LocalTime => Kind::Time(TimeUnit::Nanosecond),
         _ => Kind::Bytes,
     }
 }
@@ -222,7 +222,7 @@ fn primitive(of: SchemaType, bytes: &[u8]) -> Option<Scalar<'_>> {
         (SchemaType::Double, _) => Scalar::Float(f64::from_be_bytes(bytes.try_into().ok()?)),
         (SchemaType::Date | SchemaType::Timestamp, 8) => Scalar::Time(integer(bytes), TimeUnit::Millisecond),
         (SchemaType::Time, 8) => Scalar::Time(integer(bytes).rem_euclid(86_400_000), TimeUnit::Millisecond),
-        (SchemaType::LocalTime, 8) => micros(0, bytes),
+        (SchemaType::LocalTime, 8) => Scalar::Time(integer(bytes), TimeUnit::Nanosecond),
         (SchemaType::Instant, 12) => micros(integer(&bytes[..8]), &bytes[8..]),
         (SchemaType::LocalDateTime, 16) => micros(integer(&bytes[..8]).saturating_mul(86_400), &bytes[8..]),
         _ if matches!(primitive_kind(of), Kind::Bytes | Kind::Text) => Scalar::Bytes(bytes),

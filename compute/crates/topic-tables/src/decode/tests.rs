@@ -173,6 +173,7 @@ fn primitives_and_pairs_have_the_bytes_of_the_java_client() {
         (SchemaType::Int32, b"\x01", "NULL !the value is not a valid Int32"),
         (SchemaType::Double, b"\x3f\xf8\0\0\0\0\0\0", "1.5"),
         (SchemaType::Instant, b"\0\0\0\0\0\0\0\x01\0\0\x03\xe8", "1970-01-01T00:00:01.000001Z"),
+        (SchemaType::LocalTime, b"\0\0\0\0\x3b\x9a\xca\x01", "00:00:01.000000001"),
         (SchemaType::LocalDateTime, b"\0\0\0\0\0\0\0\x01\0\0\0\0\x3b\x9a\xca\0", "1970-01-02T00:00:01"),
     ] {
         assert_eq!(decode(&of(kind, ""), &of(kind, ""), &[bytes]), [expected]);
