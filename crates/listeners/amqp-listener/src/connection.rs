@@ -34,7 +34,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use self::blocking::Blocking;
 use self::channels::{Channel, Commit};
 pub(crate) use self::consuming::reply_topic;
-use self::delivering::{Consumer, Unwritten};
+use self::delivering::{Consumer, Unproven, Unwritten};
 use self::handshake::Terms;
 use self::memory::Memory;
 use self::pacing::Pacing;
@@ -125,6 +125,7 @@ struct Connection {
     confirming: Vec<u16>,
     fanouts: VecDeque<Fanout>,
     pacing: Pacing,
+    unproven: Vec<Unproven>,
     dying: FxHashMap<u64, Dying>,
     unchecked: VecDeque<Unchecked>,
     commit: Option<Commit>,
@@ -347,6 +348,7 @@ impl Connection {
             confirming: Vec::new(),
             fanouts: VecDeque::new(),
             pacing: Pacing::default(),
+            unproven: Vec::new(),
             dying: FxHashMap::default(),
             unchecked: VecDeque::new(),
             commit: None,
@@ -478,9 +480,13 @@ impl Connection {
         self.links.unconfirmed() == 0 && self.fanouts.is_empty()
     }
 
-    /// Like [`Self::advance`], and then passes on the dead letters that need a check.
+    /// Like [`Self::advance`], and then settles the messages and passes on the dead letters that need a check.
     async fn advance_and_check(&mut self) {
         self.advance();
+        if !self.unproven.is_empty() {
+            Box::pin(self.settle_unproven()).await;
+            self.advance();
+        }
         if !self.unchecked.is_empty() {
             Box::pin(self.check_dead_letters()).await;
         }

@@ -334,6 +334,7 @@ impl Connection {
     pub(super) fn release_channel(&mut self, number: u16) {
         self.roll_back(number);
         self.requeue_all(number, Cause::Failure);
+        self.requeue_unproven(number);
         self.take_failure(number);
         self.forget_slow_method_of(number);
         let Some(channel) = self.channels.remove(&number) else { return };

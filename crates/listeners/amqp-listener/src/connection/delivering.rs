@@ -76,6 +76,13 @@ pub(super) struct Unacked {
     deadline_ms: Option<u64>,
 }
 
+/// A delivery that dies by this broker's copy of its queue, which may lack a higher limit or a dead letter exchange.
+pub(super) struct Unproven {
+    channel: u16,
+    unacked: Unacked,
+    reason: Reason,
+}
+
 /// A delivery without acknowledgement. It leaves its queue when the socket has accepted all of it, so it is not lost
 /// with a connection that ends before.
 pub(super) struct Unwritten {
@@ -487,7 +494,46 @@ impl Connection {
         }
     }
 
+    /// Returns the deliveries of a channel that ends before their proof.
+    pub(super) fn requeue_unproven(&mut self, number: u16) {
+        for one in Vec::from_iter(self.unproven.extract_if(.., |one| one.channel == number)) {
+            self.settle_now(number, one.unacked, Fate::Requeued(Cause::Failure));
+        }
+    }
+
     pub(super) fn settle(&mut self, number: u16, unacked: Unacked, fate: Fate) {
+        match fate {
+            Fate::Dead(reason) if self.needs_proof(&unacked, reason) => {
+                self.unproven.push(Unproven { channel: number, unacked, reason });
+            }
+            Fate::Acknowledged | Fate::Requeued(_) | Fate::Dead(_) => self.settle_now(number, unacked, fate),
+        }
+    }
+
+    /// A rejected message that has a dead letter needs none here, because the dead letter waits for one.
+    fn needs_proof(&self, unacked: &Unacked, reason: Reason) -> bool {
+        let Some(consumer) = self.consumers.get(&unacked.consumer) else { return false };
+        self.vhost().is_clustered()
+            && consumer.stream.is_none()
+            && !consumer.queue.is_deleted()
+            && (reason == Reason::DeliveryLimit || consumer.queue.current().arguments.dead_letter_exchange.is_none())
+    }
+
+    /// Settles the deliveries that wait for a proof. Without one they go back to their queues. This is cancel-safe.
+    pub(super) async fn settle_unproven(&mut self) {
+        let vhost = self.vhost().clone();
+        // No frame is read meanwhile, so no delivery dies after the question.
+        let is_current = self.while_serving(vhost.require_current()).await.is_ok();
+        for Unproven { channel, unacked, reason } in std::mem::take(&mut self.unproven) {
+            let consumer = self.consumers.get(&unacked.consumer);
+            let dies = reason != Reason::DeliveryLimit
+                || consumer.is_some_and(|one| one.queue.exceeds_delivery_limit(unacked.failures + 1));
+            let fate = if is_current && dies { Fate::Dead(reason) } else { Fate::Requeued(Cause::Failure) };
+            self.settle_now(channel, unacked, fate);
+        }
+    }
+
+    fn settle_now(&mut self, number: u16, unacked: Unacked, fate: Fate) {
         let how = if let Fate::Requeued(cause) = fate { self.return_of(&unacked, cause) } else { Return::FAILURE };
         let Unacked { consumer: id, id: message_id, kept, lacks_body, is_prefetched, .. } = unacked;
         self.memory.kept_bytes -= kept.as_deref().map_or(0, size_of_message);

@@ -18,7 +18,7 @@ use crate::exception::Exception;
 use crate::queue::Queue;
 use crate::records::{StreamLimits, interval_ms};
 use crate::vhost::VirtualHost;
-use crate::vhost::confirming::{confirm, needs_answer};
+use crate::vhost::confirming::confirm;
 
 const DEFAULT_SEGMENT_BYTES: u64 = 500_000_000;
 
@@ -95,7 +95,7 @@ async fn discard_beyond(
         broker.discard_messages(subscription, expiry, Reason::QueueLimit).await
     };
     if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms)
-        && (!needs_answer(vhost, queue) || begins_before(broker, queue, agreed_ms().saturating_sub(age_ms)).await?)
+        && (!vhost.is_clustered() || begins_before(broker, queue, agreed_ms().saturating_sub(age_ms)).await?)
     {
         match discard(Expiry::OlderThan(Duration::from_millis(age_ms))).await {
             // Nothing is that old.

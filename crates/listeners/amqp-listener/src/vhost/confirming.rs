@@ -1,6 +1,7 @@
-//! A limit that a policy gives a queue drops a message only when a read that began after that decision has found the policy.
+//! A limit drops a message only when a question that was asked after that decision has found the queue's policy unchanged.
 //!
-//! The arguments of a declaration never change, and a standalone has no copy that could lag, so neither asks.
+//! A queue with a policy asks the store. One without may have got its first one elsewhere, so it asks for a proof, which the
+//! other brokers also give while the store is away. A standalone has no copy that could lag, and does not ask.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,10 @@ pub(crate) struct Question(Mutex<State>);
 enum State {
     #[default]
     NotAsked,
-    Asked,
+    Asked {
+        /// Whether the question before this one has had no answer.
+        has_failed: bool,
+    },
     Answered {
         /// The Unix time before the read.
         asked_ms: u64,
@@ -38,39 +42,40 @@ enum State {
 
 /// Returns when the queue has the policies that were stored before the call. The caller then looks at its limits again.
 pub(crate) async fn confirm(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<(), Exception> {
-    if needs_answer(vhost, queue) {
+    if !queue.has_policy() {
+        vhost.require_current().await?;
+    } else if vhost.is_clustered() {
         Box::pin(vhost.broker().topic_policy_store().confirm(&queue.topic)).await?;
         Box::pin(vhost.apply_changes()).await?;
     }
     Ok(())
 }
 
-pub(crate) fn needs_answer(vhost: &VirtualHost, queue: &Queue) -> bool {
-    vhost.is_clustered() && queue.has_policy()
-}
-
 /// Returns whether a message may be dropped that has been beyond a limit since this Unix time, or `None` while that is asked.
 pub(crate) fn verdict(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>, since_ms: u64) -> Option<bool> {
-    if !needs_answer(vhost, queue) {
+    if !vhost.is_clustered() {
         return Some(true);
     }
     // The messages behind this one must not wait for a question that cannot be answered.
-    if vhost.broker().proof().is_store_silent() {
+    let is_store_silent = vhost.broker().proof().is_store_silent();
+    if is_store_silent && queue.has_policy() {
         return Some(false);
     }
     let mut state = queue.question.0.lock();
-    match *state {
+    let has_failed = match *state {
         State::Answered { asked_ms, until, is_confirmed } if since_ms < asked_ms && session_time() < until => {
             return Some(is_confirmed);
         }
-        State::Asked => return None,
-        State::NotAsked | State::Answered { .. } => *state = State::Asked,
-    }
+        State::Asked { has_failed } => return (has_failed && is_store_silent).then_some(false),
+        State::NotAsked => false,
+        State::Answered { is_confirmed, .. } => !is_confirmed,
+    };
+    *state = State::Asked { has_failed };
     let (vhost, queue) = (vhost.clone(), queue.clone());
     runtime::spawn_local(TaskKind::Job("confirming the policy of an AMQP queue"), async move {
         let asked_ms = gateway::now_ms();
         let is_confirmed = confirm(&vhost, &queue).await.is_ok();
         *queue.question.0.lock() = State::Answered { asked_ms, until: session_time() + ANSWER_LIFETIME, is_confirmed };
     });
-    None
+    (has_failed && is_store_silent).then_some(false)
 }
