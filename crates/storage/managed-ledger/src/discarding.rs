@@ -292,6 +292,12 @@ impl Gate {
     }
 }
 
+impl Permit {
+    pub(crate) fn reason(&self) -> Reason {
+        self.reason
+    }
+}
+
 impl DiscardCounts {
     /// Counts what a topic has discarded with a permit.
     pub fn add(&self, Permit { topic, reason }: Permit, discarded: &[(Unit, u64)]) {

@@ -45,6 +45,11 @@ impl SessionWatch {
         self.shared.lock().session
     }
 
+    /// Returns how often the session has changed. Two equal results show that it was not interrupted between them.
+    pub fn changes(&self) -> u64 {
+        self.shared.lock().changes
+    }
+
     /// Waits until the session differs from the value that this method last returned, or initially from its state when
     /// the watch was created.
     pub async fn changed(&mut self) -> Session {
@@ -73,6 +78,7 @@ pub struct SessionCell {
 #[derive(Debug)]
 struct Shared {
     session: Session,
+    changes: u64,
     wakers: Vec<Waker>,
 }
 
@@ -81,7 +87,7 @@ impl SessionCell {
     /// once they know it.
     pub fn new(generation: u64) -> SessionCell {
         let session = Session { state: SessionState::Alive, generation, timeout: Duration::MAX };
-        SessionCell { shared: Arc::new(Mutex::new(Shared { session, wakers: Vec::new() })) }
+        SessionCell { shared: Arc::new(Mutex::new(Shared { session, changes: 0, wakers: Vec::new() })) }
     }
 
     pub fn get(&self) -> Session {
@@ -90,6 +96,7 @@ impl SessionCell {
 
     pub fn set(&self, session: Session) {
         let mut shared = self.shared.lock();
+        shared.changes += u64::from(shared.session != session);
         shared.session = session;
         let wakers = std::mem::take(&mut shared.wakers);
         drop(shared);

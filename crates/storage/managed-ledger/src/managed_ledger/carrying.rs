@@ -53,7 +53,7 @@ enum Step {
 pub(super) struct Thinning {
     ledger: LedgerId,
     summary: LedgerSummary,
-    permit: Permit,
+    pub(super) permit: Permit,
     copied: Box<Copied>,
 }
 
@@ -247,6 +247,11 @@ impl Thinning {
         log.ledger_list.insert(ledger, summary);
 
         out.push(delete_ledger(replaced));
+    }
+
+    /// Deletes the remainder of a thinning whose write has lost.
+    pub(super) fn undo(self, out: &mut Effects) {
+        discard(*self.copied, out);
     }
 }
 

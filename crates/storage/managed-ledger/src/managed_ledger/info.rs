@@ -1,11 +1,17 @@
 //! Updates of `ManagedLedgerInfo`, the metadata node that lists the ledgers. One compare-and-set runs at a time, and is
 //! retried until its outcome is known. Rollover, recovery, trimming, thinning, offloading and termination change this
 //! node.
+//!
+//! A write that rests on an answer about the policies has only one attempt, which ends with an interruption of the session.
+//! If that fails, the write is *withdrawn*: the unchanged list is written against the same version, so that one of the two
+//! loses. The next tick decides anew.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::task::Poll;
 
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore};
+use metadata::{Expected, MetadataError, MetadataStore, SessionState};
 use prost::Message;
 
 use super::carrying::Thinning;
@@ -109,10 +115,30 @@ pub(crate) struct InfoWork {
     /// The deletions to record, because the write drops their references.
     deletions: Vec<Deletion>,
     put: ListPut,
+    /// Whether an interruption of the session ends an attempt.
+    lapses: bool,
 }
 
 impl InfoWork {
     pub(crate) async fn run(&self, context: &Context) -> Result<Written, PutError> {
+        let mut steps = std::pin::pin!(self.run_steps(context));
+        if !self.lapses {
+            return steps.await;
+        }
+        let session = context.metadata.session();
+        let changes = session.changes();
+        // The steps send a request only when they are polled, so an interruption need not wake this task.
+        poll_fn(|cx| {
+            if session.current().state == SessionState::Alive && session.changes() == changes {
+                return steps.as_mut().poll(cx);
+            }
+            let error = MetadataError::OutcomeUnknown { reason: "the session was interrupted".into() };
+            Poll::Ready(Err(PutError::Put(error)))
+        })
+        .await
+    }
+
+    async fn run_steps(&self, context: &Context) -> Result<Written, PutError> {
         if let Some((ledger, last, length)) = self.close {
             context.ledgers.close(ledger, last, length).await.map_err(PutError::Close)?;
         }
@@ -130,6 +156,19 @@ struct InfoPut {
     change: InfoChange,
     /// When to retry after a failed attempt, in monotonic milliseconds.
     retry_at: Option<u64>,
+    withdrawal: Withdrawal,
+}
+
+/// How far the withdrawal of a write has come.
+#[derive(Default)]
+enum Withdrawal {
+    /// The write is repeated until its outcome is known.
+    #[default]
+    Impossible,
+    /// This write of the unchanged list follows if the first attempt fails.
+    Prepared(Arc<InfoWork>),
+    /// It has taken the place of this write.
+    Replacing(Arc<InfoWork>),
 }
 
 /// The change that takes effect once the node is written.
@@ -236,7 +275,11 @@ impl ManagedLedger {
     }
 
     pub(super) fn write_node(&mut self, write: NodeWrite, out: &mut Effects) {
-        self.node.start(&self.log, self.writer.open_end(), write, out);
+        let lapses = self.trimmer.rests_on_answer(&write.change);
+        let unchanged = lapses.then(|| {
+            self.node.work_of(&self.log, &self.writer.open_end(), &mut NodeWrite::of(InfoChange::OwnProperty))
+        });
+        self.node.start_with(&self.log, self.writer.open_end(), write, unchanged, out);
     }
 
     pub(super) fn info_was_put(&mut self, now: Now, result: Result<Written, PutError>, out: &mut Effects) {
@@ -404,9 +447,31 @@ impl NodeWriter {
         ManagedLedgerInfo { ledger_info: Vec::new(), terminated_position, properties }
     }
 
-    pub(super) fn start(&mut self, log: &Log, mut end: OpenEnd<'_>, write: NodeWrite, out: &mut Effects) {
+    pub(super) fn start(&mut self, log: &Log, end: OpenEnd<'_>, write: NodeWrite, out: &mut Effects) {
+        self.start_with(log, end, write, None, out);
+    }
+
+    /// With `unchanged`, the write is withdrawn instead of repeated.
+    fn start_with(
+        &mut self,
+        log: &Log,
+        mut end: OpenEnd<'_>,
+        mut write: NodeWrite,
+        unchanged: Option<InfoWork>,
+        out: &mut Effects,
+    ) {
         assert!(self.put.is_none(), "only one write to the metadata node may be in flight");
-        let NodeWrite { mut ledgers, close, change: then } = write;
+        let work = Arc::new(InfoWork { lapses: unchanged.is_some(), ..self.work_of(log, &end, &mut write) });
+        run(out, Purpose::Info, Work::PutInfo(work.clone()));
+        end.barrier.delay_until_synced(out.len() - 1, out);
+        let withdrawal = unchanged.map(Arc::new).map_or(Withdrawal::Impossible, Withdrawal::Prepared);
+        self.put = Some(Box::new(InfoPut { work, change: write.change, retry_at: None, withdrawal }));
+    }
+
+    /// Returns the steps of a write, and takes its ledgers.
+    fn work_of(&self, log: &Log, end: &OpenEnd<'_>, write: &mut NodeWrite) -> InfoWork {
+        let mut ledgers = std::mem::take(&mut write.ledgers);
+        let then = &write.change;
         ledgers.extend(end.listed_ahead.map(|next| (next, Some(LedgerSummary::default()))));
         // The write of a paged list has only the changed ledgers, so its cost does not depend on the list's length.
         let is_whole = self.head.as_ref().is_none_or(|head| head.may_fit_again(log.ledger_list.len()));
@@ -424,10 +489,10 @@ impl NodeWriter {
             }
         }
         let mut info =
-            ManagedLedgerInfo { ledger_info: written.to_infos(), ..self.info_of(log, end.next_index, Some(&then)) };
+            ManagedLedgerInfo { ledger_info: written.to_infos(), ..self.info_of(log, end.next_index, Some(then)) };
         info.ledger_info.retain(|listed| !log.borrows(LedgerId(listed.ledger_id)));
         let mut needed_bytes = None;
-        if let InfoChange::Properties { changes, .. } = &then {
+        if let InfoChange::Properties { changes, .. } = then {
             let size = |info: &ManagedLedgerInfo| prost::encoding::message::encoded_len_repeated(3, &info.properties);
             let before = size(&info);
             change(&mut info.properties, changes);
@@ -440,10 +505,7 @@ impl NodeWriter {
         let content =
             if is_whole { Content::Whole { value, before: None } } else { Content::Changes { value, removed } };
         let put = ListPut { has_thinned: thinned > 0, ..self.list_put(log, content, self.expected()) };
-        let work = Arc::new(InfoWork { close, needed_bytes, deletions: then.deletions().to_vec(), put });
-        run(out, Purpose::Info, Work::PutInfo(work.clone()));
-        end.barrier.delay_until_synced(out.len() - 1, out);
-        self.put = Some(Box::new(InfoPut { work, change: then, retry_at: None }));
+        InfoWork { close: write.close, needed_bytes, deletions: then.deletions().to_vec(), put, lapses: false }
     }
 
     fn list_put(&self, log: &Log, content: Content, expected: Expected) -> ListPut {
@@ -478,10 +540,25 @@ impl NodeWriter {
                 self.revision = stat.revision();
                 self.head = head;
                 self.failed_puts.succeeded();
-                return Ok(Some(put.change));
+                if !matches!(put.withdrawal, Withdrawal::Replacing(_)) {
+                    return Ok(Some(put.change));
+                }
+                tracing::info!(managed_ledger = %log.name, "interrupted trim withdrawn; the next check decides anew");
+                match put.change {
+                    // As after a refusal, the requests end although nothing is trimmed.
+                    InfoChange::Trimmed { tokens, .. } => answer(tokens, &Ok(()), out),
+                    InfoChange::Thinned(thinning) => thinning.undo(out),
+                    _ => unreachable!("no other write of `{}` rests on an answer", log.name),
+                }
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
-                return Err(changed_by_another(log));
+                let Withdrawal::Replacing(first) = std::mem::take(&mut put.withdrawal) else {
+                    return Err(changed_by_another(log));
+                };
+                // The version is gone, so repeating the first write only finds out whether it has won.
+                put.work = first;
+                put.retry_at = Some(now.monotonic_ms);
+                self.put = Some(put);
             }
             // The next owner may already have trimmed the ledger that it recovered.
             Err(PutError::Close(
@@ -496,7 +573,10 @@ impl NodeWriter {
             }
             // The node may hold the old or the new value, so no other change may be tried until this one is settled.
             Err(error) => {
-                if self.failed_puts.failed() {
+                if let Withdrawal::Prepared(unchanged) = &put.withdrawal {
+                    let first = std::mem::replace(&mut put.work, unchanged.clone());
+                    put.withdrawal = Withdrawal::Replacing(first);
+                } else if self.failed_puts.failed() {
                     tracing::warn!(managed_ledger = %log.name, error = %ErrorChain(&error), "cannot write the managed ledger's metadata node, trying again");
                 }
                 put.retry_at = Some(now.monotonic_ms + RETRY_MS);

@@ -163,6 +163,16 @@ impl Trimmer {
         self.gate_of(ledger).needs_answer(reason)
     }
 
+    /// Whether a change of the node discards something that has needed an answer.
+    pub(super) fn rests_on_answer(&self, change: &InfoChange) -> bool {
+        let permits = match change {
+            InfoChange::Trimmed { permits, .. } => permits.as_slice(),
+            InfoChange::Thinned(thinning) => std::slice::from_ref(&thinning.permit),
+            _ => return false,
+        };
+        permits.iter().any(|permit| self.gate.needs_answer(permit.reason()))
+    }
+
     /// Asks about these ledgers, unless a question is under way. Returns false if the last one has just been refused.
     pub(super) fn ask(&mut self, ledgers: &[LedgerId], out: &mut Effects) -> bool {
         match &self.question {
