@@ -227,6 +227,10 @@ impl MetadataStore for SplitStore {
         self.local.sync_watches().await
     }
 
+    async fn sync_configuration(&self) -> Result<(), MetadataError> {
+        self.configuration.sync_watches().await
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         self.store_for(prefix).watch(prefix)
     }
@@ -263,5 +267,16 @@ mod tests {
             let found = (local.exists(path).await.unwrap(), configuration.exists(path).await.unwrap());
             assert_eq!(found, (!is_shared, is_shared), "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_sync_of_the_configuration_needs_its_store() {
+        let configuration = Arc::new(MemoryStore::new());
+        let split = SplitStore { local: Arc::new(MemoryStore::new()), configuration: configuration.clone() };
+        let view = View::start(Arc::new(split), &[("/loadbalance", SPARE_WITH_ABSENCE)], 1 << 20);
+        view.sync_configuration().await.unwrap();
+        configuration.close().await;
+        view.sync_watches().await.unwrap();
+        assert!(view.sync_configuration().await.is_err());
     }
 }

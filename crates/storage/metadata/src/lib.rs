@@ -205,6 +205,12 @@ pub trait MetadataStore: Send + Sync {
         self.exists("/").await.map(drop)
     }
 
+    /// Is to a separate configuration store what [`Self::sync_watches`] is to the local one: later reads have all changes that
+    /// it had acknowledged before the call. Without such a store it does nothing.
+    async fn sync_configuration(&self) -> Result<(), MetadataError> {
+        Ok(())
+    }
+
     /// Watches the node `prefix` and its descendants (`/a` covers `/a` and `/a/b`, but not `/ab`) from now on. Events
     /// arrive in the order in which the changes took effect, each after a read would see the change. If changes were
     /// missed, as after a lost connection, [`Event::Resync`] replaces them.

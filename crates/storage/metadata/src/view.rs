@@ -532,6 +532,10 @@ impl MetadataStore for View {
         Ok(())
     }
 
+    async fn sync_configuration(&self) -> Result<(), MetadataError> {
+        self.shared.inner.sync_configuration().await
+    }
+
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         let shared = &*self.shared;
         let node = shared.inner.get(path).await?;

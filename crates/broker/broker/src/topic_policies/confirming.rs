@@ -1,8 +1,8 @@
 //! Answers the [questions](PolicyQuestion) that precede discarding: compares this broker's copy of the policies with their
 //! sources, and changes nothing.
 //!
-//! A *pass* serves all questions that were asked before it began. It makes two calls to the metadata store, and two more for
-//! each namespace, whatever the number of topics. Without a question there is no pass.
+//! A *pass* serves all questions that were asked before it began. It makes two calls to the metadata store, one to a separate
+//! configuration store, and two for each namespace, whatever the number of topics. Without a question there is no pass.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -102,6 +102,8 @@ impl PolicySources {
     /// Confirms the Kafka configs of all topics, by the events of their watch, and the dynamic settings.
     async fn confirm_common(&self) -> Result<(), BrokerError> {
         self.store.sync_watches().await.map_err(|error| metadata_error("/", error))?;
+        // A leader that was replaced could answer the reads of the namespaces by itself.
+        self.store.sync_configuration().await.map_err(|error| metadata_error("/", error))?;
         self.records.catch_up().await?;
         let stored = self.policies.tenancy.changed_settings().await?;
         if self.policies.settings.are_read_from(&stored) { Ok(()) } else { Err(outdated("the dynamic settings")) }
