@@ -58,10 +58,12 @@ pub struct Coordinator {
     ended_count: usize,
     /// Estimated memory of all transactions.
     bytes: usize,
-    /// The timeouts of open transactions, as Unix milliseconds and sequence.
+    /// The timeouts of open transactions, as steady time and sequence.
     deadlines: BTreeSet<(u64, u64)>,
-    /// The times at which notifications are retried, as Unix milliseconds and sequence.
+    /// The times at which notifications are retried, as steady time and sequence.
     retries: BTreeSet<(u64, u64)>,
+    /// See [`Self::set_lead`].
+    lead_ms: i64,
     /// The records that are being written, in order.
     writing: VecDeque<PendingWrite>,
     /// True after [`Event::LogLost`]. All requests are refused from then on.
@@ -91,6 +93,8 @@ struct Transaction {
     opened_ms: u64,
     /// The timeout: the transaction is aborted if it is still open this long after its start.
     ttl_ms: u64,
+    /// The end of the timeout, in [steady time](Coordinator::set_lead).
+    deadline_ms: u64,
     participants: BTreeSet<Participant>,
     /// The memory that this transaction counts against [`MAX_BYTES`].
     bytes: usize,
@@ -296,6 +300,7 @@ impl Coordinator {
             bytes: 0,
             deadlines: BTreeSet::new(),
             retries: BTreeSet::new(),
+            lead_ms: 0,
             writing: VecDeque::new(),
             is_log_lost: false,
             counters: Counters::default(),
@@ -367,15 +372,28 @@ impl Coordinator {
         records
     }
 
+    /// Sets by how much the Unix time of the following calls is ahead of the *steady time*, which never jumps and was not
+    /// ahead of the true time at the recovery. Timers go by that, so a wrong clock neither hastens nor stops them.
+    pub fn set_lead(&mut self, lead_ms: i64) {
+        self.lead_ms = lead_ms;
+    }
+
+    fn steady_ms(&self, unix_ms: u64) -> u64 {
+        unix_ms.saturating_add_signed(-self.lead_ms)
+    }
+
     /// Finishes recovery. Decided outcomes are sent to all participants again, because it is unknown which ones
     /// received them.
     pub fn recovered(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let mut decided = Vec::new();
+        let steady_ms = self.steady_ms(now_ms);
         for (sequence, transaction) in &mut self.transactions {
+            // It has begun by now, whatever clock has stamped it.
+            transaction.deadline_ms = transaction.deadline_ms.min(steady_ms.saturating_add(transaction.ttl_ms));
             transaction.bytes += transaction.participants.iter().map(Participant::bytes).sum::<usize>();
             self.bytes += transaction.bytes;
             match transaction.state {
-                State::Open => drop(self.deadlines.insert((transaction.deadline_ms(), *sequence))),
+                State::Open => drop(self.deadlines.insert((transaction.deadline_ms, *sequence))),
                 _ => decided.push(*sequence),
             }
         }
@@ -410,11 +428,12 @@ impl Coordinator {
             Event::LogLost => self.log_lost(out),
             Event::Notified { id, participant, succeeded } => self.on_notified(id, participant, succeeded, now_ms, out),
             Event::Tick => {
-                while let Some(sequence) = pop_due(&mut self.deadlines, now_ms) {
+                let steady_ms = self.steady_ms(now_ms);
+                while let Some(sequence) = pop_due(&mut self.deadlines, steady_ms) {
                     self.counters.timed_out += 1;
                     self.decide(sequence, Outcome::Aborted, now_ms, out);
                 }
-                while let Some(sequence) = pop_due(&mut self.retries, now_ms) {
+                while let Some(sequence) = pop_due(&mut self.retries, steady_ms) {
                     self.notify_remaining(sequence, out);
                 }
             }
@@ -424,7 +443,7 @@ impl Coordinator {
     /// Returns the next time at which [`Event::Tick`] has work to do.
     pub fn next_time_ms(&self) -> Option<u64> {
         let (deadline, retry) = (self.deadlines.first(), self.retries.first());
-        deadline.into_iter().chain(retry).map(|(due, _)| *due).min()
+        deadline.into_iter().chain(retry).map(|(due, _)| due.saturating_add_signed(self.lead_ms)).min()
     }
 
     fn begin(
@@ -438,7 +457,9 @@ impl Coordinator {
         if let Some(limit) = self.max_active.filter(|limit| self.transactions.len() - self.ended_count >= *limit) {
             return Err(CoordinatorRefusal::TooMany { coordinator: self.id, limit });
         }
-        let transaction = Transaction::new(owner.clone(), now_ms, ttl_ms, State::Beginning);
+        let deadline_ms = self.steady_ms(now_ms).saturating_add(ttl_ms);
+        let transaction =
+            Transaction { deadline_ms, ..Transaction::new(owner.clone(), now_ms, ttl_ms, State::Beginning) };
         self.reserve_memory(transaction.bytes)?;
         let sequence = self.next;
         if let Some((newest, _)) = self.transactions.last_key_value() {
@@ -558,7 +579,7 @@ impl Coordinator {
             transaction.status()
         );
         transaction.state = State::Deciding(outcome);
-        self.deadlines.remove(&(transaction.deadline_ms(), sequence));
+        self.deadlines.remove(&(transaction.deadline_ms, sequence));
         let step = Step::ChangeStatus { from: Status::Open, to: ending_status(outcome) };
         self.write(sequence, step, OnWritten::Decide, now_ms, out);
     }
@@ -580,7 +601,7 @@ impl Coordinator {
                 let state = &transaction.state;
                 assert!(matches!(state, State::Beginning), "transaction {id} is opened in state {state:?}");
                 transaction.state = State::Open;
-                self.deadlines.insert((transaction.deadline_ms(), sequence));
+                self.deadlines.insert((transaction.deadline_ms, sequence));
                 self.counters.created += 1;
                 out.push(Effect::Answer { request, result: Ok(id) });
             }
@@ -638,7 +659,8 @@ impl Coordinator {
             self.finish_if_all_notified(id.sequence, now_ms, out);
         } else if let Some(is_in_flight) = remaining.get_mut(&participant) {
             *is_in_flight = false;
-            self.retries.insert((now_ms + RETRY_MS, id.sequence));
+            let due_ms = self.steady_ms(now_ms) + RETRY_MS;
+            self.retries.insert((due_ms, id.sequence));
         }
     }
 
@@ -707,15 +729,12 @@ impl Transaction {
             owner,
             opened_ms,
             ttl_ms,
+            deadline_ms: opened_ms.saturating_add(ttl_ms),
             participants: BTreeSet::new(),
             state,
             records: Vec::new(),
             waiting: Vec::new(),
         }
-    }
-
-    fn deadline_ms(&self) -> u64 {
-        self.opened_ms.saturating_add(self.ttl_ms)
     }
 
     fn status(&self) -> Status {

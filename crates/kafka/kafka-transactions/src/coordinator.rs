@@ -51,8 +51,10 @@ pub struct Coordinator<R> {
     ids: BTreeMap<Arc<str>, Entry<R>>,
     /// The sequences of the transactions that are open or ending.
     unfinished: BTreeSet<u64>,
-    /// When each id times out, expires or repeats a delivery, in Unix milliseconds.
+    /// When each id times out, expires or repeats a delivery, in steady time.
     timers: BTreeSet<(u64, Arc<str>)>,
+    /// See [`Self::set_lead`].
+    lead_ms: i64,
     /// The estimated memory of all ids, and by how much it may grow.
     bytes: usize,
     room_bytes: usize,
@@ -213,6 +215,7 @@ impl<R> Coordinator<R> {
             ids: BTreeMap::new(),
             unfinished: BTreeSet::new(),
             timers: BTreeSet::new(),
+            lead_ms: 0,
             bytes: 0,
             room_bytes: usize::MAX,
             written: 0,
@@ -224,6 +227,28 @@ impl<R> Coordinator<R> {
         ids.into_iter().for_each(|(id, state)| coordinator.set(&id, state));
         names.iter().for_each(|id| coordinator.deliver(id, out));
         coordinator
+    }
+
+    /// Sets by how much the Unix time of the following calls is ahead of the *steady time*, which never jumps and was not
+    /// ahead of the true time at the recovery. Timers go by that, so a wrong clock neither hastens nor stops them.
+    pub fn set_lead(&mut self, lead_ms: i64) {
+        self.lead_ms = lead_ms;
+    }
+
+    fn steady_ms(&self, unix_ms: u64) -> u64 {
+        unix_ms.saturating_add_signed(-self.lead_ms)
+    }
+
+    /// Lets no recovered timeout begin later than now, whatever clock has stamped it. Call it before the first event.
+    pub fn limit_timers(&mut self, now_ms: u64) {
+        let steady_ms = self.steady_ms(now_ms);
+        let limited = Vec::from_iter(self.ids.iter().filter_map(|(id, entry)| {
+            let (since_ms, limit_ms) = self.timeout_of(&entry.state)?;
+            (since_ms > steady_ms).then(|| (id.clone(), steady_ms.saturating_add(limit_ms)))
+        }));
+        for (id, due_ms) in limited {
+            self.set_timer(&id, Some(due_ms));
+        }
     }
 
     /// Handles an event at the Unix time `now_ms`.
@@ -241,7 +266,7 @@ impl<R> Coordinator<R> {
                 let Some(is_under_way) = entry.remaining.get_mut(&participant) else { return };
                 if !succeeded {
                     *is_under_way = false;
-                    return self.set_timer(&id, Some(now_ms + RETRY_MS));
+                    return self.set_timer(&id, Some(self.steady_ms(now_ms) + RETRY_MS));
                 }
                 entry.remaining.remove(&participant);
                 if entry.remaining.is_empty() {
@@ -249,7 +274,8 @@ impl<R> Coordinator<R> {
                 }
             }
             Event::Tick => {
-                while let Some((_, id)) = self.timers.first().filter(|(due_ms, _)| *due_ms <= now_ms).cloned() {
+                let steady_ms = self.steady_ms(now_ms);
+                while let Some((_, id)) = self.timers.first().filter(|(due_ms, _)| *due_ms <= steady_ms).cloned() {
                     self.on_timer(&id, now_ms, out);
                 }
             }
@@ -258,7 +284,7 @@ impl<R> Coordinator<R> {
 
     /// Returns the next Unix time at which [`Event::Tick`] has work to do.
     pub fn next_time_ms(&self) -> Option<u64> {
-        self.timers.first().map(|(due_ms, _)| *due_ms)
+        self.timers.first().map(|(due_ms, _)| due_ms.saturating_add_signed(self.lead_ms))
     }
 
     /// Returns an estimate of the memory that the ids take.
@@ -498,6 +524,11 @@ impl<R> Coordinator<R> {
 
     /// Changes the state of an id in memory, with everything that is derived from it.
     fn set(&mut self, id: &Arc<str>, state: IdState) {
+        let due_ms = match (self.ids.get(id), &state.status) {
+            // The lead may have changed since the transaction began.
+            (Some(old), Status::Ongoing(_)) if matches!(old.state.status, Status::Ongoing(_)) => old.due_ms,
+            _ => self.timeout_of(&state).map(|(since_ms, limit_ms)| self.steady_ms(since_ms).saturating_add(limit_ms)),
+        };
         self.set_timer(id, None);
         let mut waiting = Vec::new();
         if let Some(old) = self.ids.remove(id) {
@@ -506,17 +537,23 @@ impl<R> Coordinator<R> {
             waiting = old.waiting;
         }
         self.unfinished.extend(state.status.transaction().map(|transaction| transaction.sequence));
-        let (due_ms, remaining) = match &state.status {
-            Status::Ongoing(open) => (Some(open.started_ms.saturating_add(state.timeout_ms.into())), BTreeMap::new()),
-            Status::Ending(ending, _) => (None, ending.participants.iter().map(|one| (one.clone(), false)).collect()),
-            Status::Empty | Status::Ended(_) => {
-                (self.limits.expiration_ms.map(|after_ms| state.updated_ms.saturating_add(after_ms)), BTreeMap::new())
-            }
+        let remaining = match &state.status {
+            Status::Ending(ending, _) => ending.participants.iter().map(|one| (one.clone(), false)).collect(),
+            Status::Empty | Status::Ongoing(_) | Status::Ended(_) => BTreeMap::new(),
         };
         let bytes = state.bytes(id);
         self.bytes += bytes;
         self.ids.insert(id.clone(), Entry { state, bytes, written: self.written, due_ms: None, remaining, waiting });
         self.set_timer(id, due_ms);
+    }
+
+    /// Returns the Unix time at which the timeout or the expiry of an id begins, and its length.
+    fn timeout_of(&self, state: &IdState) -> Option<(u64, u64)> {
+        match &state.status {
+            Status::Ongoing(open) => Some((open.started_ms, state.timeout_ms.into())),
+            Status::Ending(..) => None,
+            Status::Empty | Status::Ended(_) => Some((state.updated_ms, self.limits.expiration_ms?)),
+        }
     }
 
     fn set_timer(&mut self, id: &Arc<str>, due_ms: Option<u64>) {

@@ -74,6 +74,8 @@ pub(crate) struct Session {
     pub(crate) flights: Flights<Incoming, Publish>,
     pub(crate) journal: Journal,
     will_attempt: Option<WillAttempt>,
+    /// The `disconnected_ms` of the header, and the monotonic time at which this task first saw it. Both are milliseconds.
+    seen_absence: (u64, u64),
     share: Share,
 }
 
@@ -155,6 +157,7 @@ impl Session {
             flights: Flights::new(false, random::value()),
             journal: Journal::new(shared, partition),
             will_attempt: None,
+            seen_absence: (u64::MAX, 0),
             share: Share::new(shared, NO_TENANT, false, 0),
         })
     }

@@ -20,6 +20,13 @@ pub struct Bounds {
     pub latest_ms: u64,
 }
 
+/// A clock for timeouts, which begins at the [agreed time](agreed_ms) and never jumps.
+#[derive(Clone, Copy, Debug)]
+pub struct SteadyClock {
+    /// Its time less [`since_start`].
+    origin_ms: i64,
+}
+
 /// The wall clock and the bounds of the last [`set_bounds`], each less [`since_start`] at that time.
 pub(crate) struct Origins {
     /// It is written last and read first, so a jump is never paired with the bounds from before it.
@@ -43,6 +50,19 @@ impl Bounds {
     #[must_use]
     pub fn is_agreed(self) -> bool {
         self.earliest_ms == self.latest_ms
+    }
+}
+
+impl SteadyClock {
+    #[must_use]
+    pub fn start() -> SteadyClock {
+        SteadyClock { origin_ms: agreed_ms() as i64 - since_start().as_millis() as i64 }
+    }
+
+    /// Returns by how much a [`unix_ms`] that has just been read is ahead of this clock.
+    #[must_use]
+    pub fn lead_of(self, unix_ms: u64) -> i64 {
+        unix_ms as i64 - self.origin_ms - since_start().as_millis() as i64
     }
 }
 

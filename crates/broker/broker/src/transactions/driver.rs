@@ -8,6 +8,7 @@ use std::time::Duration;
 use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
+use runtime::clock::SteadyClock;
 use runtime::{HashMap, TaskKind, clock};
 use tenant_budget::CoarseCharge;
 use tokio::sync::{mpsc, oneshot};
@@ -53,6 +54,7 @@ pub(super) struct CoordinatorDriver {
     transactions: Arc<Transactions>,
     id: u64,
     state_machine: Coordinator,
+    steady: SteadyClock,
     /// The memory of the state machine.
     memory: CoarseCharge,
     log: RecordLog,
@@ -87,7 +89,10 @@ impl CoordinatorDriver {
         reserve(&transactions.router, &topic, reserved).await?;
         transactions.issued_ids.lock().record(id, state_machine.newest());
         let mut effects = Vec::new();
-        state_machine.recovered(clock::unix_ms(), &mut effects);
+        let steady = SteadyClock::start();
+        let now_ms = clock::unix_ms();
+        state_machine.set_lead(steady.lead_of(now_ms));
+        state_machine.recovered(now_ms, &mut effects);
         if !forgotten.is_empty() {
             log.forget(forgotten);
         }
@@ -98,6 +103,7 @@ impl CoordinatorDriver {
             transactions,
             id,
             state_machine,
+            steady,
             log,
             effects,
             waiting,
@@ -156,7 +162,9 @@ impl CoordinatorDriver {
                     Event::Tick
                 }
             };
-            self.state_machine.on_event(clock::unix_ms(), event, &mut self.effects);
+            let now_ms = clock::unix_ms();
+            self.state_machine.set_lead(self.steady.lead_of(now_ms));
+            self.state_machine.on_event(now_ms, event, &mut self.effects);
             self.perform(&results_tx);
         }
         self.state_machine.on_event(clock::unix_ms(), Event::LogLost, &mut self.effects);

@@ -13,7 +13,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use kafka_transactions::{Coordinator, Counter, Effect, Event, Granted, Record, Refusal, Request, Stored, TimeLimits};
 use metadata::Expected;
-use runtime::clock::unix_ms;
+use runtime::clock::{SteadyClock, unix_ms};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 use tracing::warn;
@@ -40,6 +40,7 @@ pub(super) enum Command {
 pub(super) struct Machine {
     shared: Arc<Shared>,
     coordinator: Coordinator<Reply>,
+    steady: SteadyClock,
     effects: Vec<Effect<Reply>>,
     deliveries: FuturesUnordered<LocalBoxFuture<'static, Event<Reply>>>,
     /// It is only moved earlier, so that it is not set for each transaction.
@@ -70,9 +71,13 @@ impl StateMachine for Machine {
         let expiration_ms = shared.settings.transactions.id_expiration.map(|time| time.as_millis() as u64);
         let limits = TimeLimits { max_timeout_ms: shared.settings.transactions.max_timeout_ms, expiration_ms };
         let (shared, deliveries, mut effects) = (Arc::clone(shared), FuturesUnordered::new(), Vec::new());
-        let coordinator = Coordinator::new(counter, stored.ids, limits, &mut effects);
+        let mut coordinator = Coordinator::new(counter, stored.ids, limits, &mut effects);
+        let steady = SteadyClock::start();
+        let now_ms = unix_ms();
+        coordinator.set_lead(steady.lead_of(now_ms));
+        coordinator.limit_timers(now_ms);
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let mut machine = Machine { shared, coordinator, effects, deliveries, timer, timer_ms: None };
+        let mut machine = Machine { shared, coordinator, steady, effects, deliveries, timer, timer_ms: None };
         machine.perform(&mut log);
         Ok((machine, log))
     }
@@ -85,7 +90,9 @@ impl StateMachine for Machine {
             Input::Durable(count) => Event::Durable(count),
         };
         self.coordinator.set_room(log.room());
-        self.coordinator.on_event(unix_ms(), event, &mut self.effects);
+        let now_ms = unix_ms();
+        self.coordinator.set_lead(self.steady.lead_of(now_ms));
+        self.coordinator.on_event(now_ms, event, &mut self.effects);
         self.perform(log);
     }
 

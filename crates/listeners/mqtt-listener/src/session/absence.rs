@@ -63,6 +63,7 @@ impl Session {
             if self.follow_acl() {
                 continue;
             }
+            self.note_absence();
             let now_ms = now_ms();
             let due_ms = self.next_will_ms().or(self.expires_ms()).filter(|_| self.will_attempt.is_none());
             let is_due = due_ms.is_some_and(|due_ms| due_ms <= now_ms);

@@ -13,6 +13,7 @@ use broker::api::{BrokerError, Feature, Peer};
 use futures_util::future::BoxFuture;
 use gateway::{LinkEvent, Links, ProducerOptions, now_ms};
 use mqtt_proto::Publish;
+use runtime::clock::{agreed_ms, since_start};
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
@@ -35,10 +36,26 @@ const MOVE_PATIENCE: Duration = Duration::from_secs(2);
 pub(super) type WillAttempt = BoxFuture<'static, Result<(), BrokerError>>;
 
 impl Session {
-    /// When the will of the last connection is due: after its delay, or when the session ends.
+    /// Begins to measure the absence of the client, unless that has begun.
+    pub(super) fn note_absence(&mut self) {
+        if let Some(disconnected_ms) = self.header.as_ref().and_then(|header| header.disconnected_ms)
+            && disconnected_ms != self.seen_absence.0
+        {
+            self.seen_absence = (disconnected_ms, since_start().as_millis() as u64);
+        }
+    }
+
+    /// When the will of the last connection is due: after its delay, or when the session ends. That time is over when the
+    /// agreed time or the monotonic clock shows it, so a wrong clock neither hastens nor stops a will.
     fn will_due_ms(&self) -> Option<u64> {
         let header = self.header.as_ref()?;
-        Some(header.disconnected_ms? + u64::from(header.will.as_ref()?.delay_s.min(header.expiry_s)) * 1000)
+        let disconnected_ms = header.disconnected_ms?;
+        let delay_ms = u64::from(header.will.as_ref()?.delay_s.min(header.expiry_s)) * 1000;
+        let mut passed_ms = agreed_ms().saturating_sub(disconnected_ms);
+        if disconnected_ms == self.seen_absence.0 {
+            passed_ms = passed_ms.max((since_start().as_millis() as u64).saturating_sub(self.seen_absence.1));
+        }
+        Some(if passed_ms >= delay_ms { 0 } else { now_ms() + (delay_ms - passed_ms) })
     }
 
     /// When the oldest will is due.
