@@ -50,7 +50,7 @@ impl DecodedInputs {
     pub(crate) fn contains(&self, topic: &str) -> bool {
         let contains = |topic: TopicName| {
             self.names.iter().any(|name| *name == topic || *name == topic.partitioned_topic())
-                || self.patterns.iter().any(|pattern| pattern.matches(&topic))
+                || self.patterns.iter().any(|pattern| matches!(pattern.matches(&topic), Ok(true)))
         };
         !(self.names.is_empty() && self.patterns.is_empty()) && TopicName::parse(topic).is_ok_and(contains)
     }

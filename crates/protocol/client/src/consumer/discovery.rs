@@ -60,7 +60,10 @@ impl TopicPattern {
     }
 
     /// Returns whether the whole name matches. A partition matches if its partitioned topic does.
-    fn matches(&self, topic: &TopicName) -> Result<bool, OpenError> {
+    ///
+    /// # Errors
+    /// [`OpenError::Undecided`] if that takes too much backtracking. A consumer does not subscribe to such a topic.
+    pub fn matches(&self, topic: &TopicName) -> Result<bool, OpenError> {
         if (topic.domain(), topic.namespace_str()) != (self.scope.domain(), self.scope.namespace_str()) {
             return Ok(false);
         }
