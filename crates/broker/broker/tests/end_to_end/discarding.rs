@@ -60,18 +60,18 @@ async fn check_kept(broker: &Broker, damage: impl Future, repair: impl Future) {
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();
     damage.await;
-    let before = consumer.last_message_id().await.unwrap().mark_delete;
-    let mut last = before;
+    let mut stored = Vec::new();
     for sequence_id in 0..3 {
         producer.send(stored_at(1000, publish(sequence_id, b"x", None)));
         client.receipt().await;
-        last = consumer.last_message_id().await.unwrap().position;
+        stored.push(consumer.last_message_id().await.unwrap().position);
     }
     // This is more than one tick.
     tokio::time::sleep(Duration::from_millis(1200)).await;
-    assert_eq!(consumer.last_message_id().await.unwrap().mark_delete, before);
+    // The cursor may have left an empty ledger meanwhile.
+    assert!(consumer.last_message_id().await.unwrap().mark_delete < stored[0]);
     repair.await;
-    until(async || consumer.last_message_id().await.unwrap().mark_delete >= last).await;
+    until(async || consumer.last_message_id().await.unwrap().mark_delete >= stored[2]).await;
     broker.shutdown().await;
 }
 
