@@ -72,9 +72,13 @@ def test_nodes_without_the_store_wait_for_the_binding_of_one_that_has_started_si
                 rule = f"add rule inet faults {hook} tcp {port} {site.server.port} drop"
                 node.machine.run("nft", f"{chain.format(hook)}; {rule}")
 
+        def connected():
+            with contextlib.suppress(pika.exceptions.AMQPError):
+                return connect(third)
+
+        # Its health check needs the others.
         third.start(wait=False)
-        until(third.healthy, SECONDS, "the start")
-        channel = amqp.confirming(connect(third))
+        channel = amqp.confirming(until(connected, SECONDS, "the start"))
         channel.queue_bind("q", "amq.fanout")
         publishing = pool.submit(amqp.publish, publisher, "", b"m", exchange="amq.fanout")
         assert not concurrent.futures.wait([publishing], timeout=3).done
