@@ -306,9 +306,19 @@ fn a_broker_without_a_session_deletes_nothing() {
 #[test]
 #[ignore = "long"]
 fn a_former_owner_that_trims_is_found() {
-    let history = short_history(async |region| former_owner(region, reconnect_for_trimming).await);
+    const BUG: &str = "a former owner trims";
+    let history = short_history(async |region| {
+        let bug = if runtime::has_injected_bug(BUG) { BUG } else { "" };
+        // Otherwise the owner begins no trim without the store, and the version of the topic's node is never tested.
+        runtime::simulation::inject_bug("topics do not ask");
+        let reconnect = async |broker: &Node| {
+            runtime::simulation::inject_bug(bug);
+            reconnect_for_trimming(broker).await;
+        };
+        former_owner(region, reconnect).await
+    });
     history.check([0]);
-    history.check_finds("a former owner trims", "is lost", [0]);
+    history.check_finds(BUG, "is lost", [0]);
 }
 
 #[test]
