@@ -107,6 +107,12 @@ impl Reader {
         self.consumer.last_message_id().await
     }
 
+    /// Returns the number of the connection on which the reader of a single topic is subscribed now, as in
+    /// [`Message::connection`]. Compaction may have removed messages between two connections.
+    pub fn connection(&self) -> Option<u64> {
+        self.consumer.first().active_turn()
+    }
+
     /// Moves the reader.
     ///
     /// # Errors

@@ -23,9 +23,6 @@ use crate::parts::Resources;
 /// again.
 const INITIAL_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for reading a stored event, which normally takes milliseconds.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How long a stored change waits to take effect. It succeeds also without that, because the push is repeated.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -235,11 +232,11 @@ impl FollowedNamespace {
         }
     }
 
-    /// Returns whether the events up to `position` take effect within [`READ_TIMEOUT`].
-    pub(super) async fn reads_up_to(&self, position: Position) -> bool {
+    /// Waits until the events up to `position` are in effect.
+    pub(super) async fn wait_until_read(&self, position: Position) {
         let mut progress = self.progress.subscribe();
-        let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));
-        tokio::time::timeout(READ_TIMEOUT, read).await.is_ok()
+        // The sender is part of `self`, so the channel cannot close during this wait.
+        let _ = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position)).await;
     }
 
     /// Waits until the policies of all topics are known, or until [`INITIAL_LOAD_TIMEOUT`] has passed.

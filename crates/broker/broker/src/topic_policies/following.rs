@@ -14,6 +14,7 @@ use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::BackgroundJob;
 use tenancy::{NamespaceEphemeralData, Owner};
+use tokio::time::timeout;
 use topics::ConsumerHandle;
 
 use super::events::{Schemas, StoredEvent};
@@ -27,8 +28,11 @@ use crate::system_events::position;
 /// The name of the local reader in the statistics.
 const READER_NAME: &str = "topic-policies";
 
-/// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
-const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check, while no event arrives, whether one can still arrive.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout for reading a stored event, which normally takes milliseconds.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of messages in flight to the reader.
 const PERMITS: u32 = 100;
@@ -56,12 +60,30 @@ impl TopicPolicyStore {
                 return Ok(());
             }
             let message = match self.last_event(&topic).await {
-                Ok(last) if last.entry.0 < 0 || followed.reads_up_to(last).await => return Ok(()),
+                Ok(last) if self.reads_up_to(&topic, last, followed).await => return Ok(()),
                 Ok(_) => format!("the latest policies in {topic} have not been read yet"),
                 Err(error) => format!("cannot read the latest policies in {topic}: {error}"),
             };
             Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
         })
+    }
+
+    /// Returns whether the events up to `position` take effect within [`READ_TIMEOUT`].
+    pub(super) async fn reads_up_to(
+        &self,
+        topic: &TopicName,
+        mut position: Position,
+        followed: &FollowedNamespace,
+    ) -> bool {
+        let reading = async {
+            while position.entry.0 >= 0 && timeout(CHECK_INTERVAL, followed.wait_until_read(position)).await.is_err() {
+                // A read from the beginning ends earlier if compaction has removed the last events.
+                if let Ok(last) = Box::pin(self.last_event(topic)).await {
+                    position = position.min(last);
+                }
+            }
+        };
+        timeout(READ_TIMEOUT, reading).await.is_ok()
     }
 
     /// Asks the topic's owner for the position of the last event, without reading any.
@@ -123,7 +145,7 @@ impl TopicPolicyStore {
         }
     }
 
-    /// Reads and applies events until the topic moves to another owner.
+    /// Reads and applies events until the topic is closed or moves, or the connection to its owner is lost.
     async fn read_events(
         &self,
         topic: &TopicName,
@@ -177,8 +199,16 @@ impl TopicPolicyStore {
 
 /// The source of the events: the topic on this broker, or a reader connected to its owner.
 enum EventSource {
-    Local { consumer: ConsumerHandle, outbox: OwnOutbox },
-    Remote { reader: client::Reader, owner: Arc<NamespaceEphemeralData>, _client: ScopedClient },
+    Local {
+        consumer: ConsumerHandle,
+        outbox: OwnOutbox,
+    },
+    Remote {
+        reader: client::Reader,
+        connection: Option<u64>,
+        owner: Arc<NamespaceEphemeralData>,
+        _client: ScopedClient,
+    },
 }
 
 impl EventSource {
@@ -197,7 +227,8 @@ impl EventSource {
         let options = client::ReaderOptions { receiver_queue: PERMITS, read_compacted: true, ..Default::default() };
         let client = store.peers.client_of(&owner)?;
         let opened = client.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
-        Ok(EventSource::Remote { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner, _client: client })
+        let reader = opened.map_err(|error| cannot_read(&owner, &error))?;
+        Ok(EventSource::Remote { connection: reader.connection(), reader, owner, _client: client })
     }
 
     /// Returns the position of the topic's current last message.
@@ -211,7 +242,7 @@ impl EventSource {
         }
     }
 
-    /// Returns the messages of the next entry, or `None` if the topic is moving.
+    /// Returns the messages of the next entry, or `None` if the events must be read from the beginning.
     async fn next(
         &mut self,
         store: &TopicPolicyStore,
@@ -223,8 +254,13 @@ impl EventSource {
                 consumer.flow(1);
                 Ok(Some((message.position, store.events_in(topic, message.entry))))
             }
-            EventSource::Remote { reader, owner, .. } => loop {
-                if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
+            EventSource::Remote { reader, connection, owner, .. } => loop {
+                let received = timeout(CHECK_INTERVAL, reader.next()).await;
+                // A reader that resumes would miss the removals that compaction has dropped in between.
+                if connection.is_none() || reader.connection() != *connection {
+                    return Ok(None);
+                }
+                if let Ok(message) = received {
                     let message = message.map_err(|error| cannot_read(owner, &error))?;
                     let at = position(message.id().id());
                     let (key, value) = (message.key, (!message.is_null).then_some(message.payload));

@@ -409,7 +409,7 @@ impl TopicPolicyStore {
             .events
             .publish_event(&topic, schema, event, PublishOptions { only_after, ..Default::default() })
             .await?;
-        if followed.reads_up_to(position).await {
+        if self.reads_up_to(&topic, position, followed).await {
             return Ok(());
         }
         let message = format!("the policies were written to {topic}, but are not in effect yet");

@@ -140,6 +140,43 @@ fn a_ttl_that_its_owner_has_missed_skips_a_message_only_if_topics_do_not_ask() {
 }
 
 #[test]
+fn a_topic_does_not_inherit_a_ttl_whose_removal_was_compacted_before_its_owner_read_it() {
+    const TOPIC: &str = "persistent/public/pair/t";
+    const EVENTS: &str = "persistent/public/pair/__change_events";
+    script(async || {
+        let [first, second, _] = &cluster("").await;
+        let [of_topic, of_events] = ["0x00000000_0x80000000", "0x80000000_0xffffffff"];
+        let move_to = async |bundle: &str, node: &Server| {
+            let path = format!("namespaces/public/pair/{bundle}/unload?destinationBroker={}:8080", node.host());
+            first.put(&path, ()).await;
+        };
+        let ttl = async || first.call("GET", &format!("{TOPIC}/messageTTL"), ()).await.1;
+        first.put("namespaces/public/pair", json!({"bundles": {"numBundles": 2}})).await;
+        first.put(TOPIC, ()).await;
+        first.post(&format!("{TOPIC}/messageTTL?messageTTL=60"), ()).await;
+        move_to(of_events, first).await;
+        for owner in [second, first] {
+            move_to(of_topic, owner).await;
+            assert_eq!(ttl().await, "60");
+        }
+        wait(5 * SECOND).await;
+
+        first.partition(second);
+        first.put(&format!("{EVENTS}/unload"), ()).await;
+        first.delete(TOPIC).await;
+        first.put(&format!("{EVENTS}/compaction"), ()).await;
+        until_equal(async || first.get(&format!("{EVENTS}/compaction")).await["status"].take(), "SUCCESS").await;
+        wait(2 * SECOND).await;
+        heal();
+        wait(5 * SECOND).await;
+
+        first.put(TOPIC, ()).await;
+        move_to(of_topic, second).await;
+        assert_eq!(ttl().await, "");
+    });
+}
+
+#[test]
 fn a_confirmed_trim_does_not_outlive_an_outage() {
     script(async || {
         let all = cluster("").await;

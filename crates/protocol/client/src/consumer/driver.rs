@@ -173,7 +173,7 @@ impl PartitionConsumer {
         state.is_active && state.machine.is_connected()
     }
 
-    pub(super) fn active_turn(&self) -> Option<u64> {
+    pub(crate) fn active_turn(&self) -> Option<u64> {
         let state = self.state.lock();
         state.machine.turn().filter(|_| state.is_active)
     }
