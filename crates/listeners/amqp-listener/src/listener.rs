@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use authentication::Authenticator;
 use broker::api::{Broker, NamespaceName, Pool, TenantBudget};
 use gateway::Gateway;
-use metadata::MetadataStore;
+use metadata::{Event, MetadataStore};
 use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
 use peers::Offer;
 use pulsar_proto::topic_name::decode_form;
@@ -21,7 +21,7 @@ use crate::connection;
 use crate::exception::Exception;
 use crate::inspection::{self, Connections};
 use crate::management::{Health, Management};
-use crate::vhost::{ANNOUNCEMENTS, OpenHosts, ROOT, VirtualHost, on_announcement, store_failed};
+use crate::vhost::{ANNOUNCEMENTS, OpenHosts, ROOT, VirtualHost, on_announcement, split_path, store_failed};
 
 /// The release of RabbitMQ that this listener is compared with. Frameworks choose their features by it.
 pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
@@ -97,9 +97,7 @@ impl AmqpListener {
         });
         // Limits of queues hold also while no client is connected. The task ends with its shard at the latest.
         let opener = shared.clone();
-        network.broker().spawn(TaskKind::Critical("opening AMQP virtual hosts"), move || async move {
-            BackgroundJob::new("read the AMQP declarations").urgent().retry(|| opener.open_stored_vhosts()).await;
-        });
+        network.broker().spawn(TaskKind::Critical("opening AMQP virtual hosts"), move || opener.keep_vhosts_open());
         network.add_inspector(inspection::NAME, &shared);
         let callee = shared.clone();
         let answer = move |path| on_announcement(callee.clone(), path);
@@ -163,6 +161,26 @@ impl Shared {
     pub(crate) async fn stored_vhosts(&self) -> Result<Vec<NamespaceName>, Exception> {
         let stored = self.store.children(ROOT).await.map_err(store_failed)?;
         Ok(stored.iter().filter_map(|node| NamespaceName::parse(&decode_form(node)?).ok()).collect())
+    }
+
+    /// Opens every virtual host in which something is declared, now or later and through whichever broker.
+    async fn keep_vhosts_open(self: Arc<Self>) {
+        let mut changes = self.store.watch(ROOT);
+        let mut job = BackgroundJob::new("read the AMQP declarations").urgent();
+        job.retry(|| self.open_stored_vhosts()).await;
+        while let Some(event) = changes.next().await {
+            let is_handled = match event {
+                Event::Created { path } | Event::Modified { path } => match split_path(&path) {
+                    Some((namespace, _)) => self.vhost(namespace).await.is_ok(),
+                    None => true,
+                },
+                Event::Deleted { .. } | Event::ChildrenChanged { .. } => true,
+                Event::Resync => false,
+            };
+            if !is_handled {
+                job.retry(|| self.open_stored_vhosts()).await;
+            }
+        }
     }
 
     async fn open_stored_vhosts(&self) -> Result<(), String> {

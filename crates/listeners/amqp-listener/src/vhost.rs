@@ -380,6 +380,12 @@ pub fn delete_nodes<'a>(store: &'a dyn MetadataStore, deleted: Deleted<'a>) -> D
     })
 }
 
+/// Splits the path of a node below a virtual host into the host's namespace and the rest.
+pub(crate) fn split_path(path: &str) -> Option<(NamespaceName, &str)> {
+    let (namespace, node) = path.strip_prefix(ROOT)?.strip_prefix('/')?.split_once('/')?;
+    Some((NamespaceName::parse(&decode_form(namespace)?).ok()?, node))
+}
+
 fn path_of_vhost(namespace: &NamespaceName) -> String {
     format!("{ROOT}/{}", encode_form(namespace.as_str()))
 }

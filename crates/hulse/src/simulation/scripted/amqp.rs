@@ -55,6 +55,25 @@ fn rejected_and_expired_messages_are_dead_letters() {
 }
 
 #[test]
+fn messages_expire_on_nodes_that_never_had_a_client() {
+    const QUEUES: u32 = 15;
+    script(async || {
+        let [first, ..] = &nodes::<3>("--amqp").await;
+        let mut channel = first.amqp().await;
+        channel.declare("dead", NONE).await;
+        let mut waiting = dead_letters_to("dead");
+        waiting["x-message-ttl"] = json!(50);
+        for name in numbers(0..QUEUES as usize) {
+            channel.declare(&name, waiting.clone()).await;
+            channel.publish(&name, ["job"]).await;
+        }
+        wait(3 * SECOND).await;
+        assert_eq!(channel.ready("dead").await, QUEUES);
+        announce_the_final_stop();
+    });
+}
+
+#[test]
 fn a_queue_with_a_ttl_delays_retries() {
     script(async || {
         let mut channel = standalone("--amqp").await.amqp().await;

@@ -15,11 +15,10 @@ use broker::Proof;
 use broker::api::{BrokerError, BrokerErrorKind, NamespaceName};
 use bytes::Bytes;
 use peers::{AnnounceError, Service};
-use pulsar_proto::topic_name::decode_form;
 use runtime::TaskKind;
 use tokio::time::{sleep, timeout};
 
-use super::{BindingNode, ROOT, VirtualHost, name_of, settings, store_failed};
+use super::{BindingNode, VirtualHost, name_of, settings, split_path, store_failed};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
 use crate::queue::{Queue, patiently};
@@ -157,8 +156,8 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
 type Announced = Option<(Name, Option<BindingNode>)>;
 
 fn record_at(path: &[u8]) -> Option<(NamespaceName, Announced)> {
-    let (namespace, node) = str::from_utf8(path).ok()?.strip_prefix(ROOT)?.strip_prefix('/')?.split_once('/')?;
-    let (namespace, binding) = (NamespaceName::parse(&decode_form(namespace)?).ok()?, BindingNode::parse(node));
+    let (namespace, node) = split_path(str::from_utf8(path).ok()?)?;
+    let binding = BindingNode::parse(node);
     if node == settings::NODE {
         return Some((namespace, None));
     }

@@ -1,4 +1,4 @@
-//! The virtual hosts that a broker has open. One is opened by its first use, and closed after its namespace is deleted.
+//! The virtual hosts that a broker has open. One is opened by its first use on any broker, and closed after its namespace is deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
