@@ -225,6 +225,11 @@ pub enum Expiry {
     Through(Position),
 }
 
+impl Expiry {
+    /// Every message that was stored before the request. An age of zero means no limit, as it does in policies.
+    pub const ALL_SO_FAR: Expiry = Expiry::OlderThan(Duration::from_millis(1));
+}
+
 /// The answer to [`ConsumerHandle::last_message_id`].
 #[derive(Clone, Copy, Debug)]
 pub struct LastMessageId {

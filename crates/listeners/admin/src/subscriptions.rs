@@ -308,9 +308,9 @@ fn required(body: &[u8]) -> Result<MessageIdBody, Refusal> {
         .ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, "a message id is expected in the body"))
 }
 
-/// In a request, zero seconds mean every message so far. Topics take an age of zero for no limit, as it is in policies.
+/// In a request, zero seconds mean every message so far.
 fn older_than(seconds: u32) -> Expiry {
-    Expiry::OlderThan(Duration::from_secs(seconds.into()).max(Duration::from_millis(1)))
+    if seconds == 0 { Expiry::ALL_SO_FAR } else { Expiry::OlderThan(Duration::from_secs(seconds.into())) }
 }
 
 async fn expire(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
 use broker::api::{
-    Ack, AckId, AckRequest, Broker, CompactionStatus, ConsumerHandle, LastMessageId, OutgoingMessage, Policies,
+    Ack, AckId, AckRequest, Broker, CompactionStatus, ConsumerHandle, Expiry, LastMessageId, OutgoingMessage, Policies,
     Position, ProducerHandle, Redeliver, SeekTo, StoredMessage, SubscriptionType,
 };
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, TopicCompaction};
@@ -367,6 +367,22 @@ async fn seeks_and_skips_reach_messages_that_only_the_compacted_ledger_has() {
     assert_eq!(rest(&broker, "s", "3").await, "d=1 end=1 end=2 end=3");
     broker.skip(&name, "s", 2).await.unwrap();
     assert_eq!(rest(&broker, "s", "4").await, "end=2 end=3 end=4");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn expiring_all_messages_so_far_reaches_those_that_only_the_compacted_ledger_has() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
+    compact_and_trim(&broker, "a=1 b=1 a=2").await;
+    subscribe(&mut Client::new(&broker), "s").await.close().await;
+    assert_eq!(backlog(&broker, "s").await, 2);
+    let found = broker.find().subscription(&topic(TOPIC), "s").await.unwrap();
+    broker.expire_messages(&found, Expiry::OlderThan(Duration::from_secs(3600))).await.unwrap_err();
+    assert_eq!(backlog(&broker, "s").await, 2);
+    broker.expire_messages(&found, Expiry::ALL_SO_FAR).await.unwrap();
+    assert_eq!(backlog(&broker, "s").await, 0);
+    assert_eq!(rest(&broker, "s", "1").await, "end=1");
     broker.shutdown().await;
 }
 

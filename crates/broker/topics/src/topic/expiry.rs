@@ -52,6 +52,10 @@ impl Topic {
         let has_no_backlog = backlog == 0 && matches!(expiry, Expiry::OlderThan(_));
         let beyond = matches!(expiry, Expiry::Through(position) if position > self.ledger.last_confirmed());
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        // What only the compacted ledger has cannot be searched by its age, but it is older than the request.
+        if has_no_backlog && expiry == Expiry::ALL_SO_FAR && subscription.has_trimmed_backlog() {
+            return self.expire_through(name, self.ledger.last_confirmed(), reason, reply, ctx);
+        }
         if has_no_backlog || beyond || subscription.expiring != Expiring::No {
             return drop(reply.send(not_expired(&self.name, name, &expiry)));
         }
