@@ -377,6 +377,38 @@ def test_tail_counts_offsets_beyond_one_list(server, user):
     assert places(user.stored("t")) == [(0, number, str(number)) for number in range(5000)]
 
 
+def test_tail_shows_what_compaction_has_kept_of_trimmed_messages_and_then_the_whole_log(server, user):
+    def publish(*values):
+        user.run("publish", "t", "-K", "=", given="".join(f"{value[0]}={value}\n" for value in values))
+
+    def compact():
+        user.run("admin", "topics", "compact", "t")
+        until(lambda: server.get(f"{TOPICS}/t/compaction")["status"] == "SUCCESS", what="the compaction")
+
+    def retain(time, size):
+        user.run("admin", "namespaces", "set-retention", "public/default", "--time", time, "--size", size)
+
+    retain("1h", "100M")
+    publish("a1", "b1", "a2", "c1")
+    compact()
+    assert user.values("t") == ["a1", "b1", "a2", "c1"]
+    retain("0", "0")
+    user.run("admin", "topics", "unload", "t")
+    until(lambda: server.get(f"{TOPICS}/t/internalStats")["numberOfEntries"] == 0, what="the trim")
+    assert user.values("t") == ["b1", "a2", "c1"]
+
+    retain("1h", "100M")
+    publish("c2", "d1", "d2")
+    compact()
+    expected = ["b1", "a2", "c2", "d1", "d2"]
+    lines = user.stored("t")
+    assert [line["value"] for line in lines] == expected
+    assert user.values("t", "--from", lines[2]["time"]) == expected[2:]
+    assert user.values("t", "-n", "1") == expected[:1]
+    with user.following("t", "--from", "1h", "-n", "5") as (process, _):
+        assert [json.loads(line)["value"] for line in process.stdout] == expected
+
+
 def test_tail_shows_the_records_that_compaction_has_kept(server, user):
     server.create_topic("t", config={"cleanup.policy": "compact"})
     producer = server.producer(linger_ms=100)

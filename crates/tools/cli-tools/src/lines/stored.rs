@@ -20,6 +20,11 @@ pub(super) struct Anchor {
 /// How long before an anchor's publish time the attempts begin. The last resort is the start of the partition.
 const MARGINS_MS: [u64; 5] = [0, 1000, 60_000, 3_600_000, 86_400_000];
 
+const AFTER_ALL: Position = (i64::MAX, i64::MAX);
+
+/// It is small, because most topics have nothing before their log.
+const TRIMMED_BUFFER_BYTES: usize = 256 << 10;
+
 pub(super) fn position(message: &Message) -> Position {
     let id = message.id().id();
     (id.ledger_id, id.entry_id)
@@ -61,5 +66,48 @@ pub(super) async fn read(
             return Ok(());
         }
         next = scan.next_entry(&mut messages).await;
+    }
+}
+
+/// Like [`read`], for the messages before the log, which only the compacted ledger has.
+pub(super) async fn read_trimmed(
+    client: &Client,
+    partition: &TopicName,
+    name: &str,
+    mut visit: impl AsyncFnMut(&[Message], Option<ReceiveError>) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
+    let options = |read_compacted, buffer_bytes| ScanOptions {
+        name: name.to_owned(),
+        published_from_ms: None,
+        published_within_ms: None,
+        read_compacted,
+        buffer_bytes,
+    };
+    let mut log_start = None;
+    read(client, partition, &options(true, TRIMMED_BUFFER_BYTES), None, async |messages, error| {
+        // The end of this scan is fixed by now, so it has nothing that is published to an empty log later.
+        if log_start.is_none() {
+            log_start = Some(AFTER_ALL);
+            read(client, partition, &options(false, 1), None, async |messages, error| {
+                let Some(first) = position_of_entry(messages, error.as_ref()) else {
+                    return error.map_or(Ok(ControlFlow::Continue(())), |error| Err(error.into()));
+                };
+                log_start = Some(first);
+                Ok(ControlFlow::Break(()))
+            })
+            .await?;
+        }
+        match position_of_entry(messages, error.as_ref()) >= log_start {
+            true => Ok(ControlFlow::Break(())),
+            false => visit(messages, error).await,
+        }
+    })
+    .await
+}
+
+fn position_of_entry(messages: &[Message], error: Option<&ReceiveError>) -> Option<Position> {
+    match error {
+        Some(ReceiveError::Unreadable { id, .. }) => Some((id.ledger_id, id.entry_id)),
+        _ => messages.first().map(position),
     }
 }

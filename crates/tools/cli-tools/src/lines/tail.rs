@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
+use std::mem::replace;
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
@@ -157,7 +158,10 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         left: arguments.count.unwrap_or(u64::MAX),
         unreadable: 0,
     };
-    if reads_stored {
+    if let Some(from_ms) = from_ms.filter(|_| printer.offsets.is_none() && !read_compacted && topic.is_persistent()) {
+        print_trimmed(arguments, &client, &topic, from_ms, &mut printer).await?;
+    }
+    if reads_stored && printer.left > 0 {
         print_stored(arguments, &client, &parts, start, &mut printer).await?;
     }
     if !arguments.no_follow && printer.left > 0 {
@@ -168,6 +172,29 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         0 => Ok(()),
         count => Err(Failure::Run(format!("{count} entries could not be read, and are missing from the output"))),
     }
+}
+
+/// Prints what Pulsar's compaction has kept of the messages that the log no longer has.
+async fn print_trimmed(
+    arguments: &TailArguments,
+    client: &Client,
+    topic: &TopicName,
+    from_ms: u64,
+    printer: &mut Printer,
+) -> Result<(), Failure> {
+    let prefix = &arguments.subscription_prefix;
+    let reading = Reading { subscription_prefix: prefix.clone(), read_compacted: true, is_from_earliest: true };
+    let originals = replace(&mut printer.originals, Originals::new(client.clone(), reading));
+    let not_before_ms = replace(&mut printer.not_before_ms, from_ms);
+    for part in parts_of(client, topic).await?.unwrap_or_default().iter().filter(|part| part.is_classic()) {
+        if printer.left > 0 {
+            stored::read_trimmed(client, part, prefix, async |messages, error| printer.visit(messages, error).await)
+                .await?;
+            printer.originals.close_readers().await;
+        }
+    }
+    (printer.originals, printer.not_before_ms) = (originals, not_before_ms);
+    Ok(())
 }
 
 async fn print_stored(
@@ -197,10 +224,8 @@ async fn print_stored(
         let anchor = selection.and_then(|selection| selection.anchor);
         let mut last = None;
         stored::read(client, part, &options, anchor, async |messages, error| {
-            printer.print(messages).await?;
-            error.map_or(Ok(()), |error| printer.skip(error))?;
             last = messages.last().map(|message| message.id().id()).or(last);
-            Ok(if printer.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            printer.visit(messages, error).await
         })
         .await?;
         if printer.left == 0 {
@@ -290,6 +315,13 @@ impl Printer {
             (Place::Unknown, Some(_)) if self.rest.is_available() => false,
             (Place::Unknown, Some(_)) => return Err(offsets::unknown(message.topic(), "the REST API has failed")),
         })
+    }
+
+    /// Handles an entry of a scan.
+    async fn visit(&mut self, messages: &[Message], error: Option<ReceiveError>) -> Result<ControlFlow<()>, Failure> {
+        self.print(messages).await?;
+        error.map_or(Ok(()), |error| self.skip(error))?;
+        Ok(if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 
     /// Prints the messages of one entry.
