@@ -396,6 +396,7 @@ def test_tail_shows_what_compaction_has_kept_of_trimmed_messages_and_then_the_wh
     user.run("admin", "topics", "unload", "t")
     until(lambda: server.get(f"{TOPICS}/t/internalStats")["numberOfEntries"] == 0, what="the trim")
     assert user.values("t") == ["b1", "a2", "c1"]
+    assert user.values("t", "--last", "2") == ["a2", "c1"]
 
     retain("1h", "100M")
     publish("c2", "d1", "d2")
@@ -405,6 +406,8 @@ def test_tail_shows_what_compaction_has_kept_of_trimmed_messages_and_then_the_wh
     assert [line["value"] for line in lines] == expected
     assert user.values("t", "--from", lines[2]["time"]) == expected[2:]
     assert user.values("t", "-n", "1") == expected[:1]
+    for count in (2, 4, 9):
+        assert user.values("t", "--last", count) == expected[-count:]
     with user.following("t", "--from", "1h", "-n", "5") as (process, _):
         assert [json.loads(line)["value"] for line in process.stdout] == expected
 

@@ -18,6 +18,8 @@ pub(super) const MAX_LAST: u64 = 1_000_000;
 pub(super) struct Selection {
     pub(super) offsets: Range<u64>,
     pub(super) anchor: Option<Anchor>,
+    /// How many fewer messages there are than `--last` has asked for.
+    pub(super) missing: u64,
 }
 
 /// Selects everything from an offset on.
@@ -26,7 +28,7 @@ pub(super) async fn from_offset(rest: &mut Rest, partition: &TopicName, offset: 
     if offset > stored.end {
         return Err(Failure::Usage(format!("{partition} has no offset {offset}: its next one is {}", stored.end)));
     }
-    Ok(Selection { offsets: offset..u64::MAX, anchor: anchor(rest, partition, &stored, offset).await? })
+    Ok(Selection { offsets: offset..u64::MAX, anchor: anchor(rest, partition, &stored, offset).await?, missing: 0 })
 }
 
 /// Selects the last `count` messages that a consumer gets.
@@ -71,7 +73,8 @@ pub(super) async fn last(
         if found.len() as u64 == count || anchor.is_none() {
             let first = found.front().copied().unwrap_or(stored.start);
             let end = found.back().map_or(first, |last| last + 1);
-            return Ok(Selection { offsets: first..end, anchor: self::anchor(rest, partition, &stored, first).await? });
+            let anchor = self::anchor(rest, partition, &stored, first).await?;
+            return Ok(Selection { offsets: first..end, anchor, missing: count - found.len() as u64 });
         }
         length = length.saturating_mul(4);
     }

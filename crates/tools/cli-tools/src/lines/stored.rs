@@ -105,6 +105,21 @@ pub(super) async fn read_trimmed(
     .await
 }
 
+/// Counts the messages that [`read_trimmed`] finds.
+pub(super) async fn count_trimmed(client: &Client, partition: &TopicName, name: &str) -> Result<u64, Failure> {
+    let mut count = 0;
+    read_trimmed(client, partition, name, async |messages, error| {
+        count += messages.len() as u64;
+        match error {
+            // It is reported when the messages are printed.
+            None | Some(ReceiveError::Unreadable { .. }) => Ok(ControlFlow::Continue(())),
+            Some(error) => Err(error.into()),
+        }
+    })
+    .await?;
+    Ok(count)
+}
+
 fn position_of_entry(messages: &[Message], error: Option<&ReceiveError>) -> Option<Position> {
     match error {
         Some(ReceiveError::Unreadable { id, .. }) => Some((id.ledger_id, id.entry_id)),

@@ -107,6 +107,16 @@ struct Start {
     /// A publish time in Unix milliseconds, with 0 for the oldest message. `None` is the end of the topic.
     from_ms: Option<u64>,
     read_compacted: bool,
+    /// Whether Pulsar's compaction may have kept messages that the consumer does not get.
+    may_miss_trimmed: bool,
+}
+
+/// Which of the messages before the log are printed.
+#[derive(Clone, Copy)]
+enum Trimmed {
+    /// Those from this publish time on, in Unix milliseconds.
+    From(u64),
+    Last(u64),
 }
 
 pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Result<(), Failure> {
@@ -139,13 +149,14 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
     // A compacted topic is read from its start, and the printer leaves out what is earlier. That does not depend on
     // whether the broker can search a compacted ledger by time.
     let read_compacted = rules.is_compacted && from_ms.is_some();
-    let start = Start { from_ms: if read_compacted { Some(0) } else { from_ms }, read_compacted };
+    let is_kafka = rules.is_kafka == Some(true);
+    let may_miss_trimmed = topic.is_persistent() && !is_kafka && !read_compacted;
+    let start = Start { from_ms: if read_compacted { Some(0) } else { from_ms }, read_compacted, may_miss_trimmed };
     let reading = Reading {
         subscription_prefix: arguments.subscription_prefix.clone(),
         read_compacted,
         is_from_earliest: read_compacted || start.from_ms == Some(0) && !is_by_offset,
     };
-    let is_kafka = rules.is_kafka == Some(true);
     let mut printer = Printer {
         rest,
         decoder: Decoder::new(client.clone(), Naming { is_raw: arguments.raw, is_kafka }),
@@ -158,8 +169,10 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
         left: arguments.count.unwrap_or(u64::MAX),
         unreadable: 0,
     };
-    if let Some(from_ms) = from_ms.filter(|_| printer.offsets.is_none() && !read_compacted && topic.is_persistent()) {
-        print_trimmed(arguments, &client, &topic, from_ms, &mut printer).await?;
+    if let Some(from_ms) = from_ms.filter(|_| may_miss_trimmed && !is_by_offset) {
+        for part in parts_of(&client, &topic).await?.unwrap_or_default() {
+            print_trimmed(arguments, &client, &part, Trimmed::From(from_ms), &mut printer).await?;
+        }
     }
     if reads_stored && printer.left > 0 {
         print_stored(arguments, &client, &parts, start, &mut printer).await?;
@@ -174,26 +187,33 @@ pub(super) async fn run(arguments: &TailArguments, connect: ConnectRest) -> Resu
     }
 }
 
-/// Prints what Pulsar's compaction has kept of the messages that the log no longer has.
+/// Prints what Pulsar's compaction has kept of the messages that the log no longer has. They have no offsets.
 async fn print_trimmed(
     arguments: &TailArguments,
     client: &Client,
-    topic: &TopicName,
-    from_ms: u64,
+    part: &TopicName,
+    wanted: Trimmed,
     printer: &mut Printer,
 ) -> Result<(), Failure> {
+    if printer.left == 0 || !part.is_classic() {
+        return Ok(());
+    }
     let prefix = &arguments.subscription_prefix;
+    let (from_ms, mut unwanted) = match wanted {
+        Trimmed::From(from_ms) => (from_ms, 0),
+        Trimmed::Last(count) => (0, stored::count_trimmed(client, part, prefix).await?.saturating_sub(count)),
+    };
     let reading = Reading { subscription_prefix: prefix.clone(), read_compacted: true, is_from_earliest: true };
     let originals = replace(&mut printer.originals, Originals::new(client.clone(), reading));
-    let not_before_ms = replace(&mut printer.not_before_ms, from_ms);
-    for part in parts_of(client, topic).await?.unwrap_or_default().iter().filter(|part| part.is_classic()) {
-        if printer.left > 0 {
-            stored::read_trimmed(client, part, prefix, async |messages, error| printer.visit(messages, error).await)
-                .await?;
-            printer.originals.close_readers().await;
-        }
-    }
-    (printer.originals, printer.not_before_ms) = (originals, not_before_ms);
+    let (offsets, not_before_ms) = (printer.offsets.take(), replace(&mut printer.not_before_ms, from_ms));
+    stored::read_trimmed(client, part, prefix, async |messages, error| {
+        let skipped = unwanted.min(messages.len() as u64);
+        unwanted -= skipped;
+        printer.visit(&messages[skipped as usize..], error).await
+    })
+    .await?;
+    printer.originals.close_readers().await;
+    (printer.originals, printer.offsets, printer.not_before_ms) = (originals, offsets, not_before_ms);
     Ok(())
 }
 
@@ -217,7 +237,10 @@ async fn print_stored(
             (None, Some(count)) => Some(selection::last(client, &mut printer.rest, part, &options, count).await?),
             (None, None) => None,
         };
-        if let Some(Selection { offsets, .. }) = &selection {
+        if let Some(Selection { offsets, missing, .. }) = &selection {
+            if start.may_miss_trimmed && *missing > 0 {
+                print_trimmed(arguments, client, part, Trimmed::Last(*missing), printer).await?;
+            }
             let end = if arguments.no_follow { offsets.end } else { u64::MAX };
             printer.selected.insert(part.to_string(), offsets.start..end);
         }
