@@ -32,24 +32,24 @@ jobs:
       - name: Free the disk space of the runner's Android and .NET toolchains
         run: find /unused-toolchains -mindepth 2 -delete
       # The upgrade run builds the previous release from the history, and the gate looks there for changes of `compute`.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
-      - uses: actions/setup-java@v4
+      - uses: actions/setup-java@v6
         with:
           distribution: temurin
           java-version: 25
       - uses: stCarolas/setup-maven@v5
         with:
           maven-version: 3.10.3
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version-file: tests/e2e/go/go.mod
       # Without micromamba, the tests that need Helm, Docker Compose or RabbitMQ are skipped.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       # The builds of actions/setup-python need a newer C library than this container has.
@@ -58,7 +58,7 @@ jobs:
           micromamba create -y -q -p /opt/python -c conda-forge "python=$(cat .python-version)"
           echo /opt/python/bin >> "$GITHUB_PATH"
       # The build directory is of use only together with the copy of the sources beside it.
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: |
             ~/.cache/hulse-ci
@@ -75,7 +75,7 @@ jobs:
       matrix:
         manifest: [Cargo.toml, compute/Cargo.toml]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check advisories
