@@ -17,11 +17,12 @@ RUN if [ "$COMPUTE" = true ]; then cd compute \
 FROM scratch AS binaries
 COPY --from=build /out/ /
 
-FROM docker.io/library/debian:bookworm-slim AS system
+# Pulsar's client has no build for Python 3.15.
+FROM docker.io/library/python:3.14-slim-bookworm AS system
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates curl python3 python3-pip \
+    && apt-get install --yes --no-install-recommends ca-certificates curl \
     && rm -r /var/lib/apt/lists/* \
-    && pip install --no-cache-dir --break-system-packages 'pulsar-client[avro]==3.13.0'
+    && pip install --no-cache-dir 'pulsar-client[avro]==3.13.0'
 
 FROM system
 # Any user may write to /data, and the server keeps its own directory there private.

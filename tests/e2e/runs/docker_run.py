@@ -92,7 +92,7 @@ def compose(image: str, folder: pathlib.Path) -> None:
 def kafka(image: str, _folder: pathlib.Path) -> None:
     def advertised(network: str, address: str) -> str:
         options = [f"--network={network}", f"--volume={pod_load.libraries()}:/clients:ro", "--env=PYTHONPATH=/clients"]
-        return docker("run", "--rm", *options, image, "/usr/bin/python3", "-c", KAFKA_CLIENT, address)
+        return docker("run", "--rm", *options, image, "/usr/local/bin/python3", "-c", KAFKA_CLIENT, address)
 
     network, remapped = docker("network", "create", f"hulse-check-{secrets.token_hex(3)}"), free_port()
     setting = f"--env=PULSAR_PREFIX_kafkaAdvertisedListeners=PLAINTEXT://localhost:{remapped}"

@@ -1,7 +1,7 @@
 """Follows the README and the manual with each built package: cargo xtask try-packages [CASE...]
 
-It needs root, docker-compose, and Debian's buildah, debootstrap, socat, iproute2, systemd, etcd-server and etcd-client.
-The sign-in to the secured cluster also needs Java, Maven, Node.js and Chromium.
+It needs root, docker-compose, micromamba, and Debian's buildah, debootstrap, socat, iproute2, systemd, etcd-server and
+etcd-client. The sign-in to the secured cluster also needs Java, Maven, Node.js and Chromium.
 Containers run without a daemon, in network namespaces that have no route to anything else.
 """
 
@@ -35,7 +35,7 @@ from object_stores import Bucket, Moto
 from pages import SERVER, STOP, blocks, follow, sh
 
 Steps = list[tuple[str, str]]
-PROGRAMS = ("buildah", "debootstrap", "docker-compose", "etcd", "etcdctl", "ip", "socat", "systemd-analyze")
+PROGRAMS = "buildah debootstrap docker-compose etcd etcdctl ip micromamba socat systemd-analyze".split()
 TUTORIAL, CLUSTER_TUTORIAL = "docs/security/tutorial.md", "docs/security/cluster.md"
 PROVIDERS = "org.apache.pulsar.broker.authentication"
 
@@ -203,7 +203,7 @@ def debian(packages: Packages, folder: pathlib.Path) -> None:
 def wheel(packages: Packages, folder: pathlib.Path) -> None:
     with images.changing(images.SYSTEM, "wheel") as (container, root):
         file = pathlib.Path(shutil.copy(packages.file("*.whl"), root))
-        output("buildah", "run", container, "pip", "install", "--no-index", "--break-system-packages", f"/{file.name}")
+        output("buildah", "run", container, "pip", "install", "--no-index", f"/{file.name}")
     nodes, *rest = blocks("README.md", "## Run a cluster")
     steps = sh("hulse standalone") + first_messages() + function() + blocks(TUTORIAL) + etcd() + [nodes]
     steps += sh("until [ $(grep -c 'service is ready' stdout) = 3 ]; do [ $(jobs -pr | wc -l) = 5 ]; sleep 0.2; done")

@@ -34,7 +34,7 @@ def parts(data: bytes, count: int) -> tuple[list[bytes], bytes]:
 
 
 class Connection(socketserver.StreamRequestHandler):
-    server: "Node"
+    server: Node
     is_authenticated = False
 
     def handle(self) -> None:

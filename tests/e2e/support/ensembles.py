@@ -22,7 +22,7 @@ class Ensemble:
         self.servers = [f"{address}:{ports[0]}" for ports in self.ports]
         self.processes = []
 
-    def start(self) -> "Ensemble":
+    def start(self) -> Ensemble:
         self.processes = []
         for index in range(3):
             folder = self.folder / str(index)

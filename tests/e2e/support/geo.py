@@ -32,7 +32,7 @@ class Hulse(Server):
 class Java(Hulse):
     """Pulsar's standalone server."""
 
-    def start(self, wait: bool = True) -> "Java":
+    def start(self, wait: bool = True) -> Java:
         folder = pathlib.Path(self.folder)
         folder.mkdir(exist_ok=True)
         self.bookie_port = getattr(self, "bookie_port", None) or free_port()

@@ -1,7 +1,7 @@
 """Builds container images with buildah in a private store. Nothing is pulled from a container registry.
 
-The base system comes from debootstrap, and stands in for Debian's image. The store keeps it and the `Dockerfile`'s
-packages between runs.
+The base system comes from debootstrap and its Python from conda-forge. They stand in for Python's image. The store
+keeps them and the `Dockerfile`'s packages between runs.
 """
 
 import contextlib
@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from docker_stand_in import output
 from harness import ROOT
 
-BASE = "docker.io/library/debian:bookworm-slim"
+PYTHON = "3.14"
+BASE = f"docker.io/library/python:{PYTHON}-slim-bookworm"
 # The `Dockerfile`'s stage with Python and without Hulse.
 SYSTEM = "localhost/system:latest"
 
@@ -66,6 +67,11 @@ def build_base() -> None:
             output("debootstrap", "--variant=minbase", "bookworm", root)
             for package in root.glob("var/cache/apt/archives/*.deb"):
                 package.unlink()
+            # In /usr/local, conda-forge's libraries would replace Debian's for all programs.
+            create = ["micromamba", "create", "--yes", "--quiet", "--always-copy", "--channel=conda-forge"]
+            output(*create, f"--prefix={root}/opt/python", "--relocate-prefix=/opt/python", f"python={PYTHON}", "pip")
+            for program in ("python3", "pip"):
+                (root / "usr/local/bin" / program).symlink_to(f"/opt/python/bin/{program}")
             output("buildah", "config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
 
 

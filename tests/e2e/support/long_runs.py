@@ -107,7 +107,7 @@ class Deliveries:
     repeated: int
 
     @classmethod
-    def of(cls, confirmed: Iterable[Any], seen: Sequence[Any]) -> "Deliveries":
+    def of(cls, confirmed: Iterable[Any], seen: Sequence[Any]) -> Deliveries:
         """Takes the numbers of the messages. Those in `seen` are in the order of their arrival."""
         # A range of millions of numbers takes no memory.
         confirmed, firsts = confirmed if isinstance(confirmed, range) else set(confirmed), dict.fromkeys(seen)

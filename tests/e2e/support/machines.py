@@ -98,7 +98,7 @@ class Resolver:
 class Machine:
     """`enter` goes before a command. `disk` is the directory that this machine sees at `site.mount_point`."""
 
-    def __init__(self, site: "Site", name: str) -> None:
+    def __init__(self, site: Site, name: str) -> None:
         self.site, self.name, self.folder = site, name, site.folder / name
         self.disk = self.folder / "disk"
         self.disk.mkdir(parents=True)
@@ -243,7 +243,7 @@ class Etcd(cluster.Etcd):
         self.url = f"http://{before_port(host.address)}:{self.port}"
         self.store = f"etcd:{self.url}"
 
-    def start(self) -> "Etcd":
+    def start(self) -> Etcd:
         urls = [f"--listen-client-urls={self.url},http://127.0.0.1:{self.port}", f"--advertise-client-urls={self.url}"]
         silent = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         self.process = subprocess.Popen(["etcd", f"--data-dir={self.folder}", *urls], **silent)

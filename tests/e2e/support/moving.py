@@ -61,7 +61,7 @@ class Guide:
         # The headings whose commands have not run yet.
         self.unrun = [heading for heading in self.headings if self.blocks_of(heading)]
 
-    def __enter__(self) -> "Guide":
+    def __enter__(self) -> Guide:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -106,7 +106,7 @@ class Applications:
         self.numbers, self.threads = itertools.count(), ThreadPoolExecutor(2)
         self.running: dict[str, tuple[threading.Event, Future[None]]] = {}
 
-    def __enter__(self) -> "Applications":
+    def __enter__(self) -> Applications:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -102,7 +102,7 @@ class Device:
     def on_answer(self, _client: paho.Client, _data: object, mid: int, codes: Any, _properties: object) -> None:
         self.answers[mid] = [code.value for code in codes]
 
-    def connect(self, port: int) -> "Device":
+    def connect(self, port: int) -> Device:
         if self.is_v5:
             asked = properties(PacketTypes.CONNECT, SessionExpiryInterval=3600 * self.is_lasting)
             self.client.connect(HOST, port, clean_start=not self.is_lasting, properties=asked)
@@ -209,13 +209,13 @@ class Wire:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
 
-    def connect(self, client_id: str, **options: Any) -> "Wire":
+    def connect(self, client_id: str, **options: Any) -> Wire:
         self.send(connect_packet(client_id, **options))
         body = self.expect(CONNACK)
         self.was_present, self.code = bool(body[0]), body[1]
         return self
 
-    def resume(self, client_id: str, extra: bytes = b"", **options: Any) -> "Wire":
+    def resume(self, client_id: str, extra: bytes = b"", **options: Any) -> Wire:
         return self.connect(client_id, clean=False, extra=LASTING + extra, **options)
 
     def send(self, data: bytes) -> None:

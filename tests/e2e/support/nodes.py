@@ -34,7 +34,7 @@ class Node(Server):
     def command(self, **changed: object) -> list[str]:
         return self.command_line(["node", "--data-dir", self.folder], self.settings | changed)
 
-    def start(self, wait: bool = True) -> "Node":
+    def start(self, wait: bool = True) -> Node:
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         if wait:

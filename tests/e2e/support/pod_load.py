@@ -27,13 +27,13 @@ from harness import ROOT
 from logins import Login
 
 # The image has Pulsar's client, and this version of Python.
-PACKAGES, PYTHON = ["confluent-kafka", "paho-mqtt", "pika", "pytest"], "3.11"
+PACKAGES, PYTHON = ["confluent-kafka", "paho-mqtt", "pika", "pytest"], "3.14"
 MESSAGES_PER_SECOND = 3
 
 
 def libraries() -> pathlib.Path:
     pinned = [f"{name}=={importlib.metadata.version(name)}" for name in PACKAGES]
-    folder = languages.BUILD / f"pod-load-{zlib.crc32(str(pinned).encode())}"
+    folder = languages.BUILD / f"pod-load-{zlib.crc32(str([PYTHON, *pinned]).encode())}"
     if not folder.exists():
         options = [f"--target={folder}", f"--python-version={PYTHON}", "--only-binary=:all:", "--no-compile"]
         output(sys.executable, "-m", "pip", "install", *options, *pinned)

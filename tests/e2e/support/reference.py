@@ -103,7 +103,7 @@ class SecuredEtcd(cluster.Etcd):
         login.write_text(f"useTls: true\ntlsTrustCertsFilePath: {keys.trusted}\nuser: hulse\npassword: of-hulse\n")
         self.settings = {"metadataStoreUrl": self.store, "metadataStoreConfigPath": login}
 
-    def start(self) -> "SecuredEtcd":
+    def start(self) -> SecuredEtcd:
         """Creates the users if the directory is new."""
         is_new = not self.folder.exists()
         super().start()

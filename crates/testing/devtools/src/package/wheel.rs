@@ -27,7 +27,7 @@ pub(super) fn package(binary: &[u8]) -> Result<Vec<u8>, Failed> {
     let metadata = format!(
         "Metadata-Version: 2.1\nName: hulse\nVersion: {VERSION}\n\
          Summary: A Pulsar, Kafka, MQTT, AMQP and RocketMQ server for tests\n\
-         License: {}\nClassifier: Framework :: Pytest\nRequires-Python: >=3.10\n",
+         License: {}\nClassifier: Framework :: Pytest\nRequires-Python: >=3.14\n",
         env!("CARGO_PKG_LICENSE")
     );
     let tags = platforms().map(|platform| format!("Tag: py3-none-{platform}\n")).concat();
