@@ -67,10 +67,23 @@ def java_17():
     return str(found[0]) if found else missing("Java 17")
 
 
+def remove_outdated_build(project):
+    """Maven leaves the jars of former dependencies in `lib`, where they would be on the class path too."""
+    out, pom = BUILD / project, (HERE / project / "pom.xml").read_text()
+    out.mkdir(parents=True, exist_ok=True)
+    with open(BUILD / f"{project}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        built_from = out / "built-from.xml"
+        if not built_from.exists() or built_from.read_text() != pom:
+            shutil.rmtree(out / "lib", ignore_errors=True)
+            built_from.write_text(pom)
+
+
 def jvm(project, *options_and_main):
     need("mvn")
     need("java")
     out = BUILD / project
+    remove_outdated_build(project)
     build(["mvn", "--quiet", "--batch-mode", f"-Dout={out}", "package"], HERE / project)
     *options, main = options_and_main
     if "PYTEST_CURRENT_TEST" in os.environ:

@@ -9,7 +9,7 @@
   <properties>
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <pulsar.version>4.0.1</pulsar.version>
+    <pulsar.version>5.0.2</pulsar.version>
     <!-- Where everything built goes; the test runner gives a folder of its own. -->
     <out>target</out>
   </properties>

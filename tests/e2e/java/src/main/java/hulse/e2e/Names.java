@@ -10,7 +10,7 @@ import java.util.Set;
 import org.apache.pulsar.client.admin.PulsarAdmin;
 import org.apache.pulsar.client.api.MessageId;
 import org.apache.pulsar.client.api.Schema;
-import org.apache.pulsar.client.impl.PulsarClientImpl;
+import org.apache.pulsar.shade.org.apache.pulsar.client.impl.PulsarClientImpl;
 
 /** Names with unusual characters. */
 final class Names {

@@ -22,6 +22,7 @@ import org.apache.pulsar.client.api.SubscriptionInitialPosition;
 import org.apache.pulsar.client.api.SubscriptionType;
 import org.apache.pulsar.client.api.transaction.Transaction;
 import org.apache.pulsar.client.api.transaction.TxnID;
+import org.apache.pulsar.shade.org.apache.pulsar.client.impl.PulsarClientImpl;
 
 /** The client's and the administration's API for transactions. That nothing else comes is shown by a `.` behind the rest. */
 final class Transactions {
@@ -204,7 +205,7 @@ final class Transactions {
             expect(input, "aborted");
             expect(output, "committed");
             TxnID open = new TxnID(Long.getLong("coordinator"), Long.getLong("sequence"));
-            ((org.apache.pulsar.client.impl.PulsarClientImpl) client).getTcClient().commit(open);
+            ((PulsarClientImpl) client).getTcClient().commit(open);
             expect(output, "open .");
             input.close();
             producer(client, topic + "-in").send(".");
