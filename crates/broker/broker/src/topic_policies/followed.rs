@@ -3,7 +3,7 @@
 //! Reading topic-level policies opens a topic, which needs policies itself. So this type reads nothing: it asks the
 //! [`TopicPolicyStore`](super::TopicPolicyStore) through [`PolicyRequests`].
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, EffectivePolicies, Namespace, is_system};
@@ -15,6 +15,7 @@ use runtime::HashMap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use topics::PolicyQuestion;
 
+use super::following::EventSource;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
 use crate::parts::Resources;
@@ -62,6 +63,8 @@ pub(super) struct FollowedNamespace {
     /// The policies in effect for the namespace's topics.
     pub(super) effective: Arc<EffectivePolicies>,
     pub(super) progress: watch::Sender<Progress>,
+    /// The source whose events are in effect up to `progress`, while it is being read.
+    pub(super) source: watch::Sender<Weak<EventSource>>,
     /// Serializes policy changes, so that each one starts from the result of the previous one.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     /// Notified when the namespace has been deleted.
@@ -227,6 +230,7 @@ impl FollowedNamespace {
         Self {
             effective: Arc::new(effective),
             progress: watch::Sender::new(Progress::Loading),
+            source: watch::Sender::default(),
             write_lock: tokio::sync::Mutex::default(),
             deleted: Notify::new(),
         }

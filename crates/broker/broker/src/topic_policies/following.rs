@@ -14,7 +14,8 @@ use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::BackgroundJob;
 use tenancy::{NamespaceEphemeralData, Owner};
-use tokio::time::timeout;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 use topics::ConsumerHandle;
 
 use super::events::{Schemas, StoredEvent};
@@ -59,13 +60,38 @@ impl TopicPolicyStore {
             if knows_none && !self.tenancy.managed_ledger_exists(&topic).await? {
                 return Ok(());
             }
-            let message = match self.last_event(&topic).await {
-                Ok(last) if self.reads_up_to(&topic, last, followed).await => return Ok(()),
-                Ok(_) => format!("the latest policies in {topic} have not been read yet"),
-                Err(error) => format!("cannot read the latest policies in {topic}: {error}"),
-            };
+            if let Ok(last) = timeout(READ_TIMEOUT, self.end_of_followed(&topic, followed)).await
+                && self.reads_up_to(&topic, last, followed).await
+            {
+                return Ok(());
+            }
+            let message = format!("the latest policies in {topic} cannot be read, or have not been read yet");
             Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
         })
+    }
+
+    /// Asks for the last event on the connection by which the events arrive. Any other answer would not show a removal that
+    /// compaction has dropped while that connection was broken.
+    async fn end_of_followed(&self, topic: &TopicName, followed: &FollowedNamespace) -> Position {
+        let mut sources = followed.source.subscribe();
+        loop {
+            let source = sources.borrow_and_update().upgrade();
+            let asking = async {
+                if let Some(source) = source
+                    && let Ok(end) = source.end().await
+                    && let Ok(true) = source.is_attached(self, topic).await
+                {
+                    return Some(end);
+                }
+                sleep(CHECK_INTERVAL).await;
+                None
+            };
+            // An answer of a source that has been replaced is of no use.
+            runtime::select! {
+                end = asking => if let Some(end) = end { return end },
+                _ = sources.changed() => {}
+            }
+        }
     }
 
     /// Returns whether the events up to `position` take effect within [`READ_TIMEOUT`].
@@ -78,28 +104,12 @@ impl TopicPolicyStore {
         let reading = async {
             while position.entry.0 >= 0 && timeout(CHECK_INTERVAL, followed.wait_until_read(position)).await.is_err() {
                 // A read from the beginning ends earlier if compaction has removed the last events.
-                if let Ok(last) = Box::pin(self.last_event(topic)).await {
+                if let Ok(last) = timeout(CHECK_INTERVAL, Box::pin(self.end_of_followed(topic, followed))).await {
                     position = position.min(last);
                 }
             }
         };
         timeout(READ_TIMEOUT, reading).await.is_ok()
-    }
-
-    /// Asks the topic's owner for the position of the last event, without reading any.
-    async fn last_event(&self, topic: &TopicName) -> Result<Position, BrokerError> {
-        let (_, Owner::Other(owner)) = self.owners.owner(topic).await? else {
-            let consumer =
-                self.clients.subscribe(compacted_reader(topic, READER_NAME, &self.shards.new_outbox())).await?;
-            return Ok(consumer.last_message_id().await?.position);
-        };
-        let client = self.peers.client_of(&owner)?;
-        let options = client::ReaderOptions { read_compacted: true, ..Default::default() };
-        let last = match client.reader(topic.as_str(), client::StartPosition::Latest, options).await {
-            Ok(reader) => reader.last_message_id().await.map_err(|error| cannot_read(&owner, &error)),
-            Err(error) => Err(cannot_read(&owner, &error)),
-        };
-        last.map(position)
     }
 
     async fn keep_following(&self, name: &NamespaceName, followed: &FollowedNamespace) {
@@ -153,10 +163,10 @@ impl TopicPolicyStore {
         job: &mut BackgroundJob,
     ) -> Result<(), BrokerError> {
         let name = topic.namespace();
-        let mut source = match self.owners.owner(topic).await? {
+        let source = Arc::new(match self.owners.owner(topic).await? {
             (_, Owner::Us { .. }) => EventSource::local(self, topic).await?,
             (_, Owner::Other(owner)) => EventSource::remote(self, topic, owner).await?,
-        };
+        });
         let end = Some(source.end().await?).filter(|end| end.entry.0 >= 0).unwrap_or(Position::EARLIEST);
         let mut schemas = Schemas::default();
         // Until the end is reached, the previously known policies stay in effect.
@@ -167,6 +177,7 @@ impl TopicPolicyStore {
                 && let Some(table) = table.take()
             {
                 self.replace_topic_policies(&name, table, read_to, followed);
+                followed.source.send_replace(Arc::downgrade(&source));
                 job.succeeded();
             }
             let Some((position, messages)) = source.next(self, topic).await? else { return Ok(()) };
@@ -198,10 +209,10 @@ impl TopicPolicyStore {
 }
 
 /// The source of the events: the topic on this broker, or a reader connected to its owner.
-enum EventSource {
+pub(super) enum EventSource {
     Local {
         consumer: ConsumerHandle,
-        outbox: OwnOutbox,
+        outbox: Mutex<OwnOutbox>,
     },
     Remote {
         reader: client::Reader,
@@ -216,7 +227,7 @@ impl EventSource {
         let outbox = OwnOutbox::new(store.shards.new_outbox());
         let consumer = store.clients.subscribe(compacted_reader(topic, READER_NAME, outbox.outbox())).await?;
         consumer.flow(PERMITS);
-        Ok(EventSource::Local { consumer, outbox })
+        Ok(EventSource::Local { consumer, outbox: Mutex::new(outbox) })
     }
 
     async fn remote(
@@ -242,22 +253,32 @@ impl EventSource {
         }
     }
 
+    /// Whether the source has been connected all along, to the broker that owns the topic now.
+    async fn is_attached(&self, store: &TopicPolicyStore, topic: &TopicName) -> Result<bool, BrokerError> {
+        Ok(match (self, store.owners.owner(topic).await?.1) {
+            (EventSource::Local { .. }, Owner::Us { .. }) => true,
+            (EventSource::Remote { reader, connection, owner, .. }, Owner::Other(now)) => {
+                now.native_url == owner.native_url && is_unbroken(reader, *connection)
+            }
+            (EventSource::Local { .. }, Owner::Other(_)) | (EventSource::Remote { .. }, Owner::Us { .. }) => false,
+        })
+    }
+
     /// Returns the messages of the next entry, or `None` if the events must be read from the beginning.
     async fn next(
-        &mut self,
+        &self,
         store: &TopicPolicyStore,
         topic: &TopicName,
     ) -> Result<Option<(Position, Vec<StoredEvent>)>, BrokerError> {
         match self {
             EventSource::Local { consumer, outbox } => {
-                let Ok(message) = outbox.message().await else { return Ok(None) };
+                let Ok(message) = outbox.lock().await.message().await else { return Ok(None) };
                 consumer.flow(1);
                 Ok(Some((message.position, store.events_in(topic, message.entry))))
             }
             EventSource::Remote { reader, connection, owner, .. } => loop {
                 let received = timeout(CHECK_INTERVAL, reader.next()).await;
-                // A reader that resumes would miss the removals that compaction has dropped in between.
-                if connection.is_none() || reader.connection() != *connection {
+                if !is_unbroken(reader, *connection) {
                     return Ok(None);
                 }
                 if let Ok(message) = received {
@@ -268,13 +289,17 @@ impl EventSource {
                     return Ok(Some((at, event.into_iter().collect())));
                 }
                 // Check the owner, because the reader would look the topic up at a broker that may be gone.
-                match store.owners.owner(topic).await? {
-                    (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
-                    _ => return Ok(None),
+                if !self.is_attached(store, topic).await? {
+                    return Ok(None);
                 }
             },
         }
     }
+}
+
+/// A reader that resumes would miss the removals that compaction has dropped in between.
+fn is_unbroken(reader: &client::Reader, first_connection: Option<u64>) -> bool {
+    first_connection.is_some() && reader.connection() == first_connection
 }
 
 fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) -> BrokerError {

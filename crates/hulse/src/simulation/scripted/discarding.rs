@@ -143,7 +143,7 @@ fn a_ttl_that_its_owner_has_missed_skips_a_message_only_if_topics_do_not_ask() {
 fn a_topic_does_not_inherit_a_ttl_whose_removal_was_compacted_before_its_owner_read_it() {
     const TOPIC: &str = "persistent/public/pair/t";
     const EVENTS: &str = "persistent/public/pair/__change_events";
-    script(async || {
+    let history = async |is_changed_at_once: bool| {
         let [first, second, _] = &cluster("").await;
         let [of_topic, of_events] = ["0x00000000_0x80000000", "0x80000000_0xffffffff"];
         let move_to = async |bundle: &str, node: &Server| {
@@ -168,12 +168,22 @@ fn a_topic_does_not_inherit_a_ttl_whose_removal_was_compacted_before_its_owner_r
         until_equal(async || first.get(&format!("{EVENTS}/compaction")).await["status"].take(), "SUCCESS").await;
         wait(2 * SECOND).await;
         heal();
-        wait(5 * SECOND).await;
+        if !is_changed_at_once {
+            wait(5 * SECOND).await;
+        }
 
         first.put(TOPIC, ()).await;
         move_to(of_topic, second).await;
+        if is_changed_at_once {
+            // This event has all policies that the owner takes the topic to have.
+            first.post(&format!("{TOPIC}/maxProducers"), 7).await;
+            wait(5 * SECOND).await;
+        }
         assert_eq!(ttl().await, "");
-    });
+    };
+    for is_changed_at_once in [false, true] {
+        script(async move || history(is_changed_at_once).await);
+    }
 }
 
 #[test]
