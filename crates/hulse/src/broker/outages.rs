@@ -107,15 +107,15 @@ impl ProofCollector {
     async fn read_store(&self) {
         let mut presence = Presence::new(&self.store, &self.broker.config().broker_id);
         loop {
-            let (asked_at, began) = (session_time(), Instant::now());
+            let asked_at = session_time();
             let question = self.proof().prover().question();
             let is_answered =
                 self.is_answered(self.store.sync_alone()).await && self.is_answered(Box::pin(presence.refresh())).await;
             if is_answered {
                 if presence.is_awaited_at(asked_at) {
-                    self.store.renew(began);
+                    self.store.renew(asked_at);
                 } else {
-                    self.store.note_synced(began);
+                    self.store.note_synced(asked_at);
                 }
                 if self.proof().is_left_behind() {
                     info!("the metadata store answers again: serving clients");
@@ -205,7 +205,7 @@ impl ProofCollector {
 
     /// Also tells the view if the store is probably away for all. A broker that takes longer than `patience` has not answered.
     async fn ask_brokers(&self, patience: Duration) -> Finding {
-        let asked_at = Instant::now();
+        let asked_at = session_time();
         // The last thing that a broker hears from the store may be a change of the registry, such as its own removal.
         let known = timeout(READ_INTERVAL, self.peers.members()).await.ok().and_then(Result::ok);
         let Some(members) = known.or_else(|| self.peers.outdated_members()) else { return Finding::Undecided };

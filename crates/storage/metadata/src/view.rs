@@ -30,6 +30,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use runtime::TaskKind;
+use runtime::clock::session_time;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -124,8 +125,8 @@ impl View {
         Ok(())
     }
 
-    /// Makes the view current for [`LEASE`] from the start of a sync that has succeeded.
-    pub fn renew(&self, sync_began: Instant) {
+    /// Makes the view current for [`LEASE`] from the start of a sync that has succeeded. All times are those of [`session_time`].
+    pub fn renew(&self, sync_began: Duration) {
         self.shared.memory.lock().lease.renewed_at = Some(sync_began);
         if self.has_lease() {
             self.shared.are_copies_overdue.store(false, Ordering::Relaxed);
@@ -135,14 +136,14 @@ impl View {
 
     /// Takes the place of [`Self::renew`] while the other writers do not wait for a lease. The sync then serves only those who
     /// were waiting for a parsed copy when it began.
-    pub fn note_synced(&self, sync_began: Instant) {
+    pub fn note_synced(&self, sync_began: Duration) {
         self.shared.memory.lock().lease.synced_at = Some(sync_began);
         self.shared.are_copies_overdue.store(false, Ordering::Relaxed);
         self.shared.lease_changed.notify_waiters();
     }
 
     /// Records that the other writers had no store either, when they were asked at this time.
-    pub fn note_vouched(&self, asked_at: Instant) {
+    pub fn note_vouched(&self, asked_at: Duration) {
         self.shared.with_memory(None, |memory| memory.lease.vouched_at = memory.lease.vouched_at.max(Some(asked_at)));
         self.shared.lease_changed.notify_waiters();
     }
@@ -242,7 +243,7 @@ impl Shared {
 
     fn stand_in(&self, path: &str, deeper: usize) -> StandIn {
         let decide = |memory: &mut Memory, index: usize| {
-            Some(memory.lease.stand_in(memory.subtrees[index].subtree.trust(path, deeper), Instant::now()))
+            Some(memory.lease.stand_in(memory.subtrees[index].subtree.trust(path, deeper), session_time()))
         };
         self.with_memory_of(path, decide).unwrap_or(StandIn::LastKnown)
     }
@@ -250,7 +251,7 @@ impl Shared {
     /// A parsed copy is trusted like the view itself, once its owner has handled the events that the view has had.
     async fn until_copies_are_current(&self, root: &str) {
         let unhandled = |memory: &mut Memory, index: usize| Some(memory.subtrees[index].watchers.unhandled(root));
-        let began = Instant::now();
+        let began = session_time();
         let is_synced = || self.memory.lock().lease.synced_at >= Some(began);
         let mut copies = None;
         loop {
@@ -512,7 +513,7 @@ impl MetadataStore for View {
     }
 
     fn has_lease(&self) -> bool {
-        self.shared.memory.lock().lease.is_current(Trust::Watched, Instant::now())
+        self.shared.memory.lock().lease.is_current(Trust::Watched, session_time())
     }
 
     async fn is_answering(&self) -> bool {

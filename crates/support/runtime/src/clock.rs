@@ -109,7 +109,7 @@ pub fn now() -> Instant {
 #[inline]
 pub fn since_start() -> Duration {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    return_if_simulated!(world => world.elapsed() + world.skipped());
+    return_if_simulated!(world => world.elapsed() + world.skipped() - world.with_running(|one| one.clock_stopped));
     START.elapsed()
 }
 

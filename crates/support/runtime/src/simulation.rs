@@ -192,6 +192,13 @@ impl Process {
         World::entered().scheduler.lock().set_status(self, Status::Running);
     }
 
+    /// Like [`Self::resume`], after a freeze of this length in which [`since_start`](crate::clock::since_start) has stood still, as
+    /// in a virtual machine that was paused. tokio's timers and an `Instant` have gone on.
+    pub fn resume_with_stopped_clock(self, frozen_for: Duration) {
+        World::entered().scheduler.lock().processes[self.0].clock_stopped += frozen_for;
+        self.resume();
+    }
+
     /// Sets the wall clock of the process so far ahead of the true time.
     pub fn set_clock_ahead(self, time: Duration) {
         World::entered().scheduler.lock().processes[self.0].clock_ahead = time;

@@ -46,7 +46,6 @@ struct Machine {
     /// The token of the operator, if the server asks for one.
     token: Option<String>,
     speed: Cell<Option<Speed>>,
-    is_frozen: Cell<bool>,
     /// What the next process will find. `None` while one is meant to run.
     idle_disk: RefCell<Option<SimDisk>>,
     /// Since when the metadata store is out of reach, and the task that will expire the session.
@@ -119,7 +118,6 @@ impl Server {
             node: Node::start(host, command_line, machine),
             token: settings.contains(TOKENS).then(|| token("admin")),
             speed: Cell::default(),
-            is_frozen: Cell::default(),
             idle_disk: RefCell::default(),
             store_outage: RefCell::default(),
             _folder: folder,
@@ -151,7 +149,6 @@ impl Server {
     /// Ends the process as `kill -9` does. A node's session lasts until its timeout of six seconds.
     pub(crate) fn kill(&self) {
         self.0.node.check().unwrap();
-        self.0.is_frozen.set(false);
         self.0.store_outage.take();
         self.0.idle_disk.replace(Some(faults::kill(&self.0.node).after_kill(random::value())));
     }
@@ -205,12 +202,7 @@ impl Server {
     /// Stops the process as SIGSTOP does, until [`Self::resume`].
     pub(crate) fn freeze(&self) {
         self.0.node.process().freeze();
-        self.0.is_frozen.set(true);
         self.cut_from_store();
-    }
-
-    pub(crate) fn is_frozen(&self) -> bool {
-        self.0.is_frozen.get()
     }
 
     /// Takes the metadata store from a node until [`Self::resume`]. Its session expires after six seconds.
@@ -247,7 +239,6 @@ impl Server {
     /// Ends a freeze, and gives the metadata store back.
     pub(crate) fn resume(&self) {
         let Some((since, expiry)) = self.0.store_outage.take() else { return };
-        self.0.is_frozen.set(false);
         expiry.abort();
         let store = self.0.node.machine().store;
         if since.elapsed() < SESSION_TIMEOUT {

@@ -2,7 +2,7 @@
 //! but a final answer contradicts nothing that any node had confirmed before the request was sent.
 //!
 //! Each [`Workload`] changes something through a drawn node, and then asks all nodes at once. Meanwhile the [`faults`]
-//! cut nodes from each other or from the store, freeze them, and make their watches late. Clients reach every node.
+//! cut nodes from each other or from the store, freeze them with or without their clocks, and make their watches late. Clients reach every node.
 
 mod faults;
 mod offsets;
@@ -56,6 +56,9 @@ trait Workload {
 
     const NAME: &str;
 
+    /// Whether the answers come from the view's lease instead of a proof, and so need a clock that runs.
+    const RESTS_ON_LEASE: bool = false;
+
     /// The pause of a writer between two changes.
     const PAUSE_MS: Range<u64>;
 
@@ -72,6 +75,8 @@ struct Scene {
     home: Region,
     /// The node that the present fault is about.
     victim: Cell<Option<IpAddr>>,
+    /// The times in which a node may have a lease only because its clock has stood still.
+    false_leases: RefCell<Vec<(IpAddr, Range<Duration>)>>,
     is_calm: Cell<bool>,
     /// By workload, the number of final answers that were right, to questions from before the end of the faults.
     right_answers: RefCell<BTreeMap<&'static str, u32>>,
@@ -118,13 +123,14 @@ async fn history() -> Verdict {
     let scene = Scene {
         home,
         victim: Cell::default(),
+        false_leases: RefCell::default(),
         is_calm: Cell::default(),
         right_answers: RefCell::default(),
         violations: RefCell::default(),
     };
 
     let disturbing = async {
-        let timeline = faults::inject(&faults, &scene.home.brokers, &scene.victim).await;
+        let timeline = faults::inject(&faults, &scene).await;
         scene.is_calm.set(true);
         timeline
     };
@@ -233,7 +239,9 @@ impl Scene {
             Ok(result) => return Some(result),
             Err(error) => error,
         };
-        if error.is::<Violation>() {
+        let overlaps = |time: &Range<Duration>| sent_at < time.end && time.start <= clock::since_start();
+        let has_false_lease = self.false_leases.borrow().iter().any(|(host, time)| *host == node && overlaps(time));
+        if error.is::<Violation>() && !(W::RESTS_ON_LEASE && has_false_lease) {
             self.report(W::NAME, format!("{node} from {sent_at:.3?} to {:.3?}: {error}", clock::since_start()));
         } else {
             tracing::info!(workload = W::NAME, %node, %error, "a simulated client has failed");

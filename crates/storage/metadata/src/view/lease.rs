@@ -5,22 +5,21 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::Trust;
 
 /// This is shorter than the silence after which a broker is taken for dead.
 pub const LEASE: Duration = Duration::from_secs(2);
 
-/// A lease ends by the clock, so a process that has stood still wakes without one.
+/// The times are those of [`session_time`](runtime::clock::session_time). A machine that was paused together with its clock wakes
+/// with a lease, so no final answer rests on one.
 #[derive(Default)]
 pub(super) struct Lease {
     /// When the last renewal began that has succeeded.
-    pub(super) renewed_at: Option<Instant>,
+    pub(super) renewed_at: Option<Duration>,
     /// When the last sync began that has succeeded, but has given no lease.
-    pub(super) synced_at: Option<Instant>,
+    pub(super) synced_at: Option<Duration>,
     /// When the other writers were last asked and had no store either.
-    pub(super) vouched_at: Option<Instant>,
+    pub(super) vouched_at: Option<Duration>,
     pub(super) do_all_announce: bool,
 }
 
@@ -35,7 +34,7 @@ pub(super) enum StandIn {
 
 impl Lease {
     /// Whether memory answers instead of the servers.
-    pub(super) fn is_current(&self, trust: Trust, now: Instant) -> bool {
+    pub(super) fn is_current(&self, trust: Trust, now: Duration) -> bool {
         match trust {
             Trust::Never => false,
             Trust::Watched => holds(self.renewed_at, now),
@@ -44,7 +43,7 @@ impl Lease {
     }
 
     /// Says what memory answers if the servers do not. Beside writers that announce nothing, there is no promise to keep.
-    pub(super) fn stand_in(&self, trust: Trust, now: Instant) -> StandIn {
+    pub(super) fn stand_in(&self, trust: Trust, now: Duration) -> StandIn {
         if trust != Trust::Announced || !self.do_all_announce || holds(self.vouched_at, now) {
             StandIn::LastKnown
         } else if holds(self.renewed_at, now) {
@@ -55,7 +54,7 @@ impl Lease {
     }
 }
 
-fn holds(since: Option<Instant>, now: Instant) -> bool {
+fn holds(since: Option<Duration>, now: Duration) -> bool {
     since.is_some_and(|since| now < since + LEASE)
 }
 
@@ -66,9 +65,8 @@ mod tests {
     /// The lease was renewed at second 0. The result has a letter each for `Never`, `Watched` and `Announced`: memory is
     /// `c`urrent, `s`tands in, or is not used (`-`).
     fn check(now: u64, vouched_at: Option<u64>, do_all_announce: bool, expected: &str) {
-        let began = Instant::now();
-        let at = |seconds| began + Duration::from_secs(seconds);
-        let lease = Lease { renewed_at: Some(began), synced_at: None, vouched_at: vouched_at.map(at), do_all_announce };
+        let at = Duration::from_secs;
+        let lease = Lease { renewed_at: Some(at(0)), synced_at: None, vouched_at: vouched_at.map(at), do_all_announce };
         let now = at(now);
         let letter = |trust| match (lease.is_current(trust, now), lease.stand_in(trust, now) != StandIn::Nothing) {
             (true, _) => 'c',

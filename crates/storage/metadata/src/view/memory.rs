@@ -2,6 +2,7 @@
 
 use std::task::{Context, Poll, Waker};
 
+use runtime::clock::session_time;
 use tokio::time::Instant;
 
 use super::lease::Lease;
@@ -61,7 +62,7 @@ impl Memory {
 
     /// Around an outage, the other brokers may not know this one, and so announce nothing to it.
     pub(super) fn is_current(&self, trust: Trust) -> bool {
-        !self.is_rejoining() && self.lease.is_current(trust, Instant::now())
+        !self.is_rejoining() && self.lease.is_current(trust, session_time())
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -230,6 +230,11 @@ impl LateStore {
     }
 }
 
+/// A lease goes by a clock that only a simulation controls.
+fn simulate(test: impl Future<Output = ()> + 'static) {
+    assert_eq!(runtime::simulation::run(0, test).failures, [""; 0]);
+}
+
 /// Like [`stores`], with a view that is current.
 async fn current_stores() -> (MemoryStore, Arc<LateStore>, Arc<View>) {
     let (other, ..) = stores().await;
@@ -240,109 +245,125 @@ async fn current_stores() -> (MemoryStore, Arc<LateStore>, Arc<View>) {
     view.set_all_announce(true);
     settle().await;
     view.sync_alone().await.unwrap();
-    view.renew(Instant::now());
+    view.renew(session_time());
     late.take_reads();
     (other, late, view)
 }
 
-#[tokio::test(start_paused = true)]
-async fn memory_answers_until_the_lease_ends() {
-    let (other, late, view) = current_stores().await;
-    other.put("/all/a/b", "2".into(), Expected::Any).await.unwrap();
-    assert_eq!(values(&view, "/all/a/b /all/none /asked/a /asked/a /asked/none /asked/none").await, "1-11--");
-    assert_eq!(view.children_from_view("/all/a").await.unwrap(), ["b"]);
-    // The first read of a node that is only remembered on request, and each read of an absence that is not remembered.
-    assert_eq!(late.take_reads(), 3);
-    sleep(LEASE).await;
-    assert_eq!(values(&view, "/all/a/b").await, "2");
+#[test]
+fn memory_answers_until_the_lease_ends() {
+    simulate(async {
+        let (other, late, view) = current_stores().await;
+        other.put("/all/a/b", "2".into(), Expected::Any).await.unwrap();
+        assert_eq!(values(&view, "/all/a/b /all/none /asked/a /asked/a /asked/none /asked/none").await, "1-11--");
+        assert_eq!(view.children_from_view("/all/a").await.unwrap(), ["b"]);
+        // The first read of a node that is only remembered on request, and each read of an absence that is not remembered.
+        assert_eq!(late.take_reads(), 3);
+        sleep(LEASE).await;
+        assert_eq!(values(&view, "/all/a/b").await, "2");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_announced_change_is_seen_before_its_event() {
-    let (other, late, view) = current_stores().await;
-    other.put("/all/new/child", "2".into(), Expected::Any).await.unwrap();
-    view.take_announcement(&["/all/new/child"]).await;
-    assert_eq!(view.children_from_view("/all").await.unwrap(), ["a", "new"]);
-    assert_eq!(values(&view, "/all/new/child").await, "2");
-    other.delete_recursive("/all/a").await.unwrap();
-    view.take_announcement(&["/all/a"]).await;
-    assert_eq!(values(&view, "/all/a/b").await, "-");
-    settle().await;
-    late.take_reads();
-    assert_eq!((values(&view, "/all/new/child /all/a/b").await.as_str(), late.take_reads()), ("2-", 0));
+#[test]
+fn an_announced_change_is_seen_before_its_event() {
+    simulate(async {
+        let (other, late, view) = current_stores().await;
+        other.put("/all/new/child", "2".into(), Expected::Any).await.unwrap();
+        view.take_announcement(&["/all/new/child"]).await;
+        assert_eq!(view.children_from_view("/all").await.unwrap(), ["a", "new"]);
+        assert_eq!(values(&view, "/all/new/child").await, "2");
+        other.delete_recursive("/all/a").await.unwrap();
+        view.take_announcement(&["/all/a"]).await;
+        assert_eq!(values(&view, "/all/a/b").await, "-");
+        settle().await;
+        late.take_reads();
+        assert_eq!((values(&view, "/all/new/child /all/a/b").await.as_str(), late.take_reads()), ("2-", 0));
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn without_a_lease_memory_stands_in_only_while_the_others_vouch() {
-    let (_, late, view) = current_stores().await;
-    late.session.lose_session();
-    assert_eq!(values(&view, "/all/a/b").await, "1");
-    late.watchers.publish(&[Event::Resync]);
-    assert_eq!(values(&view, "/all/a/b").await, "?");
-    sleep(LEASE).await;
-    assert_eq!(values(&view, "/all/a").await, "?");
-    view.note_vouched(Instant::now());
-    assert_eq!(values(&view, "/all/a/b").await, "1");
+#[test]
+fn without_a_lease_memory_stands_in_only_while_the_others_vouch() {
+    simulate(async {
+        let (_, late, view) = current_stores().await;
+        late.session.lose_session();
+        assert_eq!(values(&view, "/all/a/b").await, "1");
+        late.watchers.publish(&[Event::Resync]);
+        assert_eq!(values(&view, "/all/a/b").await, "?");
+        sleep(LEASE).await;
+        assert_eq!(values(&view, "/all/a").await, "?");
+        view.note_vouched(session_time());
+        assert_eq!(values(&view, "/all/a/b").await, "1");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn memory_does_not_go_back_behind_a_read_or_a_write_of_this_process() {
-    let (other, _, view) = current_stores().await;
-    assert_eq!(values(&view, "/asked/a").await, "1");
-    for path in ["/all/a/b", "/all/new", "/asked/a"] {
-        other.put(path, "2".into(), Expected::Any).await.unwrap();
-        view.get(path).await.unwrap();
-    }
-    assert_eq!(values(&view, "/all/a/b /all/new /asked/a").await, "222");
-    view.delete_recursive("/all/a").await.unwrap();
-    assert_eq!(values(&view, "/all/a/b").await, "-");
+#[test]
+fn memory_does_not_go_back_behind_a_read_or_a_write_of_this_process() {
+    simulate(async {
+        let (other, _, view) = current_stores().await;
+        assert_eq!(values(&view, "/asked/a").await, "1");
+        for path in ["/all/a/b", "/all/new", "/asked/a"] {
+            other.put(path, "2".into(), Expected::Any).await.unwrap();
+            view.get(path).await.unwrap();
+        }
+        assert_eq!(values(&view, "/all/a/b /all/new /asked/a").await, "222");
+        view.delete_recursive("/all/a").await.unwrap();
+        assert_eq!(values(&view, "/all/a/b").await, "-");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_watch_reports_what_the_view_has_lacked_when_it_began() {
-    let (other, _, view) = current_stores().await;
-    other.put("/all/a/b", "2".into(), Expected::Any).await.unwrap();
-    let mut watch = view.watch("/all/a/b");
-    assert_eq!(values(&view, "/all/a/b").await, "1");
-    view.sync_watches().await.unwrap();
-    assert_eq!(watch.try_next(), Some(Event::Modified { path: "/all/a/b".into() }));
-    view.close().await;
-    assert_eq!(watch.next().await, None);
+#[test]
+fn a_watch_reports_what_the_view_has_lacked_when_it_began() {
+    simulate(async {
+        let (other, _, view) = current_stores().await;
+        other.put("/all/a/b", "2".into(), Expected::Any).await.unwrap();
+        let mut watch = view.watch("/all/a/b");
+        assert_eq!(values(&view, "/all/a/b").await, "1");
+        view.sync_watches().await.unwrap();
+        assert_eq!(watch.try_next(), Some(Event::Modified { path: "/all/a/b".into() }));
+        view.close().await;
+        assert_eq!(watch.next().await, None);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn nothing_is_answered_from_before_missed_events() {
-    let (other, late, view) = current_stores().await;
-    for path in ["/all/a/b", "/all/a/new"] {
-        other.put(path, "2".into(), Expected::Any).await.unwrap();
-    }
-    late.watchers.publish(&[Event::Resync]);
-    assert_eq!(view.children_from_view("/all/a").await.unwrap(), ["b", "new"]);
-    assert_eq!(values(&view, "/all/a/b /all/a/new").await, "22");
+#[test]
+fn nothing_is_answered_from_before_missed_events() {
+    simulate(async {
+        let (other, late, view) = current_stores().await;
+        for path in ["/all/a/b", "/all/a/new"] {
+            other.put(path, "2".into(), Expected::Any).await.unwrap();
+        }
+        late.watchers.publish(&[Event::Resync]);
+        assert_eq!(view.children_from_view("/all/a").await.unwrap(), ["b", "new"]);
+        assert_eq!(values(&view, "/all/a/b /all/a/new").await, "22");
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn callers_that_wait_share_one_sync() {
-    let (_, late, view) = current_stores().await;
-    assert!(join_all((0..100).map(|_| view.sync_watches())).await.iter().all(Result::is_ok));
-    assert_eq!(late.take_reads(), 2);
+#[test]
+fn callers_that_wait_share_one_sync() {
+    simulate(async {
+        let (_, late, view) = current_stores().await;
+        assert!(join_all((0..100).map(|_| view.sync_watches())).await.iter().all(Result::is_ok));
+        assert_eq!(late.take_reads(), 2);
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn only_a_write_to_an_announced_node_waits_for_its_announcement() {
-    let (_, _, view) = current_stores().await;
-    let mut writes = view.writes_to_announce();
-    // The first is not created, and its changes are not followed.
-    for path in ["/asked/a", "/other"] {
-        view.put(path, "2".into(), Expected::Any).await.unwrap();
-    }
-    view.put("/all/a/b", "2".into(), Expected::Absent).await.unwrap_err();
-    let mut write = pin!(view.put("/all/x", "2".into(), Expected::Any));
-    timeout(10 * LEASE, &mut write).await.unwrap_err();
-    assert_eq!(writes.recv().await.unwrap().path, "/all/x");
-    write.await.unwrap();
-    drop(writes);
-    view.delete("/all/x", Expected::Any).await.unwrap();
+#[test]
+fn only_a_write_to_an_announced_node_waits_for_its_announcement() {
+    simulate(async {
+        let (_, _, view) = current_stores().await;
+        let mut writes = view.writes_to_announce();
+        // The first is not created, and its changes are not followed.
+        for path in ["/asked/a", "/other"] {
+            view.put(path, "2".into(), Expected::Any).await.unwrap();
+        }
+        view.put("/all/a/b", "2".into(), Expected::Absent).await.unwrap_err();
+        let mut write = pin!(view.put("/all/x", "2".into(), Expected::Any));
+        timeout(10 * LEASE, &mut write).await.unwrap_err();
+        assert_eq!(writes.recv().await.unwrap().path, "/all/x");
+        write.await.unwrap();
+        drop(writes);
+        view.delete("/all/x", Expected::Any).await.unwrap();
+    });
 }
 
 #[tokio::test(start_paused = true)]

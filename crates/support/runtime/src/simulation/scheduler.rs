@@ -41,6 +41,8 @@ pub(crate) struct ProcessState {
     pub(super) status: Status,
     pub(super) clock_ahead: Duration,
     pub(super) clock_behind: Duration,
+    /// For how long its monotonic clock has stood still.
+    pub(crate) clock_stopped: Duration,
     pub(crate) origins: crate::clock::Origins,
     pub(crate) is_serving: bool,
 }
@@ -96,6 +98,7 @@ impl Scheduler {
             status: Status::Running,
             clock_ahead: Duration::ZERO,
             clock_behind: Duration::ZERO,
+            clock_stopped: Duration::ZERO,
             origins: crate::clock::Origins::new(),
             is_serving: false,
         });

@@ -255,13 +255,17 @@ impl Probe {
         // Only the owner of a topic serves Kafka's clients.
         let known = if protocol == Protocol::Kafka { all } else { std::slice::from_ref(node) };
         let payload = Bytes::from_static(b"x");
+        let [of_consumer, of_publisher] = [(); 2].map(|()| Cell::new(draw(0..known.len())));
         let attempt = async || {
-            through_any(known, async |host| consumer.receive(host).await).await?;
-            through_any(known, async |host| publisher.publish(host, &payload).await).await
+            through_any(known, &of_consumer, async |host| consumer.receive(host).await).await?;
+            through_any(known, &of_publisher, async |host| publisher.publish(host, &payload).await).await
         };
         self.repeat(attempt, is_over).await;
         // A group that leaves a record unread would stand still.
-        while through_any(known, async |host| consumer.receive(host).await).await.is_none_or(|got| !got.is_empty()) {
+        while through_any(known, &of_consumer, async |host| consumer.receive(host).await)
+            .await
+            .is_none_or(|got| !got.is_empty())
+        {
             wait(SECOND).await;
         }
     }
@@ -277,15 +281,22 @@ impl Probe {
     }
 }
 
-/// Tries a call with each of the nodes until it succeeds.
+/// Tries a call with each of the nodes until it succeeds, beginning with the one at `next`.
 ///
-/// It leaves out frozen nodes, as a real client leaves out brokers that the metadata no longer lists. Otherwise one of
-/// them could use up the time of one attempt after another while the others are ready to serve.
-async fn through_any<T>(nodes: &[Server], mut call: impl AsyncFnMut(IpAddr) -> Result<T, AnyError>) -> Option<T> {
-    for node in nodes.iter().cycle().skip(draw(0..nodes.len())).take(nodes.len()).filter(|node| !node.is_frozen()) {
-        match call(node.host()).await {
-            Ok(result) => return Some(result),
-            Err(error) => tracing::info!(host = %node.host(), %error, "a simulated client has failed"),
+/// As a real client does, it stays with a node that has served it, and turns to another one after a failure or a timeout.
+async fn through_any<T>(
+    nodes: &[Server],
+    next: &Cell<usize>,
+    mut call: impl AsyncFnMut(IpAddr) -> Result<T, AnyError>,
+) -> Option<T> {
+    for _ in nodes {
+        let index = next.replace((next.get() + 1) % nodes.len());
+        match call(nodes[index].host()).await {
+            Ok(result) => {
+                next.set(index);
+                return Some(result);
+            }
+            Err(error) => tracing::info!(host = %nodes[index].host(), %error, "a simulated client has failed"),
         }
     }
     None

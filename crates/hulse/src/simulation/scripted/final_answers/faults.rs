@@ -1,7 +1,5 @@
 //! The faults of a history, which come one after the other. Late watches come alone, or together with another fault.
 
-use std::cell::Cell;
-use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -9,6 +7,7 @@ use futures_util::future::join_all;
 use runtime::{clock, simulation};
 use tokio::time::sleep;
 
+use super::Scene;
 use crate::simulation::draw;
 use crate::simulation::faults::cut_from_store;
 use crate::simulation::node::Node;
@@ -62,6 +61,8 @@ pub(super) struct Fault {
     /// A node whose watches are late meanwhile, and by how much.
     lag: Option<(usize, Duration)>,
     length: Duration,
+    /// Whether the clock of a frozen node stands still too.
+    stops_clock: bool,
     /// The time until the next fault.
     pause: Duration,
 }
@@ -78,17 +79,22 @@ pub(super) fn draw_all(nodes: usize) -> Vec<Fault> {
     faults
 }
 
-/// Returns a description of each fault when all are over, and no watch is late any more. It keeps `victim` current.
-pub(super) async fn inject(faults: &[Fault], nodes: &[Node], victim: &Cell<Option<IpAddr>>) -> Vec<String> {
+/// Returns a description of each fault when all are over, and no watch is late any more.
+pub(super) async fn inject(faults: &[Fault], scene: &Scene) -> Vec<String> {
+    let nodes = &scene.home.brokers;
     sleep(WARM_UP).await;
     let mut timeline = Vec::new();
     for fault in faults {
         let description = fault.describe(nodes);
         tracing::info!(description, "simulated fault");
         timeline.push(description);
-        victim.set(Some(nodes[fault.victim].host));
+        scene.victim.set(Some(nodes[fault.victim].host));
+        if fault.stops_clock {
+            let wakes_at = clock::since_start() + fault.length;
+            scene.false_leases.borrow_mut().push((nodes[fault.victim].host, wakes_at..wakes_at + metadata::LEASE));
+        }
         fault.play(nodes).await;
-        victim.set(None);
+        scene.victim.set(None);
         sleep(fault.pause).await;
     }
     while nodes.iter().any(|node| node.machine().store.late_events() > 0) {
@@ -114,7 +120,9 @@ impl Fault {
         let late_node = if kind == Kind::LateWatches || draw(0..3) > 0 { victim } else { draw(0..nodes) };
         let lag = (kind == Kind::LateWatches || draw(0..2) == 0).then(|| (late_node, draw_time(&LAGS_MS)));
         let pause = Duration::from_millis(draw(0..3000));
-        Fault { kind, victim, lost_peers, direction: Direction::Both, lag, length: draw_time(&LENGTHS_MS), pause }
+        let length = draw_time(&LENGTHS_MS);
+        let stops_clock = kind == Kind::Freeze && !length.as_millis().is_multiple_of(3);
+        Fault { kind, victim, lost_peers, direction: Direction::Both, lag, length, stops_clock, pause }
     }
 
     async fn play(&self, nodes: &[Node]) {
@@ -136,7 +144,7 @@ impl Fault {
             Kind::Freeze => {
                 victim.process().freeze();
                 cut_from_store(victim, self.length).await;
-                victim.process().resume();
+                victim.process().resume_with_stopped_clock(if self.stops_clock { self.length } else { Duration::ZERO });
             }
         }
         simulation::heal();
@@ -152,6 +160,9 @@ impl Fault {
         }
         if self.kind == Kind::CutFromSomePeers {
             text += &format!(" {:?}", Vec::from_iter(self.lost_peers.iter().map(|peer| nodes[*peer].host)));
+        }
+        if self.stops_clock {
+            text += " with its clock";
         }
         if self.direction != Direction::Both {
             text += &format!(" {:?}", self.direction);

@@ -40,6 +40,7 @@ impl Workload for Topics {
     type Subject = usize;
 
     const NAME: &str = "topics";
+    const RESTS_ON_LEASE: bool = true;
     const PAUSE_MS: Range<u64> = 200..1500;
 
     async fn change(&self, writer: usize, node: IpAddr) -> Attempt<usize> {
