@@ -122,14 +122,14 @@ impl Broker {
 
     /// Applies the stored overrides and keeps applying later changes. Call this once, before the listeners start.
     pub async fn follow_settings(&self, dynamic: DynamicSettings) -> Result<(), BrokerError> {
-        let mut watch = self.inner().tenancy.watch_changed_settings();
+        self.inner().stored_settings.watch(self.inner().tenancy.watch_changed_settings(), |_| Some(()));
         // If this is called twice, the first value is kept.
         let _ = self.inner().dynamic_settings.set(dynamic);
         self.reload_settings().await?;
         let broker = self.clone();
         self.spawn_on(CONTROL_SHARD, TaskKind::Critical("dynamic settings"), move || async move {
             let mut job = BackgroundJob::new("read the dynamic settings").urgent();
-            while watch.next().await.is_some() {
+            while broker.inner().stored_settings.until_outdated().await {
                 // The settings include the superuser roles, so a change must not be dropped because the store did not
                 // answer.
                 loop {
@@ -146,10 +146,14 @@ impl Broker {
     }
 
     async fn reload_settings(&self) -> Result<(), BrokerError> {
-        // Without this lock an older read could overwrite a newer one, and a change could return before it is in
-        // effect.
-        let _reload_guard = self.inner().settings_reload_lock.lock().await;
-        let stored = self.changed_settings().await?;
+        let Some(reading) = self.inner().stored_settings.begin_reading().await else { return Ok(()) };
+        let applied = self.apply_settings(self.changed_settings().await?).await;
+        // Reading invalid settings again would not help.
+        reading.finish();
+        applied
+    }
+
+    async fn apply_settings(&self, stored: SettingOverrides) -> Result<(), BrokerError> {
         let Some(dynamic) = self.inner().dynamic_settings.get() else { return Ok(()) };
         let applied = dynamic.apply(&stored);
         {
@@ -206,6 +210,7 @@ impl Broker {
         }
         self.inner().tenancy.change_setting(key, value).await?;
         // Reload now, so that the caller sees its own change.
+        self.inner().stored_settings.note(());
         self.reload_settings().await
     }
 }

@@ -14,7 +14,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use cluster_version::Feature;
 use futures_util::future::try_join_all;
 use ledger::Ledgers;
-use metadata::{Guard, MetadataError, Mirror, Update};
+use metadata::{Guard, MetadataError, RecordMirror, Update};
 use policies::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
 use policies::{Grants, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
@@ -40,7 +40,7 @@ pub struct Roles {
     tenancy: Arc<Tenancy>,
     settings: Arc<Settings>,
     ledgers: Arc<Ledgers>,
-    homes: Mirror<Home>,
+    homes: RecordMirror<Home>,
     cluster: String,
 }
 
@@ -59,15 +59,14 @@ impl Roles {
             tenancy: resources.tenancy.clone(),
             settings: resources.settings.clone(),
             ledgers: resources.storage.ledgers.clone(),
-            homes: Mirror::new(resources.storage.metadata.clone(), Arc::default()),
+            homes: RecordMirror::new(resources.storage.metadata.clone(), Arc::default()),
             cluster: resources.config.cluster.clone(),
         });
         if resources.config.authorization.is_some() {
-            let watch = roles.homes.watch();
             roles.homes.load().await.map_err(homes_failed)?;
             let follower = roles.clone();
             resources.shards.spawn(TaskKind::Critical("homes of roles"), move || async move {
-                follower.homes.follow(watch, BackgroundJob::new("read the homes of roles").urgent()).await;
+                follower.homes.follow(BackgroundJob::new("read the homes of roles").urgent()).await;
             });
         }
         Ok(roles)

@@ -29,11 +29,11 @@ use broker_types::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use metadata::{Event, MetadataError, Watch};
+use metadata::{MetadataError, Mirror};
 use parking_lot::Mutex;
 use rate_limit::{Limit, Rates};
-use runtime::TaskKind;
 use runtime::clock::{since_start, unix_ms};
+use runtime::{BackgroundJob, TaskKind};
 use serde::de::DeserializeOwned;
 use tenancy::{TENANT_LIMITS, Tenancy};
 use tokio::sync::Notify;
@@ -128,14 +128,18 @@ impl UsageSharing {
 
     /// Reads the limits, so that they hold from the first client on, and starts to follow and to enforce them.
     pub(crate) async fn start(self: &Arc<Self>) {
-        let watch = self.tenancy.watch_below(TENANT_LIMITS);
-        let first_read = self.read_all_limits().await;
+        let mirror = Mirror::default();
+        mirror.watch(self.tenancy.watch_below(TENANT_LIMITS), |event| {
+            Some(event.path()?.strip_prefix(TENANT_LIMITS)?.strip_prefix('/')?.to_owned())
+        });
+        // The task repeats a reading that fails.
+        let _ = self.read_changed_limits(&mirror).await;
         let sharing = self.clone();
         self.shards.spawn(TaskKind::Critical("limits of tenants"), move || async move {
             // One task changes all rates, because the changes of a limiter must not be concurrent. The first branch ends with
             // the store, and then nothing of the second is needed.
             runtime::select! {
-                () = sharing.follow_limits(watch, first_read) => {}
+                () = sharing.follow_limits(&mirror) => {}
                 () = sharing.keep_reporting() => {}
             }
         });
@@ -279,45 +283,31 @@ impl UsageSharing {
     }
 
     /// Returns when the metadata store is closed.
-    async fn follow_limits(&self, mut watch: Watch, mut last_read: Result<(), BrokerError>) {
-        loop {
-            if last_read.is_err() && self.catch_up(&mut watch).await.is_none() {
-                return;
-            }
-            let Some(event) = watch.next().await else { return };
-            last_read = match event.path().and_then(|path| path.strip_prefix(TENANT_LIMITS)?.strip_prefix('/')) {
-                Some(tenant) => self.read_limits(tenant).await,
-                None if matches!(event, Event::Resync) => self.read_all_limits().await,
-                None => Ok(()),
-            };
-        }
-    }
-
-    /// Reads all limits after each pause or event, until that succeeds. Returns `None` if the metadata store is closed.
-    async fn catch_up(&self, watch: &mut Watch) -> Option<()> {
-        let mut has_warned = false;
-        loop {
-            if let Ok(None) = timeout(ROUND, watch.next()).await {
-                return None;
-            }
-            let Err(error) = self.read_all_limits().await else { return Some(()) };
-            // The loss of the session is logged already.
-            let has_session = self.sources.storage.metadata.session().current().state == metadata::SessionState::Alive;
-            if has_session && !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(%error, "cannot read the limits of tenants: the former ones hold until that succeeds");
+    async fn follow_limits(&self, mirror: &Mirror<String>) {
+        let mut job = BackgroundJob::new("read the limits of tenants").urgent();
+        while mirror.until_outdated().await {
+            if job.record(self.read_changed_limits(mirror).await).is_none() {
+                sleep(ROUND).await;
             }
         }
     }
 
-    /// Reads as many as it can, and returns the last failure.
-    async fn read_all_limits(&self) -> Result<(), BrokerError> {
-        let mut tenants = std::collections::BTreeSet::from_iter(self.tenancy.limited_tenants().await?);
-        tenants.extend(self.limiters.all().into_iter().map(|(tenant, _)| tenant));
+    /// Reads as many as it can, and returns the last failure. The former limits of the others hold.
+    async fn read_changed_limits(&self, mirror: &Mirror<String>) -> Result<(), BrokerError> {
+        let Some(mut reading) = mirror.begin_reading().await else { return Ok(()) };
+        if reading.unread.is_everything {
+            reading.unread.keys.extend(self.tenancy.limited_tenants().await?);
+            reading.unread.keys.extend(self.limiters.all().into_iter().map(|(tenant, _)| tenant));
+            reading.unread.is_everything = false;
+        }
         let mut result = Ok(());
-        for tenant in tenants {
-            result = self.read_limits(&tenant).await.and(result);
+        for tenant in reading.unread.keys.clone() {
+            match self.read_limits(&tenant).await {
+                Ok(()) => _ = reading.unread.keys.remove(&tenant),
+                Err(error) => result = Err(error),
+            }
         }
-        result
+        result.map(|()| reading.finish())
     }
 
     async fn read_limits(&self, tenant: &str) -> Result<(), BrokerError> {

@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use broker_types::{BrokerError, BrokerErrorKind, Namespace};
 use bytes::Bytes;
-use metadata::{Expected, Guard, MetadataError, MetadataStore, Node, Revision, Stat};
+use metadata::{Cache, Expected, Guard, MetadataError, MetadataStore, Node, Revision, Stat};
 use parking_lot::{Mutex, RwLock};
 use policies::TenantInfo;
 use rustc_hash::FxHashMap;
@@ -58,6 +58,9 @@ pub use self::racks::{BookieInfo, BookieRacks, move_to_rack};
 pub use self::stored_info::StoredTopicInfo;
 pub use self::tenant_limits::TENANT_LIMITS;
 
+/// Lists the brokers that may be running, also without a session. The crate `peers` keeps it.
+pub const ROSTER: &str = "/hulse/roster-1";
+
 /// Reads and writes the metadata below `/admin`, and caches namespaces until they change.
 pub struct Tenancy {
     store: Arc<dyn MetadataStore>,
@@ -65,15 +68,13 @@ pub struct Tenancy {
     cluster: String,
     limits: RwLock<TenancyLimits>,
     /// Cache of the namespaces, by `tenant/namespace`.
-    namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
+    namespaces: Cache<String, FxHashMap<String, Arc<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
-    cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    cached_tenants: Cache<String, FxHashMap<String, Arc<TenantInfo>>>,
     /// Cache of the pages of ACLs, by namespace. Pages never change, so it needs no invalidation.
     paged_acls: Mutex<FxHashMap<String, acl_pages::PagedAcls>>,
     /// The rate limiters of each resource group, by group name.
     groups: Mutex<FxHashMap<String, GroupLimits>>,
-    /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
-    cache_epoch: AtomicU64,
     /// See [`Self::reads_of_rights`].
     reads_of_rights: AtomicU64,
     /// Set while the cluster is known never to have had a scalable topic.
@@ -97,11 +98,10 @@ impl Tenancy {
             store,
             cluster,
             limits: RwLock::new(limits),
-            namespaces: RwLock::default(),
-            cached_tenants: RwLock::default(),
+            namespaces: Cache::default(),
+            cached_tenants: Cache::default(),
             paged_acls: Mutex::default(),
             groups: Mutex::default(),
-            cache_epoch: AtomicU64::new(0),
             reads_of_rights: AtomicU64::new(1),
             has_no_scalable_topics: AtomicBool::new(false),
         }

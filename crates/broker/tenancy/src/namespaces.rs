@@ -107,7 +107,7 @@ impl Tenancy {
         name: &'a NamespaceName,
     ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
         Box::pin(async move {
-            let epoch = self.cache_epoch.load(Ordering::Acquire);
+            let fill = self.namespaces.begin_fill(name.as_str().to_owned());
             let found = self.read_from_view(&policies_path(name)).await?;
             let Some((policies, ..)) = self.with_all_acls(name, found).await? else {
                 return Ok(None);
@@ -121,11 +121,7 @@ impl Tenancy {
             namespace.local = local;
             let namespace = Arc::new(namespace);
             self.reads_of_rights.fetch_add(1, Ordering::AcqRel);
-            let mut cache = self.namespaces.write();
-            // An event that arrived in the meantime may have invalidated what was read above.
-            if self.cache_epoch.load(Ordering::Acquire) == epoch {
-                cache.insert(name.as_str().to_owned(), namespace.clone());
-            }
+            fill.finish(|cache| drop(cache.insert(name.as_str().to_owned(), namespace.clone())));
             Ok(Some(namespace))
         })
     }
@@ -210,21 +206,15 @@ impl Tenancy {
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.
     fn invalidate_namespace(&self, namespace: &NamespaceName) {
-        let mut cache = self.namespaces.write();
-        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
-        cache.remove(namespace.as_str());
+        self.namespaces.invalidate(namespace.as_str(), |cache| drop(cache.remove(namespace.as_str())));
     }
 
     pub(super) fn invalidate_all_namespaces(&self) {
-        let mut cache = self.namespaces.write();
-        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
-        cache.clear();
+        self.namespaces.invalidate_any(|cache| cache.clear());
     }
 
     fn invalidate_tenant(&self, tenant: &str) {
-        let mut cache = self.cached_tenants.write();
-        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
-        cache.remove(tenant);
+        self.cached_tenants.invalidate(tenant, |cache| drop(cache.remove(tenant)));
     }
 
     /// Watches a node and all nodes below it.
@@ -244,28 +234,26 @@ impl Tenancy {
 
     /// Invalidates the cache entries that an event affects, and returns which namespaces may have changed.
     pub fn on_event(&self, event: &Event) -> ChangedNamespaces {
-        let mut cache = self.namespaces.write();
-        let mut tenants = self.cached_tenants.write();
-        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
-        match event.path() {
-            // A resource group does not list its namespaces, so any namespace may be affected.
-            Some(path) if path.starts_with(RESOURCE_GROUPS) => {
-                cache.clear();
-                ChangedNamespaces::AllNamespaces
+        let Some(path) = event.path() else {
+            self.invalidate_all_namespaces();
+            self.cached_tenants.invalidate_any(|cache| cache.clear());
+            return ChangedNamespaces::AllNamespaces;
+        };
+        // A resource group does not list its namespaces, so any namespace may be affected.
+        if path.starts_with(RESOURCE_GROUPS) {
+            self.invalidate_all_namespaces();
+            return ChangedNamespaces::AllNamespaces;
+        }
+        let below = path.strip_prefix("/admin/policies/").or_else(|| path.strip_prefix("/admin/local-policies/"));
+        let Some(name) = below else { return ChangedNamespaces::NoNamespace };
+        match NamespaceName::parse(name) {
+            Ok(namespace) => {
+                self.invalidate_namespace(&namespace);
+                ChangedNamespaces::Namespace(namespace)
             }
-            Some(path) => {
-                let below =
-                    path.strip_prefix("/admin/policies/").or_else(|| path.strip_prefix("/admin/local-policies/"));
-                let Some(namespace) = below else { return ChangedNamespaces::NoNamespace };
-                cache.remove(namespace);
-                tenants.remove(namespace);
-                // The path may also be that of a tenant, which does not parse as a namespace name.
-                NamespaceName::parse(namespace).map_or(ChangedNamespaces::NoNamespace, ChangedNamespaces::Namespace)
-            }
-            None => {
-                cache.clear();
-                tenants.clear();
-                ChangedNamespaces::AllNamespaces
+            Err(_) => {
+                self.invalidate_tenant(name);
+                ChangedNamespaces::NoNamespace
             }
         }
     }
@@ -400,15 +388,11 @@ impl Tenancy {
         if let Some(info) = self.cached_tenants.read().get(tenant) {
             return Ok(Some(info.clone()));
         }
-        let epoch = self.cache_epoch.load(Ordering::Acquire);
+        let fill = self.cached_tenants.begin_fill(tenant.to_owned());
         let found = self.read_from_view::<TenantInfo>(&tenant_path(tenant)).await?;
         let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
         self.reads_of_rights.fetch_add(1, Ordering::AcqRel);
-        let mut cache = self.cached_tenants.write();
-        // An event that arrived in the meantime may have invalidated what was read above.
-        if self.cache_epoch.load(Ordering::Acquire) == epoch {
-            cache.insert(tenant.to_owned(), info.clone());
-        }
+        fill.finish(|cache| drop(cache.insert(tenant.to_owned(), info.clone())));
         Ok(Some(info))
     }
 

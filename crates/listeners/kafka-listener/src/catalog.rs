@@ -13,7 +13,7 @@ use broker::api::{
     TopicName, is_system, node_property,
 };
 use broker::log_rules::{LogRecords, RECORDS, assign_id, delete_records, record_path};
-use metadata::{Event, Expected, MetadataStore, Watch};
+use metadata::{Cache, Event, Expected, MetadataStore, Watch};
 use parking_lot::Mutex;
 use runtime::{HashMap, HashSet, TaskKind, clock};
 use tokio::sync::oneshot;
@@ -54,20 +54,20 @@ pub(crate) struct Topic {
 
 /// The cache of topics.
 #[derive(Default)]
-pub(crate) struct Catalog(Mutex<Cache>);
+pub(crate) struct Catalog {
+    topics: Cache<TopicName, Topics>,
+    /// The latest list of all topics, by the namespace of its clients. It is used while the store is away.
+    listings: Mutex<HashMap<NamespaceName, Arc<[TopicName]>>>,
+    /// The topics whose policies a background task is storing.
+    adopting: Mutex<HashSet<Uuid>>,
+    /// Dropping this ends the task that watches the store. The task starts with the first use.
+    watcher: Mutex<Option<oneshot::Sender<()>>>,
+}
 
 #[derive(Default)]
-struct Cache {
+struct Topics {
     by_name: HashMap<TopicName, Arc<Topic>>,
     by_id: HashMap<Uuid, Arc<Topic>>,
-    /// The latest list of all topics, by the namespace of its clients. It is used while the store is away.
-    listings: HashMap<NamespaceName, Arc<[TopicName]>>,
-    /// The topics whose policies a background task is storing.
-    adopting: HashSet<Uuid>,
-    /// Counts the changes of the store. What was read across a change is not cached.
-    changes: u64,
-    /// Dropping this ends the task that watches the store. The task starts with the first use.
-    watcher: Option<oneshot::Sender<()>>,
 }
 
 impl Topic {
@@ -94,15 +94,15 @@ impl Topic {
 
 impl Catalog {
     pub(crate) fn stop(&self) {
-        self.0.lock().watcher = None;
+        *self.watcher.lock() = None;
     }
 
     pub(crate) fn last_listing(&self, namespace: &NamespaceName) -> Option<Arc<[TopicName]>> {
-        self.0.lock().listings.get(namespace).cloned()
+        self.listings.lock().get(namespace).cloned()
     }
 
     pub(crate) fn keep_listing(&self, namespace: &NamespaceName, topics: &Arc<[TopicName]>) {
-        let listings = &mut self.0.lock().listings;
+        let mut listings = self.listings.lock();
         if listings.len() >= MAX_LISTINGS && !listings.contains_key(namespace) {
             listings.clear();
         }
@@ -111,9 +111,7 @@ impl Catalog {
 
     /// Drops a topic that has changed.
     pub(crate) fn forget(&self, name: &TopicName) {
-        let mut cache = self.0.lock();
-        cache.changes += 1;
-        cache.remove(name);
+        self.topics.invalidate(name, |topics| topics.remove(name));
     }
 
     fn on_event(&self, event: &Event) {
@@ -123,20 +121,21 @@ impl Catalog {
             Event::Modified { path } | Event::Deleted { path } => Some(path),
             Event::Resync => None,
         };
-        let mut cache = self.0.lock();
-        cache.changes += 1;
-        let changed: Vec<TopicName> = match path {
-            None => cache.by_name.keys().cloned().collect(),
-            Some(path) => {
-                let by_id = || Some(cache.by_id.get(&path.rsplit('/').next()?.parse().ok()?)?.name.clone());
-                partitioned_topic_at(path).or_else(by_id).into_iter().collect()
-            }
-        };
-        changed.iter().for_each(|name| cache.remove(name));
+        // The id in the path of a record may be that of any topic that is being read.
+        self.topics.invalidate_any(|topics| {
+            let changed: Vec<TopicName> = match path {
+                None => topics.by_name.keys().cloned().collect(),
+                Some(path) => {
+                    let by_id = || Some(topics.by_id.get(&path.rsplit('/').next()?.parse().ok()?)?.name.clone());
+                    partitioned_topic_at(path).or_else(by_id).into_iter().collect()
+                }
+            };
+            changed.iter().for_each(|name| topics.remove(name));
+        });
     }
 }
 
-impl Cache {
+impl Topics {
     fn remove(&mut self, name: &TopicName) {
         if let Some(topic) = self.by_name.remove(name) {
             self.by_id.remove(&topic.id);
@@ -159,7 +158,7 @@ impl Cache {
 impl Shared {
     /// Returns a topic, from the cache if it is partitioned. The deletion of other topics is not watched.
     pub(crate) async fn topic(self: &Arc<Self>, name: &TopicName) -> Result<Arc<Topic>, Refusal> {
-        let cached = self.catalog.0.lock().by_name.get(name).filter(|topic| topic.is_partitioned).cloned();
+        let cached = self.catalog.topics.read().by_name.get(name).filter(|topic| topic.is_partitioned).cloned();
         match cached {
             Some(topic) => Ok(topic),
             None => Box::pin(self.current_topic(name)).await,
@@ -169,7 +168,7 @@ impl Shared {
     /// Fails with UNKNOWN_TOPIC_ID.
     pub(crate) async fn topic_by_id(self: &Arc<Self>, id: Uuid) -> Result<Arc<Topic>, Refusal> {
         let unknown = || Refusal::new(Code::UnknownTopicId, format!("no topic has the id {id}"));
-        let cached = self.catalog.0.lock().by_id.get(&id).map(|topic| topic.name.clone());
+        let cached = self.catalog.topics.read().by_id.get(&id).map(|topic| topic.name.clone());
         let name = match cached {
             Some(name) => name,
             None => self.recorded_name(id).await?.ok_or_else(unknown)?,
@@ -193,9 +192,10 @@ impl Shared {
 
     /// Like [`Self::topic`], but checks the existence and the number of partitions in the metadata store.
     pub(crate) async fn current_topic(self: &Arc<Self>, name: &TopicName) -> Result<Arc<Topic>, Refusal> {
-        let changes = self.watch_topics();
+        self.watch_topics();
+        let fill = self.catalog.topics.begin_fill(name.clone());
         let identity = self.log_records().identify(name).await?;
-        let cached = self.catalog.0.lock().by_name.get(name).cloned();
+        let cached = self.catalog.topics.read().by_name.get(name).cloned();
         let Some((id, partitions)) = identity else {
             if cached.is_some() {
                 self.catalog.forget(name);
@@ -214,11 +214,10 @@ impl Shared {
         let log = self.configs_in_effect(name).await?.unwrap_or_default().max(recorded);
         let config = TopicConfig::new(&log.configs, self.broker.config().max_message_bytes);
         let (partitions, is_partitioned) = (partitions.max(1), partitions > 0);
-        let mut cache = self.catalog.0.lock();
-        let is_stale = AtomicBool::new(cache.changes != changes);
+        let is_stale = AtomicBool::new(false);
         let topic = Arc::new(Topic { name: name.clone(), id, partitions, is_partitioned, config, log, is_stale });
-        if !topic.is_stale() {
-            cache.insert(&topic);
+        if !fill.finish(|topics| topics.insert(&topic)) {
+            topic.is_stale.store(true, Relaxed);
         }
         Ok(topic)
     }
@@ -244,18 +243,17 @@ impl Shared {
         Ok(self.log_records().identify(name).await?.is_none_or(|(current, _)| current != id).then_some(true))
     }
 
-    /// Starts watching the store unless that has happened, and returns the count of its changes.
-    fn watch_topics(self: &Arc<Self>) -> u64 {
-        let mut cache = self.catalog.0.lock();
-        if cache.watcher.is_none() {
+    /// Starts watching the store unless that has happened.
+    fn watch_topics(self: &Arc<Self>) {
+        let mut watcher = self.catalog.watcher.lock();
+        if watcher.is_none() {
             let (stop, stopped) = oneshot::channel();
-            cache.watcher = Some(stop);
+            *watcher = Some(stop);
             let watches = (self.store.watch(RECORDS), self.store.watch(PARTITIONED_TOPICS));
             let shared = Arc::downgrade(self);
             self.broker
                 .spawn(TaskKind::Critical("Kafka topic catalog"), move || follow_changes(shared, watches, stopped));
         }
-        cache.changes
     }
 
     /// Lists the topics of a namespace, without partitions and without those of the broker.
@@ -339,7 +337,7 @@ impl Shared {
                 return Ok(());
             }
         }
-        if self.catalog.0.lock().adopting.insert(topic.id) {
+        if self.catalog.adopting.lock().insert(topic.id) {
             runtime::spawn(
                 TaskKind::Job("storing a Kafka topic's policies"),
                 Self::adopt_later(Arc::downgrade(self), topic.id),
@@ -358,7 +356,7 @@ impl Shared {
                 Err(refusal) => refusal.code == Code::UnknownTopicId,
             };
             if is_done {
-                shared.catalog.0.lock().adopting.remove(&id);
+                shared.catalog.adopting.lock().remove(&id);
                 return;
             }
         }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use metadata::Watch;
+use metadata::Mirror;
 use parking_lot::Mutex;
 use rate_limit::{Limit, Rate, Rates};
 use runtime::clock::since_start;
@@ -40,8 +40,7 @@ pub(crate) struct Quotas {
     /// Counts the changes of the rates.
     generation: AtomicU64,
     table: Mutex<Table>,
-    /// Held while the node is read, so that an older copy never replaces a newer one.
-    loading: tokio::sync::Mutex<()>,
+    mirror: Arc<Mirror<()>>,
 }
 
 /// The limits of a connection's last client id, by [`Direction`].
@@ -107,9 +106,9 @@ impl Area for Quotas {
     }
 
     fn start(shared: &Arc<Shared>) {
-        // No other broker changes the quotas of a standalone.
-        let (weak, watch) = (Arc::downgrade(shared), shared.nodes.peers.as_ref().map(|_| shared.store.watch(PATH)));
-        shared.broker.spawn(TaskKind::Critical("Kafka client quotas"), move || follow(weak, watch));
+        let (weak, mirror) = (Arc::downgrade(shared), shared.areas.quotas.mirror.clone());
+        mirror.watch(shared.store.watch(PATH), |_| Some(()));
+        shared.broker.spawn(TaskKind::Critical("Kafka client quotas"), move || follow(weak, mirror));
     }
 }
 
@@ -181,10 +180,15 @@ impl Table {
     }
 }
 
-/// Reads the quotas, and puts them into effect.
+/// Reads the quotas now, and puts them into effect.
 async fn load(shared: &Shared) -> Result<Record, Refusal> {
+    let _turn = shared.areas.quotas.mirror.turn().await;
+    read(shared).await
+}
+
+/// The caller has the turn of the mirror.
+async fn read(shared: &Shared) -> Result<Record, Refusal> {
     let quotas = &shared.areas.quotas;
-    let _turn = quotas.loading.lock().await;
     let node = shared.store.get(PATH).await?;
     let record = node.map_or(Ok(Record::default()), |node| stored::decode(PATH, &node.value))?;
     let (rates, mut table) = (record.quotas.iter().cloned().collect(), quotas.table.lock());
@@ -196,25 +200,25 @@ async fn load(shared: &Shared) -> Result<Record, Refusal> {
 }
 
 /// Loads the quotas now and after each change. The task ends with its shard.
-async fn follow(shared: Weak<Shared>, mut watch: Option<Watch>) {
+async fn follow(shared: Weak<Shared>, mirror: Arc<Mirror<()>>) {
     let mut job = BackgroundJob::new("read the client quotas of Kafka");
-    while let Some(shared) = shared.upgrade() {
-        let loaded = load(&shared).await.map(drop);
+    while mirror.until_outdated().await
+        && let Some(reading) = mirror.begin_reading().await
+        && let Some(shared) = shared.upgrade()
+    {
+        let loaded = read(&shared).await;
         drop(shared);
         job.record(loaded.as_ref().map_err(|refusal| &refusal.message));
         match loaded {
-            Ok(()) => {}
+            Ok(_) => reading.finish(),
             Err(Refusal { code: Code::KafkaStorageError, message }) => {
                 warn!(error = message, "cannot read the client quotas of Kafka; the last known ones apply");
+                reading.finish();
             }
             Err(_) => {
+                drop(reading);
                 job.back_off().await;
-                continue;
             }
-        }
-        let Some(watch) = &mut watch else { return };
-        if watch.next().await.is_none() {
-            return;
         }
     }
 }

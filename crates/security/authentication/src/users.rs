@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cluster_version::{ClusterVersion, NotInForce};
-use metadata::{Expected, Guard, Incarnation, MetadataError, MetadataStore, Mirror, Mirrored as _, Update};
+use metadata::{Expected, Guard, Incarnation, MetadataError, MetadataStore, Mirrored as _, RecordMirror, Update};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::BackgroundJob;
 use tokio::sync::Notify;
@@ -33,8 +33,8 @@ const WAITING_CONNECTIONS: usize = 16_384;
 
 /// The users and the revoked tokens of a cluster.
 pub struct UserStore {
-    pub(crate) users: Mirror<User>,
-    pub(crate) revocations: Mirror<Revocations>,
+    pub(crate) users: RecordMirror<User>,
+    pub(crate) revocations: RecordMirror<Revocations>,
     pub(crate) changed: Arc<Notify>,
     pub(crate) uses: SeenUses,
     is_followed: AtomicBool,
@@ -97,8 +97,8 @@ impl UserStore {
         authenticator.and_then(Authenticator::user_store).cloned().unwrap_or_else(|| {
             let changed = Arc::<Notify>::default();
             Arc::new(Self {
-                users: Mirror::new(store.clone(), changed.clone()),
-                revocations: Mirror::new(store.clone(), changed.clone()),
+                users: RecordMirror::new(store.clone(), changed.clone()),
+                revocations: RecordMirror::new(store.clone(), changed.clone()),
                 changed,
                 uses: SeenUses::default(),
                 is_followed: AtomicBool::new(false),
@@ -135,7 +135,7 @@ impl UserStore {
         if self.is_followed.load(Relaxed) {
             self.users.catch_up().await;
         } else {
-            self.users.load().await?;
+            self.users.reload().await?;
         }
         let all = self.users.records();
         let chosen = all.iter().filter(|(_, user)| tenant.is_none() || user.record.tenant.as_deref() == tenant);
@@ -200,7 +200,7 @@ impl UserStore {
 
     /// Returns the revocations of each role that has some.
     pub async fn revocations(&self) -> Result<BTreeMap<String, Revocations>, UserError> {
-        self.revocations.load().await?;
+        self.revocations.reload().await?;
         Ok(self.revocations.records().iter().map(|(role, of)| (role.clone(), Revocations::clone(&of.record))).collect())
     }
 
@@ -225,15 +225,13 @@ impl UserStore {
 
     /// Reads everything, and returns the future that keeps it up to date.
     pub(crate) async fn load(self: Arc<Self>) -> Result<impl Future<Output = ()> + Send, MetadataError> {
-        let of_users = self.users.watch();
-        let of_revocations = self.revocations.watch();
         self.revocations.load().await?;
         self.users.load().await?;
         self.is_followed.store(true, Relaxed);
         Ok(async move {
             let job = |root| BackgroundJob::new("read users and revocations").about(root);
-            let revocations = self.revocations.follow(of_revocations, job(Revocations::ROOT));
-            tokio::join!(revocations, self.users.follow(of_users, job(USERS)));
+            let revocations = self.revocations.follow(job(Revocations::ROOT));
+            tokio::join!(revocations, self.users.follow(job(USERS)));
         })
     }
 

@@ -31,7 +31,7 @@
 //! - To see how a late step is kept from a later node of the same name, start in `guard`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
 //! - To change what a broker answers from memory, also while the servers are away, start in `view`.
-//! - To change how a server keeps all users or homes in memory, start in `mirror`.
+//! - To keep a parsed copy of some nodes, start in `mirror`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -65,7 +65,7 @@ pub use embedded::{
 pub use guard::Guard;
 pub use incarnation::{Incarnation, Revision};
 pub use memory::MemoryStore;
-pub use mirror::{Copied, Mirror, Mirrored, Update};
+pub use mirror::{Cache, Copied, Fill, Mirror, Mirrored, Reading, RecordMirror, Unread, Update};
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use session::{Session, SessionState, SessionWatch};
 pub use view::{LEASE, REJOIN_TIME, Remember, Trust, Unannounced, View};

@@ -1,207 +1,184 @@
-//! A parsed copy in memory of all records below one node, such as the users, so that no login reads the store.
+//! Parsed copies of nodes, and the rules that keep a read from undoing a change.
 //!
-//! **Invariant:** a record enters the copy only from a read, and one batch of reads runs at a time. An older value
-//! therefore never replaces a newer one.
+//! | A copy that | Is a | Its rule |
+//! |---|---|---|
+//! | has all nodes of its kind, and reads each change | [`Mirror`] | One reading runs at a time, and reads all that was noted before it began. |
+//! | has what was asked for, and drops what has changed | [`Cache`] | A read enters only if nothing newer is known of its key. |
+//!
+//! Neither knows whether the watches have reported everything. A final answer first waits for a proof of that, and then for
+//! the mirror. [`RecordMirror`] is a complete mirror for the children of one node.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
+mod cache;
+mod readings;
+mod records;
 
-use bytes::Bytes;
-use parking_lot::{RwLock, RwLockReadGuard};
-use runtime::BackgroundJob;
-use tokio::sync::{Mutex, Notify};
-use tokio::time::{sleep, timeout};
+use std::future::poll_fn;
+use std::task::{Context, Poll};
 
-use crate::{Expected, Incarnation, MetadataError, MetadataStore, Node, Watch};
+use parking_lot::Mutex;
 
-const READS_AT_ONCE: usize = 64;
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+pub use self::cache::{Cache, Fill};
+use self::readings::Readings;
+pub use self::readings::Unread;
+pub use self::records::{Copied, Mirrored, RecordMirror, Update};
+use crate::{Event, Watch};
 
-/// How long a change waits for this server's copy. After that, the watch brings it.
-const OWN_COPY_PATIENCE: Duration = Duration::from_secs(2);
+/// Knows what a parsed copy has to read again. `K` names one part of the copy. The owner keeps the copy itself, and changes
+/// it only during a [`Reading`] or a [turn](Self::turn), so an older value never replaces a newer one.
+pub struct Mirror<K> {
+    state: Mutex<State<K>>,
+    turn: tokio::sync::Mutex<()>,
+}
 
-/// What is stored for one key, in a child of [`Self::ROOT`].
-pub trait Mirrored: PartialEq + Sized {
-    const ROOT: &str;
+/// The right to change a copy. If it is dropped before [`Self::finish`], the next reading gets what is left in `unread`.
+pub struct Reading<'a, K: Ord> {
+    pub unread: Unread<K>,
+    mirror: &'a Mirror<K>,
+    _turn: tokio::sync::MutexGuard<'a, ()>,
+}
 
-    fn node_name(key: &str) -> String;
+type KeyOf<K> = Box<dyn Fn(&Event) -> Option<K> + Send>;
 
-    /// The inverse of [`Self::node_name`]. Returns `None` for a node that is no record.
-    fn key_of(node_name: &str) -> Option<String>;
+struct State<K> {
+    watches: Vec<(Watch, KeyOf<K>)>,
+    readings: Readings<K>,
+}
 
-    fn decode(bytes: &[u8]) -> Option<Self>;
-
-    /// Logs that a node cannot be decoded, and returns what stands for it.
-    fn unreadable(path: &str) -> Option<Self>;
-
-    fn path(key: &str) -> String {
-        format!("{}/{}", Self::ROOT, Self::node_name(key))
+impl<K> Default for Mirror<K> {
+    fn default() -> Self {
+        let state = State { watches: Vec::new(), readings: Readings::default() };
+        Mirror { state: Mutex::new(state), turn: tokio::sync::Mutex::default() }
     }
 }
 
-/// What [`Mirror::update`] does with a record.
-pub enum Update {
-    Keep,
-    Write(Bytes),
-    Delete,
-}
-
-/// A record, with the incarnation of the node from which it was read.
-#[derive(PartialEq)]
-pub struct Copied<T> {
-    pub record: Arc<T>,
-    pub incarnation: Incarnation,
-}
-
-/// The records of one kind, by their keys.
-pub struct Mirror<T> {
-    store: Arc<dyn MetadataStore>,
-    records: RwLock<BTreeMap<String, Copied<T>>>,
-    reading: Mutex<()>,
-    changed: Arc<Notify>,
-}
-
-impl<T: Mirrored> Mirror<T> {
-    /// Creates an empty copy. `changed` is notified whenever a record in it changes.
-    pub fn new(store: Arc<dyn MetadataStore>, changed: Arc<Notify>) -> Self {
-        Self { store, records: RwLock::default(), reading: Mutex::default(), changed }
+impl<K: Ord> Mirror<K> {
+    /// Adds a source of changes, and makes the next reading read everything. `key_of` returns `None` for an event that does not
+    /// concern the copy.
+    pub fn watch(&self, watch: Watch, key_of: impl Fn(&Event) -> Option<K> + Send + 'static) {
+        let mut state = self.state.lock();
+        state.watches.push((watch, Box::new(key_of)));
+        state.readings.note_everything();
     }
 
-    pub fn store(&self) -> &Arc<dyn MetadataStore> {
-        &self.store
+    /// Records a change that the watches may not have reported yet, such as this process's own.
+    pub fn note(&self, key: K) {
+        self.state.lock().readings.note(key);
     }
 
-    pub fn get(&self, key: &str) -> Option<Arc<T>> {
-        self.records.read().get(key).map(|copied| copied.record.clone())
+    pub fn note_everything(&self) {
+        self.state.lock().readings.note_everything();
     }
 
-    /// Locks the whole copy for reading.
-    pub fn records(&self) -> RwLockReadGuard<'_, BTreeMap<String, Copied<T>>> {
-        self.records.read()
+    /// Returns a number that grows with each reading that is finished.
+    pub fn version(&self) -> u64 {
+        self.state.lock().readings.finished()
     }
 
-    /// Waits a few seconds at most for the changes that other servers have confirmed, and returns whether it has them.
-    pub async fn catch_up(&self) -> bool {
-        self.store.are_copies_current(T::ROOT).await
+    /// Whether the copy has all changes that were noted or reported.
+    pub fn is_current(&self) -> bool {
+        let mut state = self.state.lock();
+        state.take_events();
+        state.readings.is_current()
     }
 
-    /// Reads a record from the store, with the precondition under which a write replaces exactly it.
-    pub async fn read(&self, key: &str) -> Result<(Option<T>, Expected), MetadataError> {
-        let node = match self.store.get(&T::path(key)).await {
-            // No node can have such a path.
-            Err(error) if error.is_invalid_path() => None,
-            read => read?,
+    /// Returns `None` as soon as the copy has all changes that were noted or reported before this call, or else the reading that
+    /// gets it there. Any number of callers share one reading. This is cancel-safe.
+    pub async fn begin_reading(&self) -> Option<Reading<'_, K>> {
+        let awaited = {
+            let mut state = self.state.lock();
+            state.take_events();
+            state.readings.awaited()?
         };
-        Ok(node.map_or((None, Expected::Absent), |node| (Self::parse(key, &node.value), node.stat.unchanged())))
+        let turn = self.turn.lock().await;
+        let mut state = self.state.lock();
+        state.take_events();
+        let unread = state.readings.begin_unless_finished(awaited)?;
+        Some(Reading { unread, mirror: self, _turn: turn })
     }
 
-    /// Changes a record by read-modify-write, retrying on a conflict. `change` gets `None` if there is none.
-    pub async fn update<E: From<MetadataError>>(
-        &self,
-        key: &str,
-        change: impl Fn(Option<T>) -> Result<Update, E>,
-    ) -> Result<(), E> {
-        self.update_in(&*self.store, key, change).await
+    /// Keeps readings away while the caller reads a part of the copy by itself. Nobody who finds the copy current waits for it.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.turn.lock().await
     }
 
-    /// Like [`Self::update`], but writes to `store`, which may be a [`Guard`](crate::Guard).
-    pub async fn update_in<E: From<MetadataError>>(
-        &self,
-        store: &dyn MetadataStore,
-        key: &str,
-        change: impl Fn(Option<T>) -> Result<Update, E>,
-    ) -> Result<(), E> {
-        let path = T::path(key);
-        loop {
-            let (before, expected) = self.read(key).await?;
-            let update = change(before)?;
-            let written = match update {
-                Update::Write(value) => store.put(&path, value, expected).await.map(drop),
-                Update::Delete if expected != Expected::Absent => store.delete(&path, expected).await,
-                Update::Delete | Update::Keep => Ok(()),
-            };
-            match written {
-                Err(error) if error.is_bad_version() || error.is_not_found() => {}
-                Err(error) => return Err(error.into()),
-                Ok(()) => break,
+    /// Returns true when the copy lacks a change, and false when a store is closed. Only one task may call this. It is cancel-safe.
+    pub async fn until_outdated(&self) -> bool {
+        poll_fn(|cx| self.state.lock().poll_outdated(cx)).await
+    }
+}
+
+impl<K: Ord> Reading<'_, K> {
+    /// Records that the copy has all that was unread.
+    pub fn finish(mut self) {
+        self.unread = Unread::default();
+        self.mirror.state.lock().readings.finish();
+    }
+}
+
+impl<K: Ord> Drop for Reading<'_, K> {
+    fn drop(&mut self) {
+        self.mirror.state.lock().readings.give_back(std::mem::take(&mut self.unread));
+    }
+}
+
+impl<K: Ord> State<K> {
+    fn take_events(&mut self) {
+        for (watch, key_of) in &mut self.watches {
+            while let Some(event) = watch.try_next() {
+                note_event(&mut self.readings, key_of, &event);
             }
         }
-        let _ = timeout(OWN_COPY_PATIENCE, self.refresh(&[key.to_owned()])).await;
-        Ok(())
     }
 
-    /// Reads all records, beginning with those that have been deleted.
-    pub async fn load(&self) -> Result<(), MetadataError> {
-        let nodes = self.store.children(T::ROOT).await?;
-        let listed = BTreeSet::from_iter(nodes.iter().filter_map(|node| T::key_of(node)));
-        let mut keys = Vec::from_iter(self.records.read().keys().filter(|key| !listed.contains(*key)).cloned());
-        keys.extend(listed);
-        self.refresh(&keys).await
-    }
-
-    /// Call this before [`Self::load`], so that no change is missed.
-    pub fn watch(&self) -> Watch {
-        self.store.watch(T::ROOT).with_announcements()
-    }
-
-    /// Keeps the copy up to date until the store is closed. While the store is away, the copy stays as it is.
-    pub async fn follow(&self, mut watch: Watch, mut job: BackgroundJob) {
-        while let Some(first) = watch.next().await {
-            let mut keys = BTreeSet::new();
-            let mut has_missed = false;
-            for event in std::iter::once(first).chain(std::iter::from_fn(|| watch.try_next())) {
-                match event.path() {
-                    Some(path) => keys.extend(Self::key_at(path)),
-                    None => has_missed = true,
+    /// Polling a watch lets the writers of its [announcements](Watch::with_announcements) go on, so the copy must be current then.
+    fn poll_outdated(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        for (watch, key_of) in &mut self.watches {
+            while self.readings.is_current() {
+                match watch.poll_next(cx) {
+                    Poll::Ready(Some(event)) => note_event(&mut self.readings, key_of, &event),
+                    Poll::Ready(None) => return Poll::Ready(false),
+                    Poll::Pending => break,
                 }
             }
-            let keys = Vec::from_iter(keys);
-            loop {
-                match if has_missed { self.load().await } else { self.refresh(&keys).await } {
-                    Ok(()) => break,
-                    Err(MetadataError::Closed) => return,
-                    Err(error) => job.failed(&error),
-                }
-                // The job's own delay would take too much of the time in which a revocation must arrive.
-                sleep(RETRY_DELAY).await;
-            }
-            job.succeeded();
         }
+        if self.readings.is_current() { Poll::Pending } else { Poll::Ready(true) }
     }
+}
 
-    async fn refresh(&self, keys: &[String]) -> Result<(), MetadataError> {
-        for keys in keys.chunks(READS_AT_ONCE) {
-            let paths = Vec::from_iter(keys.iter().map(|key| T::path(key)));
-            let _reading = self.reading.lock().await;
-            let nodes = self.store.get_all(&paths).await?;
-            for (key, node) in keys.iter().zip(nodes) {
-                let copy = |node: Node| {
-                    let record = Arc::new(Self::parse(key, &node.value)?);
-                    Some(Copied { record, incarnation: node.stat.incarnation })
-                };
-                self.keep(key, node.and_then(copy));
-            }
-        }
-        Ok(())
+fn note_event<K: Ord>(readings: &mut Readings<K>, key_of: &KeyOf<K>, event: &Event) {
+    if *event == Event::Resync {
+        readings.note_everything();
+    } else if let Some(key) = key_of(event) {
+        readings.note(key);
     }
+}
 
-    fn keep(&self, key: &str, copy: Option<Copied<T>>) {
-        if self.records.read().get(key) == copy.as_ref() {
-            return;
-        }
-        match copy {
-            Some(copy) => self.records.write().insert(key.to_owned(), copy),
-            None => self.records.write().remove(key),
-        };
-        self.changed.notify_one();
-    }
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
 
-    fn parse(key: &str, value: &[u8]) -> Option<T> {
-        T::decode(value).or_else(|| T::unreadable(&T::path(key)))
-    }
+    use super::*;
+    use crate::watch::Watchers;
 
-    fn key_at(path: &str) -> Option<String> {
-        T::key_of(path.strip_prefix(T::ROOT)?.strip_prefix('/')?)
+    #[test]
+    fn an_announcement_is_answered_only_when_the_reading_of_another_caller_has_finished() {
+        let watchers = Watchers::default();
+        let mirror = Mirror::default();
+        mirror.watch(watchers.watch("/a").with_announcements(), |event| event.path().map(str::to_owned));
+        let begin = || mirror.begin_reading().now_or_never().unwrap();
+        begin().unwrap().finish();
+        assert!(begin().is_none());
+
+        let mut answer = watchers.announce("/a/1").remove(0);
+        let reading = begin().unwrap();
+        assert_eq!(Vec::from_iter(&reading.unread.keys), ["/a/1"]);
+        assert_eq!(mirror.until_outdated().now_or_never(), Some(true));
+        assert!((&mut answer).now_or_never().is_none());
+        reading.finish();
+        assert_eq!(mirror.until_outdated().now_or_never(), None);
+        assert!(answer.now_or_never().is_some());
+
+        watchers.close();
+        assert_eq!(mirror.until_outdated().now_or_never(), Some(false));
     }
 }

@@ -2,19 +2,17 @@
 //!
 //! A record is read before its topic is opened, and again whenever its node changes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, KnownRecord, is_system};
 use futures_util::future::BoxFuture;
-use metadata::{Expected, MetadataStore, Node, Watch};
-use parking_lot::Mutex;
+use metadata::{Cache, Expected, Fill, MetadataStore, Mirror, Node};
 use policies::log::{LogConfigs, LogRecord};
 use pulsar_proto::TopicName;
 use runtime::{BackgroundJob, HashMap, TaskKind};
 use tenancy::{Tenancy, metadata_error};
-use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
 use topics::Command;
 use uuid::Uuid;
 
@@ -23,42 +21,40 @@ use crate::parts::Resources;
 use crate::shards::Shards;
 use crate::topic_policies::FollowedNamespaces;
 
+/// The pause after a reading that has failed. The changes of other records wait that long too.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The [`LogRecord`]s in the metadata store.
 pub struct LogRecords {
     store: Arc<dyn MetadataStore>,
     tenancy: Arc<Tenancy>,
     shards: Arc<Shards>,
     followed: Arc<FollowedNamespaces>,
-    /// Numbers the reads as they begin, so that a slow one does not replace the result of a later one.
-    reads: AtomicU64,
-    in_effect: Mutex<InEffect>,
-    /// Takes the callers of [`Self::catch_up`].
-    waiting: mpsc::UnboundedSender<oneshot::Sender<()>>,
+    in_effect: Cache<TopicName, InEffect>,
+    mirror: Mirror<Uuid>,
 }
 
 /// The records that have been put in effect.
 #[derive(Default)]
 struct InEffect {
-    /// The id of each topic, and the number of the read.
-    by_name: HashMap<TopicName, (Uuid, u64)>,
+    by_name: HashMap<TopicName, Uuid>,
     by_id: HashMap<Uuid, TopicName>,
 }
 
 impl LogRecords {
     /// Starts following the changes of records. That ends when its shard stops.
     pub(crate) fn start(resources: &Resources, followed: &Arc<FollowedNamespaces>) -> Arc<Self> {
-        let (waiting, callers) = mpsc::unbounded_channel();
         let records = Arc::new(Self {
-            waiting,
             store: resources.storage.metadata.clone(),
             tenancy: resources.tenancy.clone(),
             shards: resources.shards.clone(),
             followed: followed.clone(),
-            reads: AtomicU64::new(0),
-            in_effect: Mutex::default(),
+            in_effect: Cache::default(),
+            mirror: Mirror::default(),
         });
-        let (follower, watch) = (records.clone(), records.store.watch(RECORDS));
-        records.shards.spawn(TaskKind::Critical("log records"), move || follower.follow(watch, callers));
+        records.mirror.watch(records.store.watch(RECORDS), |event| event.path()?.rsplit('/').next()?.parse().ok());
+        let follower = records.clone();
+        records.shards.spawn(TaskKind::Critical("log records"), move || follower.follow());
         records
     }
 
@@ -84,7 +80,7 @@ impl LogRecords {
     /// Creates the record of an existing topic unless it has one, and returns its configs.
     pub async fn ensure(&self, id: Uuid, name: &TopicName) -> Result<LogConfigs, BrokerError> {
         loop {
-            let read = self.begin_read();
+            let read = self.in_effect.begin_fill(name.clone());
             let record = match self.read(id).await? {
                 Some((record, _)) => record,
                 None => {
@@ -107,7 +103,8 @@ impl LogRecords {
             if !topic.is_persistent() || !topic.is_classic() || is_system(topic) {
                 return Ok(());
             }
-            let (name, read) = (topic.partitioned_topic(), self.begin_read());
+            let name = topic.partitioned_topic();
+            let read = self.in_effect.begin_fill(name.clone());
             let mut found = None;
             if let Some((Some(id), _)) = self.stored_identity(&name).await?
                 && let Some(node) = self.get(&record_path(id)).await?
@@ -125,11 +122,15 @@ impl LogRecords {
     /// Waits until the changes that the watch has been given are in effect. A record that cannot be read has then put its
     /// topic in doubt.
     pub(crate) async fn catch_up(&self) -> Result<(), BrokerError> {
-        let (reply, done) = oneshot::channel();
-        // The queue is closed only while the broker stops, and the reply is dropped then.
-        let _ = self.waiting.send(reply);
-        done.await
-            .map_err(|_| BrokerError::new(BrokerErrorKind::ServiceNotReady, "changed Kafka configs cannot be read"))
+        let are_known = |failed: &[(Uuid, BrokerError)]| {
+            let in_effect = self.in_effect.read();
+            failed.iter().all(|(id, _)| in_effect.by_id.contains_key(id))
+        };
+        // The topic of a record that has never been read is not known, so it may be any.
+        if are_known(&self.read_changes().await) {
+            return Ok(());
+        }
+        Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "changed Kafka configs cannot be read"))
     }
 
     /// Returns a record, and the precondition under which a write replaces exactly that.
@@ -167,74 +168,66 @@ impl LogRecords {
         self.store.get_from_view(path).await.map_err(|error| metadata_error(path, error))
     }
 
-    fn begin_read(&self) -> u64 {
-        self.reads.fetch_add(1, Ordering::Relaxed)
-    }
-
-    fn put_in_effect(&self, name: &TopicName, read: u64, found: Option<(Uuid, KnownRecord)>) {
+    fn put_in_effect(&self, name: &TopicName, read: Fill<'_, TopicName, InEffect>, found: Option<(Uuid, KnownRecord)>) {
         let policies = self.followed.with_topic_policies(&name.namespace());
         let found = found.filter(|(_, known)| !matches!(known, KnownRecord::Read(record) if !has_rules(record)));
-        let mut in_effect = self.in_effect.lock();
-        if in_effect.by_name.get(name).is_some_and(|(_, later)| *later > read) {
-            return;
-        }
-        if let Some((old, _)) = in_effect.by_name.remove(name) {
-            in_effect.by_id.remove(&old);
-        }
-        let Some(policies) = policies else { return };
-        if let Some((id, _)) = found {
-            in_effect.by_name.insert(name.clone(), (id, read));
-            in_effect.by_id.insert(id, name.clone());
-        }
-        if policies.set_log_record(name, found.map(|(_, known)| known)) {
-            for shard in self.shards.all() {
-                shard.post(Command::TopicPolicies { topic: name.clone(), policies: policies.clone() });
+        read.finish(|in_effect| {
+            if let Some(old) = in_effect.by_name.remove(name) {
+                in_effect.by_id.remove(&old);
             }
+            let Some(policies) = policies else { return };
+            if let Some((id, _)) = found {
+                in_effect.by_name.insert(name.clone(), id);
+                in_effect.by_id.insert(id, name.clone());
+            }
+            if policies.set_log_record(name, found.map(|(_, known)| known)) {
+                for shard in self.shards.all() {
+                    shard.post(Command::TopicPolicies { topic: name.clone(), policies: policies.clone() });
+                }
+            }
+        });
+    }
+
+    async fn follow(self: Arc<Self>) {
+        let mut job = BackgroundJob::new("read changed Kafka configs");
+        while job.is_failing() || self.mirror.until_outdated().await {
+            let Some((id, error)) = self.read_changes().await.pop() else {
+                job.succeeded();
+                continue;
+            };
+            job.failed(&format_args!("the topic {id} discards nothing for now: {error}"));
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn follow(self: Arc<Self>, mut watch: Watch, mut callers: mpsc::UnboundedReceiver<oneshot::Sender<()>>) {
-        let mut job = BackgroundJob::new("read changed Kafka configs");
-        let (mut changed, mut waiting) = (BTreeSet::new(), Vec::new());
-        loop {
-            // All branches are cancel-safe, and the events are taken after the callers in any case.
-            let mut next = runtime::select! {
-                event = watch.next() => if event.is_some() { event } else { return },
-                _ = callers.recv_many(&mut waiting, usize::MAX) => None,
-                () = job.back_off(), if !changed.is_empty() => None,
-            };
-            while let Some(event) = next.take().or_else(|| watch.try_next()) {
-                match event.path() {
-                    Some(path) => changed.extend(path.rsplit('/').next().and_then(|id| id.parse::<Uuid>().ok())),
-                    None => changed.extend(self.in_effect.lock().by_id.keys().copied()),
-                }
-            }
-            let mut result = Ok(());
-            for id in std::mem::take(&mut changed) {
-                if let Err(error) = self.on_change(id).await {
-                    result = Err(format!("the topic {id} discards nothing for now: {error}"));
-                    changed.insert(id);
-                }
-            }
-            job.record(result);
-            // The topic of a record that has never been read is not known, so it may be any.
-            let are_all_known = changed.iter().all(|id| self.in_effect.lock().by_id.contains_key(id));
-            for caller in waiting.drain(..).filter(|_| are_all_known) {
-                // The caller may have stopped waiting.
-                let _ = caller.send(());
+    /// Returns the records that stay unread.
+    async fn read_changes(&self) -> Vec<(Uuid, BrokerError)> {
+        let mut failed = Vec::new();
+        let Some(mut reading) = self.mirror.begin_reading().await else { return failed };
+        if std::mem::take(&mut reading.unread.is_everything) {
+            reading.unread.keys.extend(self.in_effect.read().by_id.keys());
+        }
+        for id in reading.unread.keys.clone() {
+            match self.on_change(id).await {
+                Ok(()) => _ = reading.unread.keys.remove(&id),
+                Err(error) => failed.push((id, error)),
             }
         }
+        if failed.is_empty() {
+            reading.finish();
+        }
+        failed
     }
 
     async fn on_change(&self, id: Uuid) -> Result<(), BrokerError> {
-        let mut name = self.in_effect.lock().by_id.get(&id).cloned();
+        let mut name = self.in_effect.read().by_id.get(&id).cloned();
         if name.is_none() {
             let record = self.get(&record_path(id)).await?.and_then(|node| decode(id, &node).ok()).filter(has_rules);
             name = record.and_then(|record| TopicName::parse(&record.topic).ok());
             name = name.filter(|name| self.followed.with_topic_policies(&name.namespace()).is_some());
         }
         let Some(name) = name else { return Ok(()) };
-        let read = self.begin_read();
+        let read = self.in_effect.begin_fill(name.clone());
         self.refresh(&name).await.inspect_err(|_| self.put_in_effect(&name, read, Some((id, KnownRecord::Unreadable))))
     }
 }
