@@ -553,7 +553,9 @@ impl Frontend {
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
         self.monitor.stop();
-        let Frontend { broker, mut protocols, registration, inspections, web, stop_web, sockets, worker, .. } = self;
+        let Frontend {
+            broker, mut protocols, peers, registration, inspections, web, stop_web, sockets, worker, ..
+        } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -572,6 +574,9 @@ impl Frontend {
             }
             if let Some(registration) = registration {
                 registration.withdraw().await;
+            }
+            if let Some(peers) = peers {
+                peers.leave_roster().await;
             }
             let _ = stop_web.send(());
             broker.shutdown().await;

@@ -28,6 +28,16 @@ def readiness(node):
     return node.call("GET", "/status.html?state=serving")[0]
 
 
+def cut_from_store(node, site):
+    for hook, port in [("output", "dport"), ("input", "sport")]:
+        chain = f"add table inet faults; add chain inet faults {hook} {{ type filter hook {hook} priority 0; }}"
+        node.machine.run("nft", f"{chain}; add rule inet faults {hook} tcp {port} {site.server.port} drop")
+
+
+def reconnect_to_store(node):
+    node.machine.run("nft", "delete table inet faults")
+
+
 @pytest.mark.parametrize("store", STORES)
 def test_a_node_that_is_cut_off_confirms_nothing_and_lets_its_clients_go(tmp_path, store):
     with concurrent.futures.ThreadPoolExecutor() as pool, running_site(tmp_path, STORES[store]) as site:
@@ -51,47 +61,58 @@ def test_a_node_that_is_cut_off_confirms_nothing_and_lets_its_clients_go(tmp_pat
         assert [readiness(node) for node in (victim, other, third)] == [503, 200, 200]
 
         site.heal()
-        victim.machine.run("nft", "delete table inet faults")
+        reconnect_to_store(victim)
         until(lambda: readiness(victim) == 200, SECONDS, "the return")
         with contextlib.closing(connect(victim)) as connection:
             amqp.publish(amqp.confirming(connection), "", b"confirmed", exchange="amq.fanout")
         assert amqp.drain(channel, "q") == [b"confirmed"]
 
 
-def test_nodes_without_the_store_wait_for_the_binding_of_one_that_has_started_since(tmp_path):
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_nodes_without_the_store_lose_no_binding_of_one_that_has_started_since(tmp_path, has_crashed):
     with concurrent.futures.ThreadPoolExecutor() as pool, running_site(tmp_path) as site:
         first, second, third = site.start(3, "--amqp", journalPrefillSegments=False, **FEW_PARTITIONS)
         site.run("status", "--wait")
         site.announce(f"{AFTER_A_FAULT}|{WITHOUT_STORE}")
-        third.stop()
         publisher = amqp.confirming(connect(first))
         publisher.queue_declare("q", durable=True)
-        chain = "add table inet faults; add chain inet faults {0} {{ type filter hook {0} priority 0; }}"
+        if has_crashed:
+            third.kill9()
+        else:
+            third.stop()
         for node in (first, second):
-            for hook, port in [("output", "dport"), ("input", "sport")]:
-                rule = f"add rule inet faults {hook} tcp {port} {site.server.port} drop"
-                node.machine.run("nft", f"{chain.format(hook)}; {rule}")
+            cut_from_store(node, site)
 
         def connected():
             with contextlib.suppress(pika.exceptions.AMQPError):
                 return connect(third)
 
+        def bound():
+            with contextlib.suppress(pika.exceptions.AMQPError):
+                return connect(third).channel().queue_bind("q", "amq.fanout")
+
         # Its health check needs the others.
         third.start(wait=False)
-        channel = amqp.confirming(until(connected, SECONDS, "the start"))
-        channel.queue_bind("q", "amq.fanout")
+        channel = until(connected, SECONDS, "the start").channel()
+        # A node that has stopped cleanly is no longer on the roster.
+        if not has_crashed:
+            with amqp.closed_with(541, pika.exceptions.ConnectionClosedByBroker):
+                channel.queue_bind("q", "amq.fanout")
+            for node in (first, second):
+                reconnect_to_store(node)
+        until(bound, SECONDS, "the binding")
         publishing = pool.submit(amqp.publish, publisher, "", b"m", exchange="amq.fanout")
-        assert not concurrent.futures.wait([publishing], timeout=3).done
-
-        for node in (first, second):
-            node.machine.run("nft", "delete table inet faults")
+        if has_crashed:
+            assert not concurrent.futures.wait([publishing], timeout=3).done
+            for node in (first, second):
+                reconnect_to_store(node)
         try:
             publishing.result(SECONDS)
         except pika.exceptions.ConnectionClosedByBroker:
             # The node was left behind meanwhile.
             until(lambda: readiness(first) == 200, SECONDS, "the return")
             amqp.publish(amqp.confirming(connect(first)), "", b"m", exchange="amq.fanout")
-        assert amqp.drain(channel, "q") == [b"m"]
+        assert amqp.drain(connect(third).channel(), "q") == [b"m"]
 
 
 def test_a_leader_of_zookeeper_without_its_followers_gives_no_proof(tmp_path):

@@ -9,6 +9,7 @@ from cluster_faults import frozen
 from hulse import until
 from machines import running_site
 from nodes import AFTER_A_FAULT
+from test_cut_off import cut_from_store, reconnect_to_store
 from test_nodes import FEW_PARTITIONS
 from test_silent_brokers import PATIENT
 from test_store_outage import WITHOUT_STORE
@@ -71,14 +72,11 @@ def test_a_retention_that_is_lifted_while_the_owner_is_cut_off_deletes_nothing(t
                 until(lambda: producer.is_connected() and time.monotonic() > closed_at + seconds, SECONDS)
 
             keep_open_until(45)
-            chain = "add table inet faults; add chain inet faults {0} {{ type filter hook {0} priority 0; }}"
-            for hook, port in [("output", "dport"), ("input", "sport")]:
-                rule = f"add rule inet faults {hook} tcp {port} {site.server.port} drop"
-                owner.machine.run("nft", f"{chain.format(hook)}; {rule}")
+            cut_from_store(owner, site)
             assert other.call("POST", RETENTION, retention(-1))[0] == 204
             assert time.monotonic() < closed_at + 60, "the retention was lifted too late"
             until(lambda: time.monotonic() > closed_at + 70, SECONDS)
-            owner.machine.run("nft", "delete table inet faults")
+            reconnect_to_store(owner)
             until(lambda: owner.call("GET", RETENTION)[0] == 200 and owner.get(RETENTION) == retention(-1), SECONDS)
             # A message that begins a new ledger follows every earlier write of the topic's node.
             publish(other, "t", 1)

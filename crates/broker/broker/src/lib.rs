@@ -142,7 +142,7 @@ pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,
     Listener, RatesConfig, ReplicationConfig, TopicCompaction, TopicType, TransactionsConfig,
 };
-pub use tenancy::{ACL_PAGES, HOMES, NewCluster, clusters_in, initialize_cluster, is_initialized};
+pub use tenancy::{ACL_PAGES, HOMES, NewCluster, ROSTER, clusters_in, initialize_cluster, is_initialized};
 pub use topics::{stats, symptoms};
 
 /// The settings of the load manager.

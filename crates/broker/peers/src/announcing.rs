@@ -30,6 +30,8 @@ pub enum AnnounceError {
     Registry(#[from] MetadataError),
     #[error(transparent)]
     Refused(#[from] PeerError),
+    #[error("none of the brokers that ran before this one ({brokers}) has heard of it, and they may still be running")]
+    NotOnRoster { brokers: String },
 }
 
 /// Records a change when it is dropped, because its writer may go on also after an error or a timeout.

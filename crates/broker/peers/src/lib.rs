@@ -25,6 +25,7 @@ mod legacy;
 mod member;
 mod proving;
 mod registry;
+mod roster;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -50,6 +51,7 @@ use self::member::{Offered, Record};
 pub use self::proving::{PROOF, Standing};
 use self::registry::Registry;
 pub use self::registry::{COOKIES, Registration, is_offering};
+pub use self::roster::RosterRules;
 pub use self::wire::{FIRST_BYTE, answer_header};
 
 /// Something that a listener does for the same listener on other brokers.
@@ -81,6 +83,8 @@ struct Inner {
     /// The ports for Pulsar's protocol.
     pulsar_ports: Vec<PeerPort>,
     registry: Registry,
+    /// `None` unless this broker keeps the roster.
+    roster_rules: Mutex<Option<RosterRules>>,
     tls: Option<ClientTls>,
     liveness: PeerLiveness,
     idle: IdleConnections,
@@ -113,6 +117,7 @@ impl Peers {
             own: Mutex::new(own),
             pulsar_ports,
             registry: Registry::new(store, &config.broker_id, proof.clone()),
+            roster_rules: Mutex::default(),
             tls,
             liveness,
             idle: IdleConnections::default(),
@@ -146,12 +151,12 @@ impl Peers {
 
     /// Returns the other brokers that are registered.
     pub async fn members(&self) -> Result<Arc<[Member]>, metadata::MetadataError> {
-        self.0.registry.members().await
+        Ok(self.0.registry.listing().await?.members.clone())
     }
 
     /// Returns the last result of [`Self::members`], even if a change has been reported since, which cannot be read.
     pub fn outdated_members(&self) -> Option<Arc<[Member]>> {
-        self.0.registry.last_read.lock().clone()
+        Some(self.0.registry.last_listing()?.members.clone())
     }
 
     /// Returns the other brokers that offer a service, if they are [serving](Member::is_serving).
@@ -169,9 +174,9 @@ impl Peers {
 
     /// Whether every other broker offers these services. One that runs Pulsar or is starting does not.
     pub async fn do_all_offer(&self, services: &[Service]) -> Result<bool, metadata::MetadataError> {
-        let members = self.members().await?;
+        let listing = self.0.registry.listing().await?;
         let offers_all = |member: &Member| services.iter().all(|service| member.offer(service).is_some());
-        Ok(!self.0.registry.has_others() && members.iter().all(offers_all))
+        Ok(!listing.has_others && listing.members.iter().all(offers_all))
     }
 
     /// Whether fast failover has taken a broker for dead, whose session has not expired yet.

@@ -71,15 +71,18 @@ impl Peers {
     /// Returns whether that has given a proof.
     async fn ask_members(&self) -> bool {
         let proof = &self.0.proof;
-        let Ok(Ok(registered)) = timeout(REGISTRY_PATIENCE, self.members()).await else { return false };
+        let Ok(Ok(listing)) = timeout(REGISTRY_PATIENCE, self.0.registry.listing()).await else { return false };
         let question = proof.prover().question();
         let is_asked = |member: &&Member| {
             question.members.contains(&member.id) && member.offer(&PROOF).is_some() && !self.is_dead(member)
         };
-        let asked = Vec::from_iter(registered.iter().filter(is_asked));
+        let asked = Vec::from_iter(listing.members.iter().filter(is_asked));
         // Only the store knows of a broker that has joined while this one stood still.
         let prefers_store = !self.0.registry.store().has_lease() || asked.len() > MOST_ASKED;
-        if asked.len() < question.members.len() || prefers_store && !proof.is_store_silent() {
+        if asked.len() < question.members.len()
+            || self.lacks_roster(&listing)
+            || prefers_store && !proof.is_store_silent()
+        {
             return false;
         }
         let ask = async |member: &Member| match self.ask_standing(member, &question).await? {

@@ -1,18 +1,20 @@
-//! The ephemeral nodes `/hulse/brokers/<broker id>`: this broker's own, and a cache of the others.
+//! The ephemeral nodes `/hulse/brokers/<broker id>`: this broker's own, and a mirror of the others.
 //!
-//! Each reading also tells the [`Proof`] whom it must ask: all registered brokers, and those of all nodes, running or not.
+//! Each reading also tells the [`Proof`] whom it must ask: all registered brokers, those of all nodes, running or not, and
+//! those on the [roster](crate::roster).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::{NODE_BROKERS, Proof};
+use broker::{NODE_BROKERS, Proof, ROSTER};
 use bytes::Bytes;
 use cluster_version::{HULSE_BROKERS, PULSAR_BROKERS};
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
-use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
+use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, Mirror, SessionWatch, Unread, Watch};
 use parking_lot::Mutex;
 use runtime::{BackgroundJob, TaskKind};
 use tokio::task::JoinHandle;
@@ -20,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::member::{Member, Record};
+use crate::roster::Roster;
 use crate::{Service, legacy};
 
 /// How long a stop waits for the deletion of the registration, which otherwise ends with the session.
@@ -42,30 +45,34 @@ pub(crate) struct Registry {
     proof: Proof,
     /// Alive as long as the [`Registration`].
     registration: Mutex<Weak<()>>,
-    cache: Mutex<Option<Cache>>,
+    pub(crate) mirror: Mirror<Changed>,
+    /// Whether the roster is read. Otherwise it counts as empty.
+    has_roster: AtomicBool,
     /// The result of the last reading that has succeeded.
-    pub(crate) last_read: Mutex<Option<Arc<[Member]>>>,
-    /// Held while the nodes are read, so that any number of callers causes one read at a time.
-    loading: tokio::sync::Mutex<()>,
+    listing: Mutex<Option<Arc<Listing>>>,
 }
 
 /// What is known of the other brokers.
-struct Cache {
-    /// `None` once one of the watches has reported a change.
-    members: Option<Arc<[Member]>>,
-    /// The nodes that have not changed since they were read, by broker id.
-    records: BTreeMap<String, Record>,
+pub(crate) struct Listing {
+    pub(crate) members: Arc<[Member]>,
     /// Whether a broker is registered for Pulsar that is no member.
-    has_others: bool,
-    /// The ids of the nodes' brokers, unless they have changed since they were read.
-    of_nodes: Option<Vec<String>>,
-    watches: Watches,
+    pub(crate) has_others: bool,
+    /// Whether this broker's id is registered.
+    pub(crate) is_registered: bool,
+    /// The ids of the nodes' brokers.
+    pub(crate) of_nodes: Vec<String>,
+    pub(crate) roster: Roster,
 }
 
-struct Watches {
-    hulse: Watch,
-    pulsar: Watch,
-    nodes: [Watch; 2],
+/// Each reading lists the registrations of both kinds. It reads the other parts only if they have changed.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Changed {
+    /// The record of the broker with this id.
+    Broker(String),
+    /// Which brokers are registered for Pulsar.
+    Serving,
+    Nodes,
+    Roster,
 }
 
 /// Reads whether a broker is registered with this service. The caller need not be a broker.
@@ -78,14 +85,26 @@ pub async fn is_offering(store: &dyn MetadataStore, broker: &str, service: &Serv
 
 impl Registry {
     pub(crate) fn new(store: Arc<dyn MetadataStore>, own_id: &str, proof: Proof) -> Registry {
+        let mirror = Mirror::default();
+        mirror.watch(store.watch(HULSE_BROKERS), |event| {
+            Some(Changed::Broker(event.path()?.rsplit('/').next()?.to_owned()))
+        });
+        // A broker's node for Pulsar is modified with each load report.
+        mirror.watch(store.watch(PULSAR_BROKERS), |event| {
+            (!matches!(event, Event::Modified { .. })).then_some(Changed::Serving)
+        });
+        for root in [NODE_BROKERS, COOKIES] {
+            mirror.watch(store.watch(root), |_| Some(Changed::Nodes));
+        }
+        let own_id = own_id.to_owned();
         Registry {
             store,
-            own_id: own_id.to_owned(),
+            own_id,
             proof,
             registration: Mutex::default(),
-            cache: Mutex::new(None),
-            last_read: Mutex::new(None),
-            loading: tokio::sync::Mutex::new(()),
+            mirror,
+            has_roster: AtomicBool::new(false),
+            listing: Mutex::default(),
         }
     }
 
@@ -101,105 +120,86 @@ impl Registry {
         self.registration.lock().strong_count() > 0
     }
 
-    /// Whether the last reading has found a broker that is no member. That is assumed during a reading.
-    pub(crate) fn has_others(&self) -> bool {
-        self.cache.lock().as_ref().is_none_or(|cache| cache.has_others)
+    /// Makes the listings have the roster from now on.
+    pub(crate) fn watch_roster(&self) {
+        self.has_roster.store(true, Relaxed);
+        self.mirror.watch(self.store.watch(ROSTER), |_| Some(Changed::Roster));
     }
 
-    pub(crate) async fn members(&self) -> Result<Arc<[Member]>, MetadataError> {
-        if let Some(members) = self.cached() {
-            return Ok(members);
+    /// Returns the result of the last reading, even if a change has been reported since.
+    pub(crate) fn last_listing(&self) -> Option<Arc<Listing>> {
+        self.listing.lock().clone()
+    }
+
+    pub(crate) async fn listing(&self) -> Result<Arc<Listing>, MetadataError> {
+        if let Some(reading) = self.mirror.begin_reading().await {
+            Box::pin(self.read(&reading.unread)).await?;
+            reading.finish();
         }
-        let _loading = self.loading.lock().await;
-        if let Some(members) = self.cached() {
-            return Ok(members);
-        }
-        let outdated = self.cache.lock().take();
-        self.load(outdated).await
+        Ok(self.last_listing().expect("a mirror is current only after its first reading"))
     }
 
     /// Returns the first member that matches. If there is none, the store is read again, because a watch reports a
     /// broker that has just started a little later.
     pub(crate) async fn find(&self, matches: impl Fn(&Member) -> bool) -> Result<Option<Member>, MetadataError> {
-        let find_in = |members: Arc<[Member]>| members.iter().find(|member| matches(member)).cloned();
-        if let Some(member) = find_in(self.members().await?) {
+        let find_in = |listing: Arc<Listing>| listing.members.iter().find(|member| matches(member)).cloned();
+        let before = self.listing().await?;
+        if let Some(member) = find_in(before.clone()) {
             return Ok(Some(member));
         }
-        if let Ok(_loading) = self.loading.try_lock() {
-            return self.load(None).await.map(find_in);
+        let _turn = self.mirror.turn().await;
+        // Callers that wait together share one read.
+        if self.last_listing().is_some_and(|last| Arc::ptr_eq(&last, &before)) {
+            Box::pin(self.read(&Unread { is_everything: true, keys: BTreeSet::new() })).await?;
         }
-        drop(self.loading.lock().await);
-        self.members().await.map(find_in)
+        Ok(self.last_listing().and_then(find_in))
     }
 
-    fn cached(&self) -> Option<Arc<[Member]>> {
-        let mut cache = self.cache.lock();
-        let Cache { members, records, of_nodes, watches, .. } = cache.as_mut()?;
-        while let Some(event) = watches.hulse.try_next() {
-            *members = None;
-            match event.path() {
-                Some(path) => _ = path.rsplit_once('/').and_then(|(_, id)| records.remove(id)),
-                None => records.clear(),
-            }
-        }
-        while let Some(event) = watches.pulsar.try_next() {
-            // A broker's node for Pulsar is modified with each load report.
-            members.take_if(|_| !matches!(event, Event::Modified { .. }));
-        }
-        while watches.nodes.iter_mut().any(|watch| watch.try_next().is_some()) {
-            *members = None;
-            *of_nodes = None;
-        }
-        members.clone()
-    }
-
-    /// Reads the nodes that `outdated` lacks. Its watches stay, because new ones would skip the events that are on their way.
-    async fn load(&self, outdated: Option<Cache>) -> Result<Arc<[Member]>, MetadataError> {
-        let (mut known, of_nodes, watches) = match outdated {
-            Some(cache) => (cache.records, cache.of_nodes, cache.watches),
-            None => {
-                let [hulse, pulsar] = [HULSE_BROKERS, PULSAR_BROKERS].map(|root| self.store.watch(root));
-                let nodes = [NODE_BROKERS, COOKIES].map(|root| self.store.watch(root));
-                (BTreeMap::new(), None, Watches { hulse, pulsar, nodes })
-            }
+    /// The caller has the turn of the mirror.
+    async fn read(&self, unread: &Unread<Changed>) -> Result<(), MetadataError> {
+        let before = self.last_listing();
+        let unless_changed = |part| before.as_deref().filter(|_| !unread.is_everything && !unread.keys.contains(&part));
+        // The roster comes first, so that a broker which has left it is not found registered, and added again.
+        let roster = match unless_changed(Changed::Roster) {
+            Some(known) => known.roster.clone(),
+            None if self.has_roster.load(Relaxed) => Roster::of(self.store.get_from_view(ROSTER).await?),
+            None => Roster::of(None),
         };
-        let of_nodes = match of_nodes {
-            Some(known) => known,
+        let of_nodes = match unless_changed(Changed::Nodes) {
+            Some(known) => known.of_nodes.clone(),
             None => self.read_brokers_of_nodes().await?,
         };
-        let before = self.last_read.lock().clone().unwrap_or_default();
-        let (serving, mut members) = (self.store.children_from_view(PULSAR_BROKERS).await?, Vec::new());
+        let serving = self.store.children_from_view(PULSAR_BROKERS).await?;
         let registered = self.store.children_from_view(HULSE_BROKERS).await?;
         let mut listed = BTreeSet::from_iter([&serving, &registered, &of_nodes].into_iter().flatten().cloned());
+        listed.extend(roster.brokers.iter().cloned());
         listed.remove(&self.own_id);
+        let is_registered = registered.contains(&self.own_id);
+        let mut members = Vec::new();
         for id in registered.into_iter().filter(|id| *id != self.own_id) {
-            let mut record = known.remove(&id);
-            if record.is_none() {
-                let Some(node) = self.store.get_from_view(&format!("{HULSE_BROKERS}/{id}")).await? else {
-                    continue;
-                };
-                record = Record::decode(&node.value);
-            }
-            match record {
-                Some(record) => {
-                    let is_serving = serving.contains(&id);
-                    let left_before = before.iter().find(|member| member.id == id).and_then(|member| member.left_at);
-                    let left_at = (!is_serving).then(|| left_before.unwrap_or_else(Instant::now));
-                    members.push(Member { id, is_serving, left_at, record });
-                }
-                None => debug!(broker = id, "the registration of a broker is malformed or of a later version"),
-            }
+            let former = before.as_ref().and_then(|before| before.members.iter().find(|member| member.id == id));
+            let record = match former.filter(|_| unless_changed(Changed::Broker(id.clone())).is_some()) {
+                Some(former) => Some(former.record.clone()),
+                None => match self.store.get_from_view(&format!("{HULSE_BROKERS}/{id}")).await? {
+                    Some(node) => Record::decode(&node.value),
+                    None => continue,
+                },
+            };
+            let Some(record) = record else {
+                debug!(broker = id, "the registration of a broker is malformed or of a later version");
+                continue;
+            };
+            let is_serving = serving.contains(&id);
+            let left_at = (!is_serving).then(|| former.and_then(|former| former.left_at).unwrap_or_else(Instant::now));
+            members.push(Member { id, is_serving, left_at, record });
         }
-        let records = BTreeMap::from_iter(members.iter().map(|member| (member.id.clone(), member.record.clone())));
-        let has_others = serving.iter().any(|id| *id != self.own_id && !records.contains_key(id));
-        let members: Arc<[Member]> = members.into();
-        *self.last_read.lock() = Some(Arc::clone(&members));
+        let has_others = serving.iter().any(|id| *id != self.own_id && members.iter().all(|member| member.id != *id));
         self.proof.prover().on_listed(listed);
         self.proof.prover().retain_processes(|key| members.iter().any(|member| member.record.public_key == *key));
+        *self.listing.lock() =
+            Some(Arc::new(Listing { members: members.into(), has_others, is_registered, of_nodes, roster }));
         self.proof.note_missed();
-        *self.cache.lock() =
-            Some(Cache { members: Some(Arc::clone(&members)), records, has_others, of_nodes: Some(of_nodes), watches });
-        Ok(members)
+        Ok(())
     }
 
     async fn read_brokers_of_nodes(&self) -> Result<Vec<String>, MetadataError> {

@@ -21,8 +21,10 @@ struct Budget {
     restarts: u8,
     /// Whether broker 2 may stop for good and leave the list.
     may_leave: bool,
-    /// Whether broker 2 may make a change although no other broker knows it.
-    may_write_unknown: bool,
+    /// Whether broker 2 may lose its registration and go on.
+    may_lose_session: bool,
+    /// Whether broker 2 confirms changes although it is not on the roster.
+    ignores_roster: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -30,11 +32,20 @@ struct World {
     budget: Budget,
     stored: u8,
     confirmed: u8,
-    /// Whether the store lists broker 2.
+    /// Whether broker 2 is registered. The others always are, and are on the roster.
     is_listed: bool,
+    roster: Roster,
     has_left: bool,
     asker: Asker,
     writers: [Writer; 2],
+}
+
+/// What has happened to broker 2 on the roster.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Roster {
+    NotAdded,
+    Added,
+    Removed,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
@@ -64,7 +75,8 @@ impl World {
     /// The writers begin by knowing that the asker has missed nothing.
     fn new(budget: Budget, is_listed: bool) -> World {
         let (asker, writers) = Default::default();
-        let mut world = World { budget, stored: 0, confirmed: 0, is_listed, has_left: false, asker, writers };
+        let roster = if is_listed { Roster::Added } else { Roster::NotAdded };
+        let mut world = World { budget, stored: 0, confirmed: 0, is_listed, roster, has_left: false, asker, writers };
         for broker in 0..3 {
             world.read_list(broker);
         }
@@ -76,7 +88,9 @@ impl World {
     }
 
     fn read_list(&mut self, broker: u8) {
-        let others = BTreeSet::from_iter((0..2 + u8::from(self.is_listed)).filter(|other| *other != broker));
+        let others = BTreeSet::from_iter(
+            (0..2 + u8::from(self.is_listed || self.roster == Roster::Added)).filter(|other| *other != broker),
+        );
         match broker {
             ASKER => self.asker.prover.on_listed(others),
             _ => self.writers[usize::from(broker) - 1].prover.on_listed(others),
@@ -106,8 +120,10 @@ impl World {
                 world.read_list(broker);
                 Some(())
             });
+            step(&|world| world.update_roster(broker));
         }
-        for writer in WRITERS.into_iter().filter(|writer| *writer == 1 || self.is_listed) {
+        let is_running = self.is_listed || self.has_left && self.budget.may_lose_session;
+        for writer in WRITERS.into_iter().filter(|writer| *writer == 1 || is_running) {
             for of_writer in [World::write, World::tell, World::confirm, World::catch_up, World::agree, World::restart]
             {
                 step(&|world| of_writer(world, usize::from(writer) - 1));
@@ -167,10 +183,19 @@ impl World {
         Some(())
     }
 
+    /// A broker adds what its last reading has listed. Broker 2 may have left since then.
+    fn update_roster(&mut self, broker: u8) -> Option<()> {
+        let prover = if broker == ASKER { &self.asker.prover } else { &self.writers[0].prover };
+        self.roster = match self.roster {
+            Roster::NotAdded if prover.listed.contains(&2) => Roster::Added,
+            Roster::Added if !self.is_listed => Roster::Removed,
+            Roster::NotAdded | Roster::Added | Roster::Removed => return None,
+        };
+        Some(())
+    }
+
     fn write(&mut self, index: usize) -> Option<()> {
-        let provers = [&self.asker.prover, &self.writers[0].prover];
-        let is_known = index == 0 || provers.iter().any(|prover| prover.members.contains(&2));
-        (self.writers[index].unconfirmed.is_none() && (is_known || self.budget.may_write_unknown)).then_some(())?;
+        self.writers[index].unconfirmed.is_none().then_some(())?;
         self.budget.changes[index] = self.budget.changes[index].checked_sub(1)?;
         let change = 1 << (4 * index as u8 + self.budget.changes[index]);
         self.stored |= change;
@@ -186,6 +211,7 @@ impl World {
     }
 
     fn confirm(&mut self, index: usize) -> Option<()> {
+        (index == 0 || self.roster == Roster::Added || self.budget.ignores_roster).then_some(())?;
         let (change, told) = self.writers[index].unconfirmed.take()?;
         self.writers[index].prover.on_change(|process| Some(*process) == told);
         self.confirmed |= change;
@@ -259,13 +285,15 @@ fn no_answer_lacks_a_change_across_a_restart() {
 
 #[test]
 fn no_answer_lacks_the_change_of_a_broker_that_joins_and_leaves() {
-    let budget = Budget { changes: [0, 1], requests: 1, may_leave: true, ..Budget::default() };
-    assert_eq!(explore(World::new(budget, false)), SAFE);
+    for may_lose_session in [false, true] {
+        let budget = Budget { changes: [0, 1], requests: 1, may_leave: true, may_lose_session, ..Budget::default() };
+        assert_eq!(explore(World::new(budget, false)), SAFE);
+    }
 }
 
-/// This is the limit of the rule, and shows that the search finds a wrong answer.
+/// This also shows that the search finds a wrong answer.
 #[test]
-fn an_answer_can_lack_the_change_of_a_broker_that_no_other_knows() {
-    let budget = Budget { changes: [0, 1], requests: 1, may_write_unknown: true, ..Budget::default() };
+fn without_the_roster_an_answer_can_lack_the_change_of_a_new_broker() {
+    let budget = Budget { changes: [0, 1], requests: 1, ignores_roster: true, ..Budget::default() };
     assert!(explore(World::new(budget, false)).has_wrong_answer);
 }

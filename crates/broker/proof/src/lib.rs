@@ -11,8 +11,8 @@
 //! # Invariants
 //!
 //! - When a request is proven, the asker has every change that any member confirmed before the request arrived.
-//! - A broker is a member for all others once one member knows it, because that one says no to those who do not. So the
-//!   rule does not cover a new broker of which no other has heard.
+//! - A broker is a member for all others once one member knows it, because that one says no to those who do not. The
+//!   roster of `peers` keeps a new broker from confirming a change before that.
 
 #[cfg(test)]
 mod interleavings;

@@ -49,6 +49,7 @@ pub(super) const WATCHED: WatchScope = WatchScope(&[
 pub(super) const SUBTREES: &[(&str, Remember)] = &[
     ("/hulse/brokers", SPARE),
     (broker::NODE_BROKERS, SPARE),
+    (broker::ROSTER, Remember { all: false, ..SPARE_WITH_ABSENCE }),
     (peers::COOKIES, Remember { all: false, ..SPARE_WITH_ABSENCE }),
     ("/loadbalance/brokers", Remember { changes: false, ..SPARE }),
     // A client that is sent to a former owner looks its topic up again.

@@ -81,6 +81,7 @@ keys! {
     "amqpMaxNoOfChannels" max_channels: Channels = "2047", "channels", "Maximum number of channels of an AMQP connection.";
     "amqpMaxFrameSize" max_frame: FrameSize = "131072", "bytes", "Maximum size of an AMQP frame. A larger message takes several frames.";
     "amqpHeartBeat" heartbeat: HeartbeatSeconds = "60000", "ms", "The heartbeat interval that AMQP clients are offered. A client that is silent for twice the interval that it has chosen is disconnected. 0 offers none.";
+    "amqpAwaitFormerBrokers" awaits_former_brokers: bool = "true", "", "A broker that joins a cluster confirms AMQP declarations only once a broker that ran before it has heard of it, unless all of those have stopped cleanly. Without this, brokers that are cut off from the metadata store can confirm messages that a new binding misses.";
     "amqpProxyEnable" has_proxy_port: bool = "false", "", "Also serve AMQP on amqpProxyPort, at the address and with the TLS setting of the first of amqpListeners. Every AMQP port serves all queues of the cluster.";
     "amqpProxyPort" proxy_port: u16 = "5682", "port", "The port that amqpProxyEnable opens.";
 }
@@ -123,6 +124,7 @@ impl Listener for Amqp {
             max_channels: self.keys.max_channels.0,
             max_frame_bytes: self.keys.max_frame.0,
             heartbeat_seconds: self.keys.heartbeat.0,
+            awaits_former_brokers: self.keys.awaits_former_brokers,
             addresses: ports.iter().map(|bound| (bound.address, bound.wanted.has_tls)).collect(),
         };
         let (addresses, ports): (Vec<_>, Vec<_>) = ports.into_iter().map(|bound| (url(&bound), bound.port)).unzip();

@@ -21,7 +21,9 @@ use crate::connection;
 use crate::exception::Exception;
 use crate::inspection::{self, Connections};
 use crate::management::{Health, Management};
-use crate::vhost::{ANNOUNCEMENTS, OpenHosts, ROOT, VirtualHost, on_announcement, split_path, store_failed};
+use crate::vhost::{
+    ANNOUNCEMENTS, OpenHosts, ROOT, VirtualHost, keep_roster, on_announcement, split_path, store_failed,
+};
 
 /// The release of RabbitMQ that this listener is compared with. Frameworks choose their features by it.
 pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
@@ -44,6 +46,8 @@ pub struct Settings {
     pub max_frame_bytes: u32,
     /// The heartbeat interval that clients are offered, in seconds. 0 offers none.
     pub heartbeat_seconds: u16,
+    /// See [`peers::RosterRules`].
+    pub awaits_former_brokers: bool,
     /// The addresses of the ports, each with whether it has TLS, for the management API.
     pub addresses: Vec<(SocketAddr, bool)>,
 }
@@ -98,6 +102,10 @@ impl AmqpListener {
         // Limits of queues hold also while no client is connected. The task ends with its shard at the latest.
         let opener = shared.clone();
         network.broker().spawn(TaskKind::Critical("opening AMQP virtual hosts"), move || opener.keep_vhosts_open());
+        if let Some(peers) = network.peers() {
+            let keeping = keep_roster(network.broker().clone(), peers.clone(), shared.settings.awaits_former_brokers);
+            network.broker().spawn(TaskKind::Critical("roster of brokers"), move || keeping);
+        }
         network.add_inspector(inspection::NAME, &shared);
         let callee = shared.clone();
         let answer = move |path| on_announcement(callee.clone(), path);

@@ -95,6 +95,8 @@ pub(crate) struct Queue {
     published_priorities: AtomicU32,
     /// Whether an auto-delete queue has had a consumer.
     pub(crate) was_consumed: AtomicBool,
+    /// Whether this broker has made sure that all others know the queue.
+    pub(crate) is_announced: AtomicBool,
     /// Whether the log has warned that its dead letters go round in a cycle.
     pub(crate) has_logged_cycle: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
@@ -178,6 +180,7 @@ impl Queue {
             has_chunks: AtomicBool::new(false),
             published_priorities: AtomicU32::new(0),
             was_consumed: AtomicBool::new(false),
+            is_announced: AtomicBool::new(false),
             has_logged_cycle: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }

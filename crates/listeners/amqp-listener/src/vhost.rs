@@ -1,7 +1,7 @@
 //! A virtual host: the queues and exchanges of one namespace, as this broker's copy of their records.
 //!
 //! The records are the nodes `/amqp/NAMESPACE/q-NAME` and `/amqp/NAMESPACE/x-NAME`, with URL-encoded names. The copy is
-//! changed only by reading records again, under one lock, so it never goes back to an older state.
+//! changed only by the readings of its [`Mirror`].
 
 mod announcing;
 mod bindings;
@@ -20,15 +20,15 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, Feature, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
-use metadata::{Expected, MetadataError, MetadataStore};
+use metadata::{Expected, MetadataError, MetadataStore, Mirror};
 use network::Network;
 use parking_lot::{Mutex, RwLock};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
-pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
+pub(crate) use self::announcing::{ANNOUNCEMENTS, keep_roster, on_announcement};
 use self::bindings::BindingNode;
-use self::changes::Changes;
+use self::changes::Changed;
 pub(crate) use self::registry::OpenHosts;
 use crate::delaying::Delays;
 use crate::exception::{Code, Exception};
@@ -54,11 +54,9 @@ pub(crate) struct VirtualHost {
     changed_ms: AtomicU64,
     path: String,
     topology: RwLock<Topology>,
-    changes: Mutex<Changes>,
+    mirror: Mirror<Changed>,
     /// The queue's name for each declaration that is under way on this broker.
     declarations: Mutex<Vec<String>>,
-    /// Held from reading a record until the copy has it.
-    reloading: tokio::sync::Mutex<()>,
     /// Counts the queues that have gone, so that a connection looks at its consumers only when there are new ones.
     pub(crate) deletions: AtomicU64,
 }
@@ -85,7 +83,7 @@ impl VirtualHost {
     ) -> Result<Arc<VirtualHost>, Exception> {
         let path = path_of_vhost(&namespace);
         let vhost = Arc::new(VirtualHost {
-            changes: Mutex::new(Changes::new(store.watch(&path))),
+            mirror: changes::mirror_of(&**store, &path),
             delays: Delays::new(&namespace)?,
             cycles: hosts.cycles.clone(),
             namespace,
@@ -96,7 +94,6 @@ impl VirtualHost {
             path,
             topology: RwLock::default(),
             declarations: Mutex::default(),
-            reloading: tokio::sync::Mutex::default(),
             deletions: AtomicU64::new(0),
         });
         let opened = async {
@@ -269,7 +266,7 @@ impl VirtualHost {
         Ok((Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?), node.stat.unchanged()))
     }
 
-    /// Takes a record into the copy, together with its bindings. The caller holds `reloading`.
+    /// Takes a record into the copy, together with its bindings. The caller has the turn of the mirror.
     async fn load(
         self: &Arc<Self>,
         name: &Name,

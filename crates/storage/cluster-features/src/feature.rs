@@ -89,4 +89,5 @@ features! {
 
     ChangeDataRepairs: V0_9,
         "Sources of change data stop at what they cannot publish, repair the rows that DDL changes, and empty the copies of dropped tables.";
+    BrokerRoster: V0_9, "A broker confirms AMQP declarations only once a broker that ran before it has heard of it.";
 }

@@ -24,8 +24,8 @@ use prost::Message;
 use pulsar_proto::TopicName;
 use runtime::{clock, random};
 use schemas::subjects::SUBJECT_PAGES;
-use tenancy::ACL_PAGES;
 use tenancy::pages::{Page, Pages};
+use tenancy::{ACL_PAGES, ROSTER};
 
 use crate::{Error, Progress, for_each};
 
@@ -163,7 +163,7 @@ impl Backup {
         };
         while !level.is_empty() {
             level.retain(|path| {
-                ![ZOOKEEPER, RESTORING, stored_list::PAGES_ROOT, SUBJECT_PAGES, ACL_PAGES].contains(&&**path)
+                ![ZOOKEEPER, RESTORING, ROSTER, stored_list::PAGES_ROOT, SUBJECT_PAGES, ACL_PAGES].contains(&&**path)
             });
             for (path, node, children, pages) in
                 for_each((progress, "reading nodes"), std::mem::take(&mut level), &read).await?

@@ -12,7 +12,7 @@ use metadata::Expected;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use crate::simulation::protocols::amqp::{Channel, Content, EXCLUSIVE};
+use crate::simulation::protocols::amqp::{Channel, Content, EXCLUSIVE, FallibleChannel};
 use crate::simulation::protocols::mqtt::Login;
 use crate::simulation::protocols::rocketmq::{MAX_OFFSET, ROUTE, of_queue};
 use crate::simulation::protocols::web_socket;
@@ -596,14 +596,14 @@ fn beside_a_node_of_an_earlier_release_only_the_store_gives_a_proof() {
 }
 
 #[test]
-fn nodes_without_the_store_do_not_route_without_the_binding_of_one_that_has_started_since() {
+fn nodes_without_the_store_do_not_route_without_the_binding_of_one_that_has_returned_from_a_crash() {
     script(async || {
         announce_fault(warnings::ABSENT_NODE);
         let all: [Server; 3] = cluster().await;
         let mut publisher = all[0].amqp().await;
         publisher.declare("q", Value::Null).await;
-        all[2].stop().await;
-        wait(3 * SECOND).await;
+        all[2].kill();
+        wait(10 * SECOND).await;
         all[..2].iter().for_each(Server::cut_from_store);
         wait(7 * SECOND).await;
         all[2].start().await;
@@ -618,12 +618,79 @@ fn nodes_without_the_store_do_not_route_without_the_binding_of_one_that_has_star
     });
 }
 
+async fn can_bind(node: &Server) -> bool {
+    let Ok(mut channel) = FallibleChannel::open(node.host(), "default").await else { return false };
+    channel.bind("q", "amq.fanout", "").await.is_ok()
+}
+
+#[test]
+fn a_node_that_joins_confirms_no_binding_until_those_without_the_store_have_heard_of_it() {
+    for is_new in [false, true] {
+        script(async move || {
+            announce_fault(warnings::ABSENT_NODE);
+            announce("cannot confirm an AMQP declaration");
+            let all: [Server; 3] = cluster().await;
+            all[0].amqp().await.declare("q", Value::Null).await;
+            all[2].stop().await;
+            wait(3 * SECOND).await;
+            all[..2].iter().for_each(Server::cut_from_store);
+            wait(7 * SECOND).await;
+            let joining = if is_new {
+                all[2].add_node([127, 0, 1, 9], PROTOCOLS).await
+            } else {
+                all[2].start().await;
+                all[2].clone()
+            };
+            assert!(!can_bind(&joining).await);
+            // The second attempt finds the queue stored.
+            for _ in 0..2 {
+                let mut channel = FallibleChannel::open(joining.host(), "default").await.unwrap();
+                assert!(channel.declare("new").await.is_err());
+            }
+            assert!(is_logged("none of the brokers that ran before this one (127.0.1.1:8080, 127.0.1.2:8080)"));
+            all[..2].iter().for_each(Server::resume);
+            until(async || can_bind(&joining).await).await;
+            until_equal(async || readiness(&all[..2]).await, vec![200, 200]).await;
+            let mut publisher = all[0].amqp().await;
+            publisher.try_publish("amq.fanout", "", &Content::new("m")).await.unwrap();
+            assert_eq!(publisher.ready("q").await, 1);
+        });
+    }
+}
+
+#[test]
+fn nobody_waits_after_a_clean_stop_or_for_brokers_that_the_operator_gives_up() {
+    script(async || {
+        announce_fault(warnings::ABSENT_NODE);
+        announce("cannot confirm an AMQP declaration");
+        let all: [Server; 3] = cluster().await;
+        let store = all[0].store();
+        let roster = async || store.get(broker::ROSTER).await.unwrap().unwrap().value;
+        assert_eq!(roster().await, "127.0.1.1:8080\n127.0.1.2:8080\n127.0.1.3:8080");
+        all[0].amqp().await.declare("q", Value::Null).await;
+        all[2].kill();
+        wait(10 * SECOND).await;
+        announce_the_final_stop();
+        join_all(all[..2].iter().map(Server::stop)).await;
+        assert_eq!(roster().await, "");
+
+        store.put(broker::ROSTER, "crashed:8080".into(), Expected::Any).await.unwrap();
+        join_all(all.iter().map(Server::start)).await;
+        assert!(!can_bind(&all[0]).await);
+        all[1].stop().await;
+        all[1].set("amqpAwaitFormerBrokers=false");
+        all[1].start().await;
+        assert!(can_bind(&all[0]).await);
+    });
+}
+
 #[test]
 fn a_node_whose_bookie_is_decommissioned_is_not_asked() {
     script(async || {
         announce_fault(warnings::ABSENT_NODE);
         let all: [Server; 3] = cluster().await;
-        all[2].stop().await;
+        all[2].kill();
+        wait(10 * SECOND).await;
         let (mut publisher, content) = (all[0].amqp().await, Content::new("m"));
         publisher.declare("q", Value::Null).await;
         publisher.bind("q", "amq.fanout", "").await;

@@ -176,8 +176,8 @@ impl Declaring {
             let (queue, is_new) = self.declarer().ensure_queue(&name, declare).await?;
             if is_new {
                 self.exclusive_queue = declare.exclusive.then(|| queue.clone());
-                vhost.announce(&Name::Queue(name.clone())).await?;
             }
+            vhost.announce_queue_once(&queue, is_new).await?;
             (queue, is_new)
         };
         vhost.touch(&queue).await?;

@@ -5,20 +5,21 @@
 //! or that of a binding which has its own node.
 //!
 //! A broker that does not answer is not waited for long. It routes a message only after a [`Proof`], and when it has read the
-//! changes that came with that.
+//! changes that came with that. A broker that is not even registered is covered by the roster of [`peers`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use broker::Proof;
-use broker::api::{BrokerError, BrokerErrorKind, NamespaceName};
+use broker::api::{Broker, BrokerError, BrokerErrorKind, Feature, NamespaceName};
 use bytes::Bytes;
-use peers::{AnnounceError, Service};
+use peers::{AnnounceError, Peers, RosterRules, Service};
 use runtime::TaskKind;
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
-use super::{BindingNode, VirtualHost, name_of, settings, split_path, store_failed};
+use super::{BindingNode, Changed, VirtualHost, name_of, settings, split_path, store_failed};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
 use crate::queue::{Queue, patiently};
@@ -43,10 +44,35 @@ const OWNERSHIP_PATIENCE: Duration = Duration::from_secs(20);
 /// The pause after a reading that has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The pause between two looks at a cluster version that has no roster.
+const VERSION_INTERVAL: Duration = Duration::from_secs(1);
+
+const WAY_ONTO_ROSTER: &str = "start one of those brokers or give it the metadata store back, or, if all have ended, start this one with amqpAwaitFormerBrokers=false";
+
 impl VirtualHost {
     /// Returns when every broker of the cluster routes by the record as it is now.
     pub(crate) async fn announce(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
         self.announce_node(name, &self.path_of(name)).await
+    }
+
+    /// Like [`Self::announce`], for a queue that a client declares. Whoever has stored it may have failed to announce it.
+    pub(crate) async fn announce_queue_once(self: &Arc<Self>, queue: &Queue, is_new: bool) -> Result<(), Exception> {
+        if queue.is_announced.load(Relaxed) || !is_new && self.may_repeat_without_store().await {
+            return Ok(());
+        }
+        self.announce(&Name::Queue(queue.name.clone())).await?;
+        queue.is_announced.store(true, Relaxed);
+        Ok(())
+    }
+
+    /// Clients repeat their declarations when they connect, which must work while the store is away.
+    async fn may_repeat_without_store(&self) -> bool {
+        let is_member = !self.has_roster() || self.network.peers().is_some_and(Peers::was_on_roster);
+        is_member && !self.store.is_answering().await
+    }
+
+    fn has_roster(&self) -> bool {
+        self.broker().cluster_version().allows(Feature::BrokerRoster)
     }
 
     pub(super) async fn announce_node(self: &Arc<Self>, name: &Name, path: &str) -> Result<(), Exception> {
@@ -59,20 +85,27 @@ impl VirtualHost {
         describe: impl FnOnce() -> String,
     ) -> Result<(), Exception> {
         let Some(peers) = self.network.peers() else { return Ok(()) };
-        // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
-        if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
-            let compared = self.changes.lock().readings();
+        if Duration::from_millis(since_change_ms) > RECENTLY && self.may_repeat_without_store().await {
+            let compared = self.mirror.version();
             self.require_current().await?;
             // The declaration may have been undone by a change that this broker had missed.
-            return if self.changes.lock().readings() == compared { Ok(()) } else { Err(Proof::refusal().into()) };
+            return if self.mirror.version() == compared { Ok(()) } else { Err(Proof::refusal().into()) };
         }
-        peers.announce(&ANNOUNCEMENTS, path.as_bytes()).await.map_err(|error| match error {
+        let failed = |error| match error {
             AnnounceError::Registry(error) => store_failed(error),
             AnnounceError::Refused(why) => {
                 Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
             }
-        })
+            AnnounceError::NotOnRoster { .. } => {
+                warn!(%error, "cannot confirm an AMQP declaration; {WAY_ONTO_ROSTER}");
+                Code::InternalError.because("this broker has not joined the others yet: its log names the way out")
+            }
+        };
+        let on_roster = async { if self.has_roster() { Box::pin(peers.until_on_roster()).await } else { Ok(()) } };
+        // An announcement that is dropped counts as missed by all, so it runs to its end.
+        let (announced, on_roster) = tokio::join!(peers.announce(&ANNOUNCEMENTS, path.as_bytes()), on_roster);
+        announced.and(on_roster).map_err(failed)
     }
 
     /// Returns when the copy has every change that was confirmed before this call. That may take as long as the broker is
@@ -131,6 +164,14 @@ impl VirtualHost {
     }
 }
 
+/// Keeps the brokers that serve AMQP on the roster, as soon as the cluster version has one.
+pub(crate) async fn keep_roster(broker: Broker, peers: Peers, awaits_former_brokers: bool) {
+    while !broker.cluster_version().allows(Feature::BrokerRoster) {
+        sleep(VERSION_INTERVAL).await;
+    }
+    peers.keep_roster(RosterRules { service: &ANNOUNCEMENTS, awaits_former_brokers }).await;
+}
+
 /// Answers the call of another broker.
 pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<Bytes, BrokerError> {
     let malformed = || BrokerError::new(BrokerErrorKind::InvalidArgument, "the request is not the path of a record");
@@ -144,7 +185,8 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
                 return Err(Code::InternalError.because("it cannot reach the metadata store"));
             }
             let Some((name, binding)) = record else { return vhost.reload_settings().await };
-            vhost.changes.lock().add_announced(name, binding);
+            vhost.mirror.note(Changed::Announced(name));
+            binding.into_iter().for_each(|binding| vhost.mirror.note(Changed::Binding(binding)));
             vhost.apply_changes().await
         };
         reloaded.await.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.text))?;

@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 use metadata::{Expected, MetadataError, MetadataStore};
 use runtime::random;
 
-use super::{MAX_RECORD_BYTES, VirtualHost, name_of, node_of, path_of_record, store_failed, unreadable};
+use super::{Changed, MAX_RECORD_BYTES, VirtualHost, name_of, node_of, path_of_record, store_failed, unreadable};
 use crate::exception::{Code, Exception};
 use crate::records::{Binding, BindingId, Declared, ExchangeSpec, Record};
 use crate::routing::{Bindings, Name};
@@ -204,7 +204,7 @@ impl VirtualHost {
         match written {
             Err(error) if !error.is_bad_version() && !error.is_not_found() => Err(store_failed(error)),
             written => {
-                self.changes.lock().add_binding(node.clone());
+                self.mirror.note(Changed::Binding(node.clone()));
                 self.apply_changes().await.map(|()| written.is_ok())
             }
         }
@@ -214,7 +214,7 @@ impl VirtualHost {
         self.topology.read().binding_sets.get(destination) == Some(&set)
     }
 
-    /// Takes the state of one node into the copy. The caller holds `reloading`.
+    /// Takes the state of one node into the copy. The caller has the turn of the mirror.
     pub(super) async fn load_binding(&self, node: &BindingNode) -> Result<(), Exception> {
         // Any other set is read as a whole when its record names it.
         if self.has_loaded(&node.destination, node.set) {

@@ -109,11 +109,11 @@ impl VirtualHost {
     }
 
     pub(super) async fn reload_settings(self: &Arc<Self>) -> Result<(), Exception> {
-        let _reloading = self.reloading.lock().await;
+        let _turn = self.mirror.turn().await;
         self.load_settings(self.store.get(&self.path_of_settings()).await.map_err(store_failed)?).await
     }
 
-    /// The caller holds `reloading`, so no queue or exchange is added meanwhile.
+    /// The caller has the turn of the mirror, so no queue or exchange is added meanwhile.
     pub(super) async fn load_settings(self: &Arc<Self>, node: Option<Node>) -> Result<(), Exception> {
         let settings = self.decode_settings(node)?;
         let former = self.policies();

@@ -1,7 +1,6 @@
 //! The background task of a virtual host: it follows the records, and cleans up after crashes and deleted namespaces.
 
 use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -64,9 +63,8 @@ impl VirtualHost {
     }
 
     async fn follow(self: &Arc<Self>) {
-        let changed = || poll_fn(|cx| self.changes.lock().poll_event(cx, &self.path));
         let mut job = BackgroundJob::new("read changed AMQP declarations").about(&self.namespace).urgent();
-        while changed().await.is_some() {
+        while self.mirror.until_outdated().await {
             job.retry(|| self.apply_changes()).await;
         }
     }
