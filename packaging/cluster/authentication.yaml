@@ -27,7 +27,15 @@ x-broker: &broker
     PULSAR_PREFIX_brokerClientAuthenticationPlugin: org.apache.pulsar.client.impl.auth.AuthenticationToken
     PULSAR_PREFIX_brokerClientAuthenticationParameters: file:///run/secrets/admin-token
 
+x-secured-bookie: &bookie
+  environment:
+    PULSAR_PREFIX_bookieAuthenticationEnabled: "true"
+
 services:
+  bookie-1: *bookie
+  bookie-2: *bookie
+  bookie-3: *bookie
+  autorecovery: *bookie
   broker-1: *broker
   broker-2: *broker
   broker-3: *broker

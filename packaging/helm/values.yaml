@@ -92,6 +92,7 @@ monitoring:
   podMonitor: false
   # Fields that replace or add to those of its endpoint for standalone servers, brokers and proxies, such as
   # `authorization`, or `port: https`, `scheme: https` and `tlsConfig` if the plaintext port is closed.
+  # With authentication, it needs the token of one of readOnlyRoles: `authorization: { credentials: { name: SECRET, key: KEY } }`.
   webEndpoint: {}
   # The same for bookies and auto-recovery. With httpServerEnabled, set `port: admin`, and admit Prometheus to that
   # port with a NetworkPolicy of your own.

@@ -54,6 +54,17 @@ def etcd(folder, *options):
     return Etcd(folder, *options).start()
 
 
+def etcd_version():
+    printed = subprocess.run(["etcd", "--version"], check=True, capture_output=True, text=True).stdout
+    return printed.split()[2]
+
+
+def etcd_is_outdated():
+    """Debian 12 has such a release."""
+    major, minor, patch = map(int, etcd_version().split("."))
+    return major == 3 and patch < {4: 38, 5: 23, 6: 5}.get(minor, 0)
+
+
 def initialize(store, *options, binary=BINARY):
     """Sets up the cluster `test` in a metadata store."""
     command = [binary, "initialize-cluster-metadata", "-c", "test", "-md", store, "-uw", "http://127.0.0.1:1", *options]
@@ -71,6 +82,7 @@ class Broker(Server):
         ensemble, write, ack = bookies
         self.settings = {
             "clusterName": "test",
+            "authenticationEnabled": "false",
             "metadataStoreUrl": store,
             "metadataStoreSessionTimeoutMillis": SESSION_MS,
             "advertisedAddress": host.address,

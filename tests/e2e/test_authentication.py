@@ -74,7 +74,7 @@ def test_only_who_proves_who_he_is_is_let_in(guarded):
     server.headers = {}
     status, page = server.call("GET", "/admin/v2/tenants")
     assert (status, "Authentication required" in page) == (401, True)
-    assert "pulsar_" in server.get("/metrics", raw=True)
+    assert server.call("GET", "/metrics")[0] == 401
     # Whoever reads the log learns why, and no secret.
     log = server.log_text()
     assert "the token has expired" in log and "unknown user or wrong password" in log

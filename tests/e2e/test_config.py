@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import re
 import subprocess
 
 import pytest
@@ -62,7 +63,10 @@ def test_a_file_with_every_key_at_its_default_starts_each_process(tmp_path, defa
             assert file.read_text().count("\n") > 50
             arguments = ["--conf", file, *(f"--set={key}={value}" for key, value in places.items())]
             checked = hulse("config", "check", kind, "--strict", *arguments)
-            assert checked.returncode == 0, checked.stderr
+            # No key is the subject of a warning, but the defaults leave a cluster open.
+            warnings = [line for line in checked.stderr.splitlines() if line.startswith("warning: ")]
+            assert [line for line in warnings if not re.search("anyone|known defects", line)] == []
+            assert checked.returncode == bool(warnings) == (process != "standalone"), checked.stderr
             running.append(subprocess.Popen([os.path.abspath(BINARY), process, *arguments], cwd=tmp_path, stdout=subprocess.PIPE, stderr=log.open("w")))
             assert b"is ready" in running[-1].stdout.readline(), log.read_text()
     finally:

@@ -137,7 +137,7 @@ def test_a_server_that_everybody_can_use_says_so(configured):
             said.append(next(lines))
         return "".join(said)
 
-    assert "0.0.0.0 is OPEN" in first_lines(bindAddress="0.0.0.0")
+    assert "0.0.0.0 is OPEN" in first_lines(bindAddress="0.0.0.0", authenticationEnabled="false")
     assert "OPEN" not in first_lines()
 
 

@@ -13,19 +13,20 @@ use thiserror::Error;
 use super::authorization::Provider;
 use super::cluster_keys::Names;
 use super::table::{AtLeastOne, Parse, keys};
-use super::{ConfigError, Values};
+use super::{ConfigError, OptionalBool, Rollout, Values};
 
 keys! {
     /// The keys that configure how clients authenticate.
     AuthenticationKeys;
     "securityDirectory" security_directory: String = "", "directory", "Directory with cert.pem, key.pem, secret.key and optionally ca.pem. It changes the defaults of other keys: TLS on the ports 6651 and 8443 and between servers, JWTs, authorization, and the superuser admin. A proxy gets only TLS. Not in Pulsar.";
-    "authenticationEnabled" is_enabled: bool = "false", "", "Require clients to authenticate on every port.";
+    "securityRollout" rollout: Rollout = "", "step", "The step in which securityDirectory is applied to a running cluster, with one round of restarts for each. `listen` opens the TLS ports beside the others. `connect` also uses TLS and tokens between servers. Both leave authentication off. Empty is the last step. Not in Pulsar.";
+    "authenticationEnabled" is_enabled: bool = "false", "", "Require clients to authenticate on every port. To listen beyond loopback without authentication, a server needs an explicit false.";
     "authenticationProviders" providers: Names = "", "classes", "Comma-separated authentication providers, by Pulsar's class names: org.apache.pulsar.broker.authentication. followed by AuthenticationProviderToken (JWT), AuthenticationProviderBasic (password), AuthenticationProviderTls (mTLS) or oidc.AuthenticationProviderOpenID (OpenID Connect).";
     "authenticationRefreshCheckSeconds" renewal_seconds: AtLeastOne = "60", "s", "How long before a client's token expires the client is asked for a new one.";
     "anonymousUserRole" anonymous_role: String = "", "role", "Role given to clients that present no credentials. If empty, such clients are rejected.";
     "strictAuthMethod" is_strict: bool = "false", "", "Never give anonymousUserRole to an HTTP request or WebSocket. Unlike in Pulsar, valid credentials need no X-Pulsar-Auth-Method-Name header, because their kind names the method.";
     "authenticationRoleLoggingAnonymizer" anonymizer: RoleAnonymizer = "NONE", "", "What replaces a client's role in log lines and audit records: NONE, REDACTED, SHA256 or MD5. Names of objects, such as the path of a grant, stay as they are.";
-    "authenticateMetricsEndpoint" guards_metrics: bool = "false", "", "Require authentication for /metrics as well.";
+    "authenticateMetricsEndpoint" guards_metrics: OptionalBool = "", "", "With authentication, only superusers and readOnlyRoles may read /metrics, unless this is false. Pulsar's default is false.";
     "proxyRoles" proxy_roles: Names = "", "roles", "Comma-separated roles of proxies. A client with such a role names the original principal on whose behalf it acts.";
     "authenticateOriginalAuthData" original_proves_itself: bool = "false", "", "Require proxies to forward the original client's credentials, and authenticate those too.";
     "tokenSecretKey" token_secret_key: String = "", "key", "Secret key that verifies JWTs signed with a symmetric algorithm: file:///path, data:;base64,… or base64 text.";
@@ -76,8 +77,8 @@ pub type ListenerAuthentication = Option<(pulsar_listener::Authentication, HttpA
 #[derive(Clone, Debug)]
 pub struct HttpAuthentication {
     pub authenticator: Authenticator,
-    /// Whether the metrics endpoint also requires authentication.
-    pub authenticates_metrics: bool,
+    /// Whether the metrics endpoint also requires authentication. With `None`, the cluster version decides.
+    pub authenticates_metrics: Option<bool>,
     /// Whether requests never get the anonymous role.
     pub is_strict: bool,
 }
@@ -102,9 +103,9 @@ impl AuthenticationConfig {
     }
 
     /// Returns the credentials that this process presents to other brokers. If authentication is disabled, leftover
-    /// plugin settings are ignored.
+    /// plugin settings are ignored, unless other brokers are about to enable it.
     pub fn own_credentials(&self) -> Result<Credentials, OwnCredentialsError> {
-        if !self.keys.is_enabled {
+        if !self.keys.is_enabled && self.keys.rollout != Rollout::Connect {
             return Ok(Credentials::default());
         }
         let of_plugin = Credentials::from_plugin(&self.keys.own_plugin, &self.keys.own_parameters)?;
@@ -125,7 +126,7 @@ impl AuthenticationConfig {
         let authenticator = self.keys.authenticator(self.is_authorization_on, self.provider)?;
         let renewal_time = Duration::from_secs(self.keys.renewal_seconds.0.into());
         let pulsar = pulsar_listener::Authentication { authenticator: authenticator.clone(), renewal_time };
-        let (authenticates_metrics, is_strict) = (self.keys.guards_metrics, self.keys.is_strict);
+        let (authenticates_metrics, is_strict) = (self.keys.guards_metrics.0, self.keys.is_strict);
         Ok(Some((pulsar, HttpAuthentication { authenticator, authenticates_metrics, is_strict })))
     }
 }

@@ -72,7 +72,10 @@ pub(crate) fn check(values: &Values) -> Result<(), ConfigError> {
         return Err(ConfigError::AuthorizationWithoutAuthentication);
     }
     let is_set = |key| values.text(key).is_some_and(|text| !text.is_empty());
-    match DEPENDENT_KEYS.into_iter().find(|(key, switch)| is_set(*key) && !values.is_off(key) && !is_set(*switch)) {
+    // A bookie guards its metrics without the switch of a broker.
+    let needs_switch = |key, switch| values.is_used(switch) || !values.is_used(key);
+    let mut dependent = DEPENDENT_KEYS.into_iter().filter(|(key, switch)| needs_switch(*key, *switch));
+    match dependent.find(|(key, switch)| is_set(*key) && !values.is_off(key) && !is_set(*switch)) {
         Some((key, switch)) => Err(ConfigError::SwitchNotSet { key, switch }),
         None => Ok(()),
     }

@@ -137,7 +137,7 @@ keys! {
     "httpServerKeyStorePassword" http_key_password: String = "", "", "Password of httpServerKeyStorePath, if that is a key store.";
     "httpServerTrustStorePassword" http_trust_password: String = "", "", "Password of httpServerTrustStorePath, if that is a key store.";
     "httpServerTrustStorePath" http_server_trusted: String = "", "file", "PEM file with the CA certificates that verify clients of the bookie's HTTPS admin API (mTLS). If empty, any client may connect.";
-    "httpServerHost" http_server_host: Host = "0.0.0.0", "address", "Address on which the bookie's HTTP admin API listens. The API has no authentication.";
+    "httpServerHost" http_server_host: Host = "0.0.0.0", "address", "Address on which the bookie's HTTP admin API listens.";
     "gcWaitTime" gc_wait_time: Interval = "600000", "ms", "Interval between garbage collection runs, which look for deleted ledgers. 0 disables them.";
     "gcOverreplicatedLedgerWaitTime" gc_overreplicated_ledger_wait_time: Interval = "86400000", "ms", "Interval between searches for over-replicated ledgers: closed ledgers whose metadata no longer lists this bookie. 0 disables them.";
     "gcMetadataOpRateLimit" gc_metadata_op_rate_limit: AtLeastOne = "1000", "1/s", "Rate limit for the metadata reads of garbage collection.";
@@ -195,7 +195,8 @@ keys! {
     "serverNumIOThreads" server_num_io_threads: u32 = "0", "threads", "Number of I/O threads that serve the bookie's connections. 0 means one per core (BookKeeper uses two per core).";
     "numReadWorkerThreads" num_read_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the bookie's disk reads. On a node, the broker has as many again for each disk.";
     "numHighPriorityWorkerThreads" num_high_priority_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the disk reads of fencing, ledger recovery and other high-priority requests.";
-    "securityDirectory" security_directory: String = "", "directory", "Directory with cert.pem, key.pem and optionally ca.pem. It changes the defaults of the TLS keys, so that the bookie port requires TLS. Not in BookKeeper.";
+    "securityDirectory" security_directory: String = "", "directory", "Directory with cert.pem, key.pem and optionally ca.pem. It changes the defaults of the TLS keys, so that the bookie port requires TLS. It also turns bookieAuthenticationEnabled on. Not in BookKeeper.";
+    "securityRollout" rollout: super::Rollout = "", "step", "The step in which securityDirectory is applied to a running cluster, with one round of restarts for each. `listen` opens the TLS ports beside the others. `connect` also uses TLS and tokens between servers. Both leave authentication off. Empty is the last step. Not in BookKeeper.";
     "tlsProviderFactoryClass" tls_provider_factory_class: String = "", "class", "Set to org.apache.bookkeeper.tls.TLSContextFactory to let clients upgrade their bookie connections to TLS. If empty, TLS is disabled.";
     "tlsKeyStoreType" tls_key_store_type: super::StoreType = "JKS", "type", "Format of the bookie's TLS key and certificate: PEM, JKS or PKCS12. A key store holds both, so tlsCertificatePath is not needed.";
     "tlsCertificatePath" tls_certificate_path: String = "", "file", "PEM file with the bookie's TLS certificate, followed by its intermediate CA certificates.";
@@ -208,7 +209,8 @@ keys! {
     "clientKeyStorePasswordPath" client_key_password_file: String = "", "file", "File with the password of clientKeyStore, if that is a key store.";
     "clientTrustStorePasswordPath" client_trust_password_file: String = "", "file", "File with the password of clientTrustStore, if that is a key store.";
     "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "Reject clients that have no certificate issued by a CA in tlsTrustStore (mTLS).";
-    "bookieAuthenticationEnabled" authenticates_clients: OptionalBool = "", "", "Admit to the bookie port only Hulse's servers and tools that can read the metadata store, and clients that tlsClientAuthentication has verified. If empty, this is on if a node with authentication has formed the cluster, or any of its bookies has started with true. Not in BookKeeper.";
+    "bookieAuthenticationEnabled" authenticates_clients: OptionalBool = "", "", "Admit to the bookie port only Hulse's servers and tools that can read the metadata store, and clients that tlsClientAuthentication has verified. The HTTP ports then need a token of `hulse shell httptoken`. If empty, this is on from when a broker of the cluster has authentication, or a bookie has started with true or with securityDirectory. Not in BookKeeper.";
+    "authenticateMetricsEndpoint" guards_metrics: OptionalBool = "", "", "While the bookie authenticates its clients, /metrics needs a token of `hulse shell httptoken`, unless this is false. Not in BookKeeper.";
     "onlySecureClientsAllowed" only_secure_clients: OptionalBool = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
     "tlsEnabledProtocols" tls_protocols: String = "", "", "Comma-separated TLS versions that the bookie port accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
     "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "Comma-separated TLS cipher suites that the bookie port accepts. If empty, all without known weaknesses are accepted.";

@@ -23,6 +23,7 @@
 //! - The reason why a key has no effect: `bookie_ignored` and `broker_ignored`.
 //! - The list of Pulsar's keys and their default values: `original.tsv`, read by `pulsar_keys`.
 //! - Security keys that prevent startup: `security_keys`. Keys whose values are hidden: `secrets`.
+//! - Whether a server may listen beyond loopback, and what it leaves open: `exposure`.
 //! - Keys that can change while a broker runs: `dynamic_keys`.
 //! - The output of `hulse config` and `docs/reference/keys.md`: `report`. What `hulse check-source` says about a key: `review`.
 //! - How `--memory-limit` is divided: [`memory`].
@@ -35,6 +36,7 @@ mod broker_ignored;
 mod cluster_keys;
 mod crate_settings;
 mod dynamic_keys;
+mod exposure;
 mod function_keys;
 mod keys;
 mod known_keys;
@@ -79,6 +81,7 @@ pub use proxy_keys::Proxy;
 pub use report::UnknownKey;
 pub use review::KeyVerdict;
 pub use secrets::is_secret;
+pub use security_directory::Rollout;
 pub use table::{AtLeastOne, Host, format_table};
 pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, OptionalBool, StoreType, Tls};
 pub use tracing_keys::TracingKeys;
@@ -240,6 +243,12 @@ pub enum ConfigError {
         "{key} is set but has no effect on its own: set {switch}=true to enforce it, or {switch}=false to run without it"
     )]
     SwitchNotSet { key: &'static str, switch: &'static str },
+    #[error(
+        "{key} lets other machines reach this server at {address}, and it has no authentication: secure it with \
+         securityDirectory=DIRECTORY or authenticationEnabled=true, or set authenticationEnabled=false to give all rights \
+         to whoever reaches it; for this machine alone, use the address 127.0.0.1"
+    )]
+    Exposed { key: String, address: String },
     #[error(transparent)]
     UnsupportedSecurityKey(#[from] UnsupportedSecurityKey),
 }
@@ -336,7 +345,7 @@ impl Values {
             values.by_key.iter().map(|(key, value)| (key.clone(), value.text.clone())).collect();
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
         values.by_key.values_mut().for_each(|value| value.substitute_variables(value_of));
-        values.set_security_defaults();
+        values.set_security_defaults()?;
         if process == ProcessKind::Node {
             values.set_node_defaults();
         }

@@ -2,9 +2,21 @@
 
 use std::path::Path;
 
-use super::{ProcessKind, Values};
+use super::table::{Parse, parse_one};
+use super::{ConfigError, ProcessKind, Values};
 
 const KEY: &str = "securityDirectory";
+const ROLLOUT_KEY: &str = "securityRollout";
+
+/// How far the directory applies. Servers of neighbouring steps can work with each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rollout {
+    /// The TLS ports are open beside the plaintext ones.
+    Listen,
+    /// The server also uses TLS and its tokens towards the others.
+    Connect,
+    Complete,
+}
 
 /// The role of the brokers. The operator does not list it as a superuser, and so cannot leave it out.
 pub(crate) const NODE_ROLE: &str = "hulse-node";
@@ -57,11 +69,57 @@ const PROXY: Defaults = &[
     ("brokerClientTrustCertsFilePath", "{dir}/{ca}"),
 ];
 
+/// These wait for the last step, because they refuse clients.
+const REFUSING: [&str; 5] =
+    ["webServicePort", "brokerServicePort", "servicePort", "kafkaListeners", "onlySecureClientsAllowed"];
+
+/// These are false until the last step.
+const SWITCHES: [&str; 2] = ["authenticationEnabled", "authorizationEnabled"];
+
+/// These wait until all servers have their TLS ports.
+const OUTGOING: [&str; 5] = [
+    "brokerClientTlsEnabled",
+    "brokerClientTrustCertsFilePath",
+    "bookkeeperTLSClientAuthentication",
+    "bookkeeperTLSTrustCertsFilePath",
+    "tlsEnabledWithBroker",
+];
+
+impl Parse for Rollout {
+    const EXPECTED: &'static str = "listen, connect or an empty value";
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "listen" => Some(Rollout::Listen),
+            "connect" => Some(Rollout::Connect),
+            "" => Some(Rollout::Complete),
+            _ => None,
+        }
+    }
+}
+
+impl Rollout {
+    /// Returns the default of a key in this step, given that of the last one.
+    fn default_of(self, key: &str, complete: &'static str) -> Option<&'static str> {
+        match self {
+            Rollout::Complete => Some(complete),
+            Rollout::Listen if OUTGOING.contains(&key) => None,
+            Rollout::Listen | Rollout::Connect if REFUSING.contains(&key) => None,
+            Rollout::Listen | Rollout::Connect => Some(if SWITCHES.contains(&key) { "false" } else { complete }),
+        }
+    }
+}
+
 impl Values {
     /// A key that is given keeps its value, unless a file has it empty or at Pulsar's default. Otherwise the line
     /// `authenticationEnabled=false` of Pulsar's `broker.conf` would leave the server open.
-    pub(super) fn set_security_defaults(&mut self) {
-        let Some(directory) = self.text(KEY).filter(|path| !path.is_empty()).map(str::to_owned) else { return };
+    pub(super) fn set_security_defaults(&mut self) -> Result<(), ConfigError> {
+        let rollout: Rollout = parse_one(self, ROLLOUT_KEY, "")?;
+        let Some(directory) = self.text(KEY).filter(|path| !path.is_empty()).map(str::to_owned) else {
+            return match rollout {
+                Rollout::Complete => Ok(()),
+                Rollout::Listen | Rollout::Connect => Err(self.bad_value(ROLLOUT_KEY, "securityDirectory beside it")),
+            };
+        };
         let authority = if Path::new(&directory).join("ca.pem").exists() { "ca.pem" } else { "cert.pem" };
         let parts: &[Defaults] = match self.process {
             ProcessKind::Standalone => &[PORTS, CLIENTS, STANDALONE],
@@ -70,8 +128,11 @@ impl Values {
             ProcessKind::Bookie => &[BOOKIE],
             ProcessKind::Proxy => &[PORTS, PROXY],
         };
-        for (key, text) in parts.concat() {
-            if self.is_used(key) && !self.overrides(key) {
+        for (key, complete) in parts.concat() {
+            if let Some(text) = rollout.default_of(key, complete)
+                && self.is_used(key)
+                && !self.overrides(key)
+            {
                 self.insert(
                     key.to_owned(),
                     &text.replace("{ca}", authority).replace("{dir}", &directory),
@@ -85,6 +146,7 @@ impl Values {
             let all = format!("{others},{NODE_ROLE}");
             self.insert("superUserRoles".to_owned(), &all, self.source("superUserRoles"));
         }
+        Ok(())
     }
 
     fn overrides(&self, key: &str) -> bool {
@@ -98,6 +160,22 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rollout_first_listens_then_connects_and_refuses_last() {
+        let collect = |sets: &[String]| Values::collect(ProcessKind::Node, None, std::iter::empty(), sets);
+        let keys = ["brokerServicePortTls", "brokerClientTlsEnabled", "brokerServicePort", "authenticationEnabled"];
+        for (step, expected) in [
+            ("listen", [Some("6651"), None, None, Some("false")]),
+            ("connect", [Some("6651"), Some("true"), None, Some("false")]),
+            ("", [Some("6651"), Some("true"), Some(""), Some("true")]),
+        ] {
+            let sets = [format!("securityRollout={step}"), "securityDirectory=/s".to_owned()];
+            let values = collect(&sets).unwrap();
+            assert_eq!(keys.map(|key| values.text(key)), expected, "{step}");
+            assert_eq!(collect(&sets[..1]).is_ok(), step.is_empty());
+        }
+    }
 
     #[test]
     fn chosen_keys_win_but_pulsars_defaults_do_not() {

@@ -12,7 +12,7 @@ use clap::Parser;
 use hulse_config::{Bookie as Keys, ProcessKind, Values};
 use tracing::info;
 
-use crate::bookie::{ClusterSettings, HttpPorts, log_ignored_keys, process_metrics, remote_config};
+use crate::bookie::{Admission, ClusterSettings, HttpPorts, log_ignored_keys, process_metrics, remote_config};
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::recovery_daemon::{self, BookieDecommissioner};
 use crate::starting_store::Starting;
@@ -57,6 +57,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     drop(checking);
     let starting_up = Starting::default();
     let store = starting_up.wrap(checked.clone());
+    let admission = Admission::start(keys, &*store, &cluster.root, false).await?;
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let stats = Arc::new(Stats::default());
     let decommissioner = BookieDecommissioner {
@@ -80,7 +81,11 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
             recovery_daemon::families(&metrics_stats).into_iter().chain(process_metrics()).collect()
         }),
     };
-    let web = ports.serve(http::auto_recovery_router(pages.clone()), http::auto_recovery_metrics(pages))?;
+    let web = ports.serve(
+        http::auto_recovery_router(pages.clone()),
+        http::auto_recovery_metrics(pages),
+        &admission.access(),
+    )?;
 
     cli_tools::print_line(&process::ready_line());
     cli_tools::print_line(&format!("  recovery  {}", identity.id));
@@ -89,10 +94,11 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
         cli_tools::print_line(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
     }
 
-    // Either branch shuts the process down, so nothing is lost when the other one is dropped.
+    // A branch that ends shuts the process down, so nothing is lost when the others are dropped.
     let result = runtime::select! {
         result = shutdown.wait_unless(checked.until_older()) => result,
         too_new = cluster_version::until_unsupported(&*store) => Err(too_new.into()),
+        never = admission.follow(&*store) => match never {},
     };
     monitor.stop();
     daemon.stop().await;

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use auto_recovery::Stats;
@@ -38,6 +38,7 @@ use bookkeeper_proto::identity::{Greeting, PLUGIN};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
+use cluster_version::Feature;
 use conditions::{Monitor, list};
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
 use ledger::directory::RemoteBookies;
@@ -49,6 +50,7 @@ use telemetry::Page;
 use thiserror::Error;
 use tracing::{info, warn};
 
+pub(crate) use self::admission::{Admission, close_all_ports};
 use self::folders::{Folders, Tiers};
 pub(crate) use self::folders::{cookie, has_cookie};
 pub(crate) use self::settings::{Budget, ClusterSettings, remote_config};
@@ -263,17 +265,17 @@ pub(crate) async fn serve(
     if setup.node.is_some() && keys.bookie_id.is_empty() {
         identity.id = moving::node_id(keys, &*store, &cluster_settings.root, &identity.id).await?;
     }
-    let (is_secured, members) =
-        (setup.node.is_some_and(|node| node.has_authentication), cluster_settings.root.cookies());
+    let is_secured = setup.node.map_or(!keys.security_directory.is_empty(), |node| node.has_authentication);
+    let members = cluster_settings.root.cookies();
     let is_first = is_secured && !has_cookie(keys) && store.children(&members).await?.is_empty();
     prepare(&store, &identity).await?;
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
     // The store may have been empty only because it was being restored.
     let is_first = is_first && store.children(&members).await?.iter().all(|member| *member == identity.id.0);
-    let port_key = admission::port_key(keys, &*store, &cluster.root, is_first).await?;
-    if is_secured {
-        admission::warn_of_open_access(keys, &cluster_settings, port_key.as_ref());
-    }
+    // The first bookie has no clients yet that it could lock out.
+    let closes_cluster = is_first || is_secured && cluster_version::stored(&*store).await?.allows(Feature::ClosedPorts);
+    let admission = Admission::start(keys, &*store, &cluster.root, closes_cluster).await?;
+    let port_key = admission.key();
 
     let mut folders = Folders::open(keys, machine, repairs.without_lost_folders || repairs.accept_lost_folders)?;
     let cookie = cookie(keys, &identity.id, cluster.instance_id.clone());
@@ -324,7 +326,8 @@ pub(crate) async fn serve(
     ));
     admission::save(port_key.as_ref(), &folders.paths())?;
     let comparing = Box::pin(doubts::start(setup, &store, (&cluster, &identity.id), &storage, &remote)).await?;
-    let (greeting, has_port_key) = (Some(greeting(cookie, claim.generation)), port_key.is_some());
+    let greeting = Some(greeting(cookie, claim.generation));
+    let port_key = port_key.map(OnceLock::from).unwrap_or_default();
     let wire_config = WireConfig { greeting, port_key, ..settings::wire(keys, address, &setup.budget)? };
     let has_tls = wire_config.tls.is_some();
     let wire_stats = Arc::new(WireStats::default());
@@ -374,6 +377,9 @@ pub(crate) async fn serve(
     let disks = DiskForecast::start(&storage, keys.disk_usage_threshold.0, spaces);
     let (of_disks, of_etcd) = (disks.clone(), [etcd.clone()]);
     let monitor = monitoring::start(&identity.id.0);
+    if is_secured {
+        admission.report_open_access(&cluster_settings, &monitor, &identity.host);
+    }
     recovery_daemon::check_marks(&monitor, &store, &cluster.root, &recovery_stats);
     // A node has its conditions on the broker's port.
     let checks = setup.node.is_none().then(|| monitor.clone());
@@ -423,8 +429,7 @@ pub(crate) async fn serve(
     };
     let api = http::bookie_router(pages.clone()).merge(admin::bookie_trace_routes());
     // `pages` owns the tasks of garbage collection and health, so it must outlive routers that no port serves.
-    let web =
-        web.serve(if has_port_key { http::without_ledgers(api) } else { api }, http::bookie_metrics(pages.clone()))?;
+    let web = web.serve(api, http::bookie_metrics(pages.clone()), &admission.access())?;
     lifecycle.is_ready.store(true, Ordering::Relaxed);
 
     if machine.has_output() && setup.node.is_none() {
@@ -436,12 +441,14 @@ pub(crate) async fn serve(
         }
     }
 
-    // Each branch shuts the process down, so nothing is lost when the others are dropped.
+    // A branch that ends shuts the process down, so nothing is lost when the others are dropped.
     let failure: Option<AnyError> = runtime::select! {
         result = serving(running) => result.err(),
         reason = track_health(&mut states, &registrar) => Some(ReadOnlyDisabledError { reason }.into()),
         older = checked.until_older() => Some(older.into()),
         too_new = cluster_version::until_unsupported(&*checked) => Some(too_new.into()),
+        never = Box::pin(admission.follow(&*checked)) => match never {},
+        never = Box::pin(admission.close_in_time(&server, &pages.folders)) => match never {},
     };
     lifecycle.is_stopping.store(true, Ordering::Relaxed);
     monitor.stop();
@@ -503,7 +510,7 @@ pub(crate) async fn serve_without_metadata(
     storage.set_read_only(true);
     let config = WireConfig {
         greeting: moving::stored_cookie(keys).map(|cookie| greeting(cookie, 0)),
-        port_key: admission::saved_key(keys, &folders.paths())?,
+        port_key: admission::saved_key(keys, &folders.paths())?.map(OnceLock::from).unwrap_or_default(),
         ..settings::wire(keys, reserved.address, &setup.budget)?
     };
     let served = Arc::clone(&storage);

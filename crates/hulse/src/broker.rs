@@ -40,6 +40,7 @@ use self::outages::ProofCollector;
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
+use crate::exposure::{self, store::Store};
 use crate::frontend::{self, BookieMetrics, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::lifecycle::Replicas;
@@ -64,7 +65,7 @@ A cluster on this machine, with one bookie and ZooKeeper at its usual port:
   hulse initialize-cluster-metadata --cluster demo --metadata-store zk:localhost:2181 \\
         --web-service-url http://localhost:8080 --broker-service-url pulsar://localhost:6650
   hulse bookie --set metadataServiceUri=metadata-store:zk:localhost:2181 --set advertisedAddress=localhost --set allowLoopback=true
-  hulse broker --set clusterName=demo --set metadataStoreUrl=zk:localhost:2181 --set advertisedAddress=localhost \\
+  hulse broker --set clusterName=demo --set metadataStoreUrl=zk:localhost:2181 --set bindAddress=127.0.0.1 \\
         --set managedLedgerDefaultEnsembleSize=1 --set managedLedgerDefaultWriteQuorum=1 --set managedLedgerDefaultAckQuorum=1
 
 More brokers join with the same settings, on other ports or machines. They spread the topics among themselves by load,
@@ -187,6 +188,11 @@ pub(crate) fn configure(
     let functions =
         FunctionsConfig::read(&mut values, args.functions_worker_conf.as_deref(), args.conf.as_deref(), None)?;
     let config = Config::parse(&values, functions)?;
+    if machine.has_neighbours() {
+        // A missing cluster is the more useful error.
+        ClusterSettings::from_keys(&config.keys)?;
+        exposure::check(&values)?;
+    }
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();
         serve(&config, (args.limit.budget(machine), args.limit.size(machine)), None, machine, shutdown).await
@@ -199,6 +205,12 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     outbound_tls::to_bookies(&BookieTls::parse(values)?)?;
     offloading::config(&OffloadKeys::parse(values)?)?;
     frontend::check(&ServingKeys::parse(values)?, &PortConfig::parse(values)?)
+}
+
+/// Returns the metadata stores that a configuration names.
+pub(crate) fn stores(values: &Values) -> Result<Vec<Store>, AnyError> {
+    let keys = Cluster::parse(values)?;
+    Ok(stores::configured(&ClusterSettings::from_keys(&keys)?, &keys))
 }
 
 pub(crate) async fn serve(
@@ -214,6 +226,8 @@ pub(crate) async fn serve(
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
     let (offloading, budget) = Offloading::new(offload_keys, budget, machine)?;
     let host = advertised_host(&keys.advertised_address, keys.bind_address.0)?;
+    let is_secured = port_config.common.authentication.keys.is_enabled;
+    let judges_stores = is_secured && !exposure::is_loopback(&host);
     crate::ipv6::listen_if_needed_for(&host);
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let starting = Starting::default();
@@ -290,6 +304,13 @@ pub(crate) async fn serve(
     monitoring::check_store(&running.monitor, &*stores.bookkeeper);
     monitoring::check_way_to_bookies(&running.monitor, &running.broker.config().broker_id, &bookies.ledgers);
     stores.forecasts.iter().for_each(|etcd| etcd.add_check_to(&running.monitor));
+    if judges_stores {
+        stores::configured(&cluster_settings, keys).into_iter().for_each(|store| store.add_check_to(&running.monitor));
+    }
+    let closing = is_secured.then(|| {
+        let closing = crate::bookie::close_all_ports(stores.all.clone(), stores.bookkeeper.clone());
+        runtime::spawn(TaskKind::Critical("closing the ports of the bookies"), closing)
+    });
     if let Some(node) = node {
         let (path, id) = (format!("{}/{}", broker::NODE_BROKERS, node.bookie.id), &running.broker.config().broker_id);
         if let Err(error) = stores.bookkeeper.put(&path, id.clone().into(), Expected::Any).await {
@@ -329,6 +350,7 @@ pub(crate) async fn serve(
     arrivals.abort();
     load_manager.abort();
     failover.inspect(|task| task.abort());
+    closing.inspect(|task| task.abort());
     stores.close().await;
     bookies.close();
     if node.is_none() {

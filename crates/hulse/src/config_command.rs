@@ -6,8 +6,9 @@ use clap::{Args, Subcommand};
 use conditions::Findings;
 use hulse_config::{ProcessKind, Values};
 
-use crate::process::AnyError;
-use crate::{bookie, broker, listeners, monitoring, node, proxy, standalone};
+use crate::exposure::store::Store;
+use crate::process::{self, AnyError};
+use crate::{bookie, broker, exposure, listeners, monitoring, node, proxy, standalone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -19,12 +20,13 @@ pub(crate) enum Command {
         #[arg(long)]
         all: bool,
     },
-    /// Validate values, their combinations, certificates and keys as at startup, without touching any port, data
-    /// directory or server
+    /// Validate values, their combinations, certificates and keys as at startup, without touching any port or data
+    /// directory
     Check {
         #[command(flatten)]
         given: ConfigSources,
-        /// Also fail on warnings, such as for keys that are unknown or have no effect, and for certificates that expire
+        /// Also fail on warnings: keys that are unknown or have no effect, certificates that expire, and what is open to
+        /// other machines. This also asks etcd for its version, and whether it demands credentials
         #[arg(long)]
         strict: bool,
     },
@@ -61,12 +63,10 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
                 ProcessKind::Proxy => proxy::check(&values)?,
                 ProcessKind::Node => node::check(&mut values)?,
             }
-            let mut found = Findings::default();
-            monitoring::judge_certificates(&mut found, "this configuration");
-            for (_, case) in found.cases() {
-                cli_tools::print_error(&format!("warning: {}", case.cause));
-            }
-            if strict && !(values.warnings().is_empty() && found.is_empty()) {
+            exposure::check(&values)?;
+            let warnings = warnings_about_deployment(&values, strict)?;
+            warnings.iter().for_each(|warning| cli_tools::print_error(&format!("warning: {warning}")));
+            if strict && !(values.warnings().is_empty() && warnings.is_empty()) {
                 return Err("--strict allows no warnings".into());
             }
             format!("`hulse {}` accepts this configuration", given.process.name())
@@ -75,6 +75,39 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
     };
     cli_tools::print_line(&text);
     Ok(())
+}
+
+/// Judges the certificates that the checks have loaded, the ports and the metadata stores.
+fn warnings_about_deployment(values: &Values, asks_stores: bool) -> Result<Vec<String>, AnyError> {
+    let mut found = Findings::default();
+    monitoring::judge_certificates(&mut found, "this configuration");
+    let mut warnings = Vec::from_iter(found.cases().into_iter().map(|(_, case)| case.cause.clone()));
+    warnings.extend(values.open_access().into_iter().map(str::to_owned));
+    let stores: Vec<Store> = match values.process() {
+        ProcessKind::Standalone => Vec::new(),
+        ProcessKind::Broker | ProcessKind::Node => broker::stores(values)?,
+        ProcessKind::Bookie => vec![bookie::ClusterSettings::from_keys(&hulse_config::Bookie::parse(values)?)?.store()],
+        ProcessKind::Proxy => proxy::stores(values)?,
+    };
+    for store in stores {
+        let address = &store.address;
+        if store.lacks_credentials() {
+            warnings.push(format!(
+                "anyone who reaches the metadata store {address} can gain all rights: make it demand credentials, and name \
+                 them in metadataStoreConfigPath"
+            ));
+        }
+        if asks_stores {
+            process::block_on(async {
+                match store.warnings_of_members().await? {
+                    Some(of_members) => warnings.extend(of_members),
+                    None => cli_tools::print_error(&format!("note: {address} does not answer, so it was not judged")),
+                }
+                Ok(())
+            })?;
+        }
+    }
+    Ok(warnings)
 }
 
 impl ConfigSources {

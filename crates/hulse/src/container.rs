@@ -23,6 +23,11 @@ pub(crate) fn default_data_dir(name: &str) -> PathBuf {
     volume().filter(|_| matches!(relative.try_exists(), Ok(false))).map_or(relative, |volume| volume.join(name))
 }
 
+/// Whether the process runs in one of Hulse's images.
+pub(crate) fn is_image() -> bool {
+    volume().is_some()
+}
+
 /// Whether the host decides who reaches the ports, by publishing them. In Kubernetes, other pods reach every port.
 pub(crate) fn has_published_ports() -> bool {
     volume().is_some() && !is_in_kubernetes()

@@ -12,6 +12,7 @@ use authentication::{Authenticator, BadSettings};
 use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, TransactionsConfig};
 use cli_common::terminal::print_line;
 use client::ClientOptions;
+use cluster_version::Feature;
 use conditions::Monitor;
 use hulse_config::memory::Budget;
 use hulse_config::{
@@ -43,7 +44,7 @@ use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
-use crate::{audit, features, monitoring, release, samples};
+use crate::{audit, exposure, features, monitoring, release, samples};
 
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
@@ -372,6 +373,16 @@ impl Frontend {
         broker_checks::add_to(&monitor, &broker, keys.expose_bundles_metrics);
         if let Some((_, http)) = &ports.authentication {
             monitoring::check_authentication(&monitor, http.authenticator.clone());
+        }
+        match &ports.authentication {
+            _ if is_loopback => {}
+            None => exposure::watch_port(&monitor, host, "all topics", || true),
+            Some((_, http)) if http.authenticates_metrics.is_none() => {
+                let broker = broker.clone();
+                let is_open = move || !broker.cluster_version().allows(Feature::ClosedPorts);
+                exposure::watch_port(&monitor, host, "the metrics", is_open);
+            }
+            Some(_) => {}
         }
         if let Some(worker) = &worker {
             functions::check_instances(&monitor, worker);

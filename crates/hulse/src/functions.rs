@@ -409,6 +409,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         &listener.broker_client_tls,
         credentials,
     )?;
+    crate::exposure::check(values)?;
     let address = keys.bind_address.0;
     let mut sockets = vec![(listeners::listen_at(address, keys.port, "workerPort")?, None)];
     if tls_ports::key_requiring_tls(&listener.tls).is_some() {
@@ -431,6 +432,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         metadata_remote::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
     // A worker has no credentials for the store, so it may not be allowed to read the brokers' nodes.
     crate::release::check_supports(&*store).await?;
+    let in_force = cluster_version::stored(&*store).await.unwrap_or(cluster_version::ClusterVersion::NEWEST);
     let _credentials = match &authentication {
         Some(admin::Authentication { authenticator, .. }) => {
             authenticator.accept_internal_tokens(key_source(store.clone()));
@@ -452,7 +454,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         uses_https,
         client,
         is_authentication_enabled: authentication.is_some(),
-        rights: Rights::Own(authorization),
+        rights: Rights::Own(authorization.clone()),
         ..defaults
     });
     worker.start();
@@ -467,7 +469,15 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     let limits = config.with_uploads(listener.limits.http_limits(process::max_open_files()));
     let web = runtime::spawn(
         TaskKind::Critical("HTTP server"),
-        admin::serve_extension(listeners, limits, authentication, worker.clone(), Box::pin(std::future::pending())),
+        admin::serve_extension(
+            listeners,
+            limits,
+            authentication,
+            authorization,
+            in_force,
+            worker.clone(),
+            Box::pin(std::future::pending()),
+        ),
     );
 
     let result = shutdown.wait_unless(cluster_version::until_unsupported(&*store)).await;

@@ -31,6 +31,8 @@
 // - When a server is ready, and whether it can be stopped: `lifecycle`.
 // - Ports and listeners that standalone and broker share: `frontend`; their certificates: `tls_ports`; TLS to
 //   bookies and other brokers: `outbound_tls`.
+// - Whether a server may listen beyond loopback, and what it leaves open: `exposure`; who may use a bookie:
+//   `bookie::admission`.
 // - The REST API, WebSockets and console of a broker: `http_api`.
 // - The keys, ports and start of Kafka, MQTT, AMQP and RocketMQ: `listeners`.
 // - Signals, and what else all servers have in common: `process`; secrets on the command line: `process_list`; log
@@ -83,6 +85,7 @@ mod container;
 mod control;
 mod data_folder;
 mod embedded;
+mod exposure;
 mod features;
 mod files;
 mod frontend;

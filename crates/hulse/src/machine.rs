@@ -53,6 +53,11 @@ pub(crate) trait Machine: Sync {
         BookieConfig::default()
     }
 
+    /// Whether machines outside the cluster may reach its ports.
+    fn has_neighbours(&self) -> bool {
+        false
+    }
+
     /// Whether the process prints to standard output that it is ready.
     fn has_output(&self) -> bool;
 }
@@ -119,6 +124,10 @@ impl Machine for RealMachine {
     fn memory(&self) -> Option<ByteSize> {
         let pretended = std::env::var(TEST_MEMORY).ok().and_then(|text| text.parse().ok());
         platform::machine::memory_bytes().map(|bytes| pretended.unwrap_or(ByteSize(bytes)))
+    }
+
+    fn has_neighbours(&self) -> bool {
+        true
     }
 
     fn has_output(&self) -> bool {

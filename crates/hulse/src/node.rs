@@ -76,8 +76,9 @@ const SHARED_METRICS: [&str; 8] = [
     after_help = "\
 This on each of three machines is a whole cluster, which survives the loss of one of them:
 
-  hulse node --data-dir /var/lib/hulse/node --set metadataStoreUrl=etcd:http://etcd:2379
+  hulse node --data-dir /var/lib/hulse/node --set metadataStoreUrl=etcd:http://etcd:2379 --set securityDirectory=/etc/hulse/keys
 
+With authenticationEnabled=false in place of that directory, whoever reaches the nodes has all rights.
 Nodes on one machine need their own brokerServicePort, webServicePort and bookiePort."
 )]
 pub(crate) struct Args {
@@ -241,6 +242,9 @@ pub(crate) fn configure(
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
     let mut values = args.protocols.read(ProcessKind::Node, args.sources.conf.as_deref(), &args.sources.sets)?;
     let settings = Settings::new(&mut values, args, machine)?;
+    if machine.has_neighbours() {
+        crate::exposure::check(&values)?;
+    }
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();
         Box::pin(serve(args, &settings, machine, shutdown)).await

@@ -14,6 +14,7 @@ use thiserror::Error;
 use tls::ServerTls;
 use tracing::{debug, info, warn};
 
+use crate::exposure::store::Store;
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::{listeners, outbound_tls, samples, tls_ports};
 
@@ -67,12 +68,21 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let values = Values::read(listeners::known_keys(), ProcessKind::Proxy, args.conf.as_deref(), &args.sets)?;
     args.log.start();
     values.warn_about_unused_keys();
-    process::start_and_serve(async |shutdown| serve(ProxyConfig::from_values(&values)?, shutdown).await)
+    process::start_and_serve(async |shutdown| {
+        let config = ProxyConfig::from_values(&values)?;
+        crate::exposure::check(&values)?;
+        serve(config, shutdown).await
+    })
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     ProxyConfig::from_values(values).map(drop)
+}
+
+/// Returns the metadata store that a configuration names, if any.
+pub(crate) fn stores(values: &Values) -> Result<Vec<Store>, AnyError> {
+    Ok(Vec::from_iter(store(&Keys::parse(values)?)?.map(|(address, options)| Store { address, options })))
 }
 
 async fn serve(

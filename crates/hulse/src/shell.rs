@@ -41,6 +41,8 @@ fn serve(args: Args) -> Result<(), (String, u8)> {
     }
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;
+    // In this step, some bookies offer no TLS yet.
+    settings.tls.take_if(|_| values.text("securityRollout") == Some("listen"));
     if let Some(files) = &mut settings.tls {
         open_key_stores(&values, files).map_err(|error| (cli_tools::chain(&error), 1))?;
     }

@@ -82,6 +82,7 @@ struct MetadataStopped {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let (config, values) = configure(&args)?;
+    crate::exposure::check(&values)?;
     args.limit.fit_allocators();
     args.log.start_with(Console::Served);
     values.warn_about_unused_keys();

@@ -50,6 +50,11 @@
 {{- if and $isBroker ($values.authentication).enabled }}
 {{ include "hulse.authenticationKeys" $values.authentication }}
 {{- end }}
+{{- /* The probes of a bookie read its metrics, which name no tenant and no topic. */}}
+{{- if and (eq .component "bookie") ($values.authentication).enabled }}
+bookieAuthenticationEnabled: true
+authenticateMetricsEndpoint: false
+{{- end }}
 {{- if include "hulse.zoneLabel" .root }}
 {{- if $isBroker }}
 bookkeeperClientMinNumRacksPerWriteQuorum: 3

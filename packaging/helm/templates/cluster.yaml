@@ -75,7 +75,7 @@
 {{- end }}
 
 {{- range $component, $config := $hasNodes | ternary dict (dict "bookie" $bookie "autorecovery" $autorecovery) }}
-{{- /* The metrics are served once a bookie is registered. The admin API has no authentication and is off by default. */}}
+{{- /* The metrics are served once a bookie is registered. The admin API is off by default. */}}
 {{- $ports := dict "metrics" ($config.prometheusStatsHttpPort | default 8000) }}
 {{- $check := "httpGet: { path: /metrics, port: metrics }" }}
 {{- if eq (include "hulse.value" $config.httpServerEnabled) "true" }}

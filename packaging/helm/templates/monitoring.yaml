@@ -15,6 +15,12 @@
 {{- $trust := dict "serverName" (printf "%s.%s.svc" .Release.Name .Release.Namespace) "ca" (dict "secret" (dict "name" .Values.tls.secret "key" "ca.crt")) }}
 {{- $web = merge (dict "port" "https" "scheme" "https" "tlsConfig" $trust) $web }}
 {{- end }}
+{{- $config := .Values.config }}
+{{- if $isCluster }}{{ $config = (get .Values (include "hulse.server" .)).config }}{{ end }}
+{{- $hasCredentials := pick ($monitoring.webEndpoint | default dict) "authorization" "basicAuth" "bearerTokenSecret" "oauth2" }}
+{{- if and (.Values.authentication).enabled (not $hasCredentials) (ne (include "hulse.value" ($config).authenticateMetricsEndpoint) "false") }}
+{{- fail "with authentication, monitoring.podMonitor needs a token: set monitoring.webEndpoint.authorization.credentials to the name and key of a Secret with the token of one of readOnlyRoles, or set the key authenticateMetricsEndpoint to false" }}
+{{- end }}
 {{- $endpoints := list (merge (deepCopy $monitoring.webEndpoint) $web) }}
 {{- if eq .Values.mode "cluster" }}
 {{- $endpoints = append $endpoints (merge (deepCopy $monitoring.bookieEndpoint) (dict "port" "metrics" "path" "/metrics")) }}

@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import ssl
 import struct
 import subprocess
 import urllib.error
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.long
 # No ledger is closed or copied before the fault.
 UNREPAIRED = FEW_PARTITIONS | {"lostBookieRecoveryDelay": 600, "managedLedgerDefaultAckQuorum": 2, "zkTimeout": 60_000}
 MESSAGES = 50
+VERSION_NODE = b"/hulse/cluster-version-1"
 
 
 def owner_first(site, **settings):
@@ -209,12 +211,19 @@ def test_verify_reports_entries_beyond_the_recorded_end(tmp_path):
             assert found == expected
 
 
-def admits_strangers(node):
-    """Reads an entry as a Java client does, in version 2 of the protocol."""
-    with socket.create_connection((node.host.address, node.settings["bookiePort"]), 120) as connection:
+def admits_strangers(node, trusted=None):
+    """Reads an entry as a Java client does, in version 2 of the protocol. With a CA's file, it first starts TLS."""
+    connection = socket.create_connection((node.host.address, node.settings["bookiePort"]), 120)
+    if trusted:
+        start_tls = bytes.fromhex("0a06080310091800d20600")
+        connection.sendall(struct.pack(">I", len(start_tls)) + start_tls)
+        connection.recv(*struct.unpack(">I", connection.recv(4, socket.MSG_WAITALL)), socket.MSG_WAITALL)
+        context = ssl.create_default_context(cafile=trusted)
+        connection = context.wrap_socket(connection, server_hostname=node.host.address)
+    with connection:
         connection.sendall(struct.pack(">IBBHqq", 20, 2, 2, 0, 0, 0))
         unauthorized = 102
-        return struct.unpack(">8xI", connection.recv(12, socket.MSG_WAITALL)) != (unauthorized,)
+        return struct.unpack(">8xI", connection.makefile("rb").read(12)) != (unauthorized,)
 
 
 def secure(folder, *nodes):
@@ -260,19 +269,24 @@ def test_a_new_cluster_with_authentication_closes_its_bookie_ports(tmp_path):
             assert "nothing was changed" in tool(first, "metadata", "restore", tmp_path / "backup")
 
 
-def test_an_existing_cluster_warns_and_closes_its_ports_one_by_one(tmp_path):
+@pytest.mark.parametrize("version", [b"0.8", b"0.9"])
+def test_an_existing_cluster_closes_its_ports_once_its_version_allows_that(tmp_path, version):
     with running_nodes(tmp_path) as nodes:
         first, second = nodes.start(2, **FEW_PARTITIONS)
         nodes.announce(AFTER_A_FAULT)
-        secure(tmp_path, first, second)
         second.stop()
         first.stop()
+        nodes.etcd("put", key=VERSION_NODE, value=version)
+        secure(tmp_path, first, second)
         second.start(wait=False)
-        until(lambda: "anyone who reaches the bookie port" in second.log_text(), 120)
-        first.settings["bookieAuthenticationEnabled"] = True
         first.start()
         until(second.healthy, 120)
-        assert admits_strangers(second) and not admits_strangers(first)
+        if version == b"0.8":
+            assert "anyone who reaches the bookie port" in second.log_text()
+            assert admits_strangers(first) and admits_strangers(second)
+            assert first.call("POST", "/admin/v2/hulse/cluster-version")[0] < 300
+        until(lambda: not admits_strangers(first) and not admits_strangers(second), 120)
+        until(lambda: first.healthy() and second.healthy(), 120)
 
 
 def test_the_tools_take_the_configuration_of_a_node_whose_bookie_has_tls(tmp_path):

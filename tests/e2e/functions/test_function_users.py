@@ -104,7 +104,7 @@ def test_log_and_status_say_why_a_function_does_not_run(configured, tmp_path):
     restart(functionsDirectory="/nonexistent")
     says("is not a file in functionsDirectory")
     server.announce("functions and connectors do not run")
-    restart(bindAddress="0.0.0.0")
+    restart(bindAddress="0.0.0.0", authenticationEnabled="false")
     says("functions and connectors do not run", "functionsWorkerEnabled")
 
 

@@ -296,7 +296,7 @@ def test_rights_of_callers_and_of_functions(configured, tmp_path):
 
 def test_the_worker_is_off_or_refuses_browsers_where_it_has_no_authentication(configured):
     assert configured("-nfw").call("GET", PATH)[0] == 409
-    assert configured(bindAddress="0.0.0.0").call("GET", PATH)[0] == 409
+    assert configured(bindAddress="0.0.0.0", authenticationEnabled="false").call("GET", PATH)[0] == 409
     server = configured()
     assert server.call("GET", PATH) == (200, "[]")
     for headers in ({"Origin": "http://example.com"}, {"Host": "example.com"}):

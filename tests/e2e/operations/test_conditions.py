@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import pathlib
 import re
 import resource
+import shutil
 import signal
 import subprocess
 import threading
@@ -24,7 +26,7 @@ from pulsar_support import connected
 from reference import APP, OWNER, running_reference
 
 # These depend on the machine that runs the test.
-OF_THE_MACHINE = re.compile("Latency|SyncSlow|DiskFilling|DiskFullSoon")
+OF_THE_MACHINE = re.compile("Latency|SyncSlow|DiskFilling|DiskFullSoon|EtcdOutdated")
 
 
 def run(*command):
@@ -78,6 +80,7 @@ def test_an_expired_certificate_fails_the_strict_check_and_the_health_command(co
         "tlsCertificatePath": certificate,
         "tlsKeyStore": key,
         "metadataServiceUri": "metadata-store:memory:local",
+        "bookieAuthenticationEnabled": "true",
     }
 
     def check(process, keys, *options):
@@ -132,6 +135,34 @@ def test_a_missing_member_and_an_outage_of_etcd(tmp_path):
         )
         etcd.start()
         until_open(node, [])
+
+
+@pytest.mark.long
+def test_etcd_is_outdated_until_its_members_are_upgraded(tmp_path):
+    """The installed program plays both releases, with another version written into its copy."""
+
+    def run_as(patch):
+        version = cluster.etcd_version()
+        series, own = version.rsplit(".", 1)
+        program = tmp_path / f"etcd-{patch}"
+        content = pathlib.Path(shutil.which("etcd")).read_bytes()
+        program.write_bytes(content.replace(version.encode(), f"{series}.{patch * len(own)}".encode()))
+        program.chmod(0o755)
+        etcd.processes[2].kill()
+        etcd.processes[2].wait()
+        command = [program, *etcd.command(2, etcd.folder / "2")[1:]]
+        etcd.processes[2] = subprocess.Popen(command, stderr=subprocess.DEVNULL)
+
+    def listed():
+        cases = node.get("/admin/v2/alerts")["alerts"].get("HulseEtcdOutdated", {}).get("worst", [])
+        return ["HulseEtcdOutdated" for case in cases if case["member"] == f"http://{etcd.servers[2]}"]
+
+    with running_nodes(tmp_path, lambda folder: EtcdEnsemble(folder, "127.0.0.1").start()) as nodes:
+        (node,), etcd = nodes.start(1, transactionCoordinatorEnabled=False), nodes.server
+        node.announce(AFTER_A_FAULT)
+        run_as("1")
+        with curing(node, "HulseEtcdOutdated", listed=listed):
+            run_as("9")
 
 
 @pytest.mark.long

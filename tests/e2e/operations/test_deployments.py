@@ -9,7 +9,7 @@ import subprocess
 import pulsar
 import pytest
 import rocketmq_support
-from certificates import Authority
+from certificates import Authority, openssl
 from containers import PACKAGING, Deployment, compose_services, hook, pods, render_chart, tool
 from every_protocol import publish_amqp, publish_kafka, publish_mqtt
 from hulse import BINARY
@@ -172,6 +172,7 @@ def test_the_chart_refuses_values_that_cannot_work(tmp_path):
         ({"tls": {"enabled": True}}, "needs tls.secret"),
         ({"tls": {"enabled": "false"}}, "boolean"),
         ({"authentication": {"enabled": True}}, "needs authentication.secret"),
+        ({"authentication": {"enabled": True, "secret": "s"}, "monitoring": {"podMonitor": True}}, "needs a token"),
         ({"resources": {"limits": {"memory": "512m"}}}, "at least 86Mi"),
         ({"protocols": {"externalDomain": "example.com"}}, "use config.advertisedAddress"),
         ({"mode": "nodes", "protocols": {"nodePorts": {"kafka": 31000}}}, "needs protocols.kafka"),
@@ -287,6 +288,7 @@ def test_the_switches_secure_every_protocol(tmp_path, mode, role):
             rocketmq_support.succeeded(client.send("r", b"hello"))
             client.close()
         assert running.complaints_about_keys() == []
+        assert running.strict_warnings() == []
 
 
 @pytest.mark.long
@@ -311,6 +313,17 @@ def test_the_compose_file_of_nodes_runs_a_cluster(tmp_path):
     with Deployment(tmp_path, compose_services("-f", PACKAGING / "cluster/nodes.yaml")) as running:
         exchange(f"pulsar://{running.start().address('proxy', 6650)}")
         assert running.complaints_about_keys() == []
+
+
+def test_the_secured_compose_files_pass_the_strict_check(tmp_path):
+    certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    names = ["-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost"]
+    names += ["-addext", "basicConstraints=critical,CA:FALSE"]
+    openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", 365, "-keyout", key, "-out", certificate, *names)
+    files = [f"--file={PACKAGING}/cluster/{name}.yaml" for name in ("nodes", "secure", "etcd-tls")]
+    secrets = {"HULSE_CERTIFICATE": certificate.read_text(), "HULSE_PRIVATE_KEY": key.read_text()}
+    with Deployment(tmp_path, compose_services(*files, HULSE_SECRET_KEY=KEY, **secrets)) as running:
+        assert running.start("metadata").strict_warnings() == []
 
 
 def test_only_the_pods_of_the_release_reach_the_bookie_of_a_node(tmp_path):

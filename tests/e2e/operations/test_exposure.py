@@ -87,7 +87,7 @@ def test_each_service_keeps_its_temporary_files_on_a_disk():
 def test_the_service_of_a_broker_keeps_functions_in_its_writable_directory(tmp_path):
     unit = dict(re.findall(r"^(\w+)=(.*)", (PACKAGING / "hulse-broker.service").read_text(), re.MULTILINE))
     assert unit["WorkingDirectory"] == "/var/lib/" + unit["StateDirectory"]
-    keys = f"{STORE} --set clusterName=hulse --set advertisedAddress=127.0.0.1 --set enablePackagesManagement=true"
+    keys = f"{STORE} --set clusterName=hulse --set bindAddress=127.0.0.1 --set enablePackagesManagement=true"
     keys += "".join(f" --set managedLedgerDefault{key}=1" for key in ("EnsembleSize", "WriteQuorum", "AckQuorum"))
     node = f"hulse node {keys} --set brokerServicePort=16650 --set webServicePort=18080"
     broker = f"mkdir state\nenv -C state hulse broker {keys} --set functionsWorkerEnabled=true"

@@ -91,7 +91,7 @@ def test_which_servers_check(configured, tmp_path, kind):
     security = Security(tmp_path)
     settings = {
         "all allowed": {"httpAllowedOrigins": "*"},
-        "beyond loopback": {"bindAddress": "0.0.0.0"},
+        "beyond loopback": {"bindAddress": "0.0.0.0", "authenticationEnabled": "false"},
         "authenticated": security.settings,
         "anonymous": security.settings | {"anonymousUserRole": "guest"},
     }

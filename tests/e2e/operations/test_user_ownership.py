@@ -109,7 +109,7 @@ def test_the_next_user_of_a_name_has_nothing_of_the_old_one(reference, deleted):
         blue.run(line)
     group = f"resource=Group&name=mailers&isPrefix=false&role={name}&host=*&operation=Read&allows=true"
     assert blue.boss.call("PUT", f"/admin/v2/kafka/acls?namespace={blue.name}/n&{group}")[0] == 200
-    reference.admin("tenants", "update", blue.name, "--admin-roles", f"{blue.role},{name}")
+    reference.admin("tenants", "update", red.name, "--admin-roles", f"{red.role},{name}")
 
     def connect(password):
         """Returns a client with a persistent session, and whether that was there."""

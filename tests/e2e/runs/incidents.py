@@ -236,6 +236,7 @@ def pending_pod(folder: pathlib.Path) -> None:
         (server,) = reference.all
         discover(server)
         scrape["tls_config"] = {"ca_file": reference.keys.trusted}
+        scrape["authorization"] = {"credentials_file": str(reference.keys.folder / "admin.token")}
         config = {
             "global": {"scrape_interval": "15s", "evaluation_interval": "15s"},
             "rule_files": ["alerts.yaml", "servers.yaml"],

@@ -181,7 +181,7 @@ def debian(packages: Packages, folder: pathlib.Path) -> None:
         users = dict(re.findall(r"^(\w+):x:(\d+:\d+)", (root / "etc/passwd").read_text(), re.MULTILINE))
         state = f"/var/lib/{units['hulse']['StateDirectory']}"
         output("buildah", "run", container, "install", "--directory", "--owner=hulse", "--mode=700", state)
-        store = "metadataStoreUrl=etcd:http://127.0.0.1:2379 advertisedAddress=127.0.0.1"
+        store = "metadataStoreUrl=etcd:http://127.0.0.1:2379 bindAddress=127.0.0.1"
         quorums = " ".join(f"managedLedgerDefault{key}=1" for key in ("EnsembleSize", "WriteQuorum", "AckQuorum"))
         for name, keys in {
             "node": f"{store} brokerServicePort=16650 webServicePort=18080",

@@ -52,6 +52,7 @@ def watching(folder: pathlib.Path, reference: Reference) -> Iterator[Prometheus]
     assert ":8443" not in config, config
     folder.mkdir()
     shutil.copy(reference.keys.trusted, folder / "ca.pem")
+    (folder / "prometheus.token").write_text(reference.all[0].headers["Authorization"].split()[1])
     with running(folder, config) as prometheus:
         yield prometheus
 

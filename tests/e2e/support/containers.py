@@ -171,6 +171,7 @@ def compose_services(*options, **variables):
         entrypoint = service.get("entrypoint") or (["hulse"] if service["image"] == "hulse:latest" else [])
         secrets = [secret["source"] for secret in service.get("secrets", [])]
         files = {f"/run/secrets/{name}": variables[project["secrets"][name]["environment"]] for name in secrets}
+        files |= {one["target"]: project["configs"][one["source"]]["content"] for one in service.get("configs", [])}
         probes = [service["healthcheck"]["test"][1:]] if "healthcheck" in service else []
         command = entrypoint + (service.get("command") or [])
         found[name] = Container(name, [name], command, service.get("environment", {}), files, probes, after=after)
@@ -245,15 +246,18 @@ class Deployment:
     def log(self, name):
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
+    def mount(self, container):
+        (self.folder / container.name / "data").mkdir(parents=True, exist_ok=True)
+        for path, content in container.files.items():
+            file = self.folder / container.name / path.lstrip("/")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(content if "/secrets/" in path else self.localize(container.name, content))
+
     def start(self, *names):
         """Starts the containers, or all of them, and waits until their probes succeed."""
         containers = [self.containers[name] for name in names or self.containers]
         for container in containers:
-            (self.folder / container.name / "data").mkdir(parents=True, exist_ok=True)
-            for path, content in container.files.items():
-                file = self.folder / container.name / path.lstrip("/")
-                file.parent.mkdir(parents=True, exist_ok=True)
-                file.write_text(content if "/secrets/" in path else self.localize(container.name, content))
+            self.mount(container)
         # As in Kubernetes, all pods start at once, and their init containers race.
         for container in containers:
             for name in container.after:
@@ -320,6 +324,25 @@ class Deployment:
     def stop(self, name):
         self.processes[name].terminate()
         assert self.processes[name].wait(timeout=90) == 0, self.log(name)[-3000:]
+
+    def strict_warnings(self):
+        """What `hulse config check --strict` says in the containers. The installed etcd is not that of the images."""
+        found = []
+        for container in self.containers.values():
+            program, role, *options = container.command
+            if program == "hulse" and role in DEFAULT_PORTS:
+                if container.name not in self.processes:
+                    self.mount(container)
+                files = [self.localize(container.name, word) for word in options if word.endswith(".conf")]
+                command = [BINARY, "config", "check", role.replace("autorecovery", "bookie"), "--strict"]
+                command += [f"--conf={file.removeprefix('--conf=')}" for file in files]
+                # The test keeps all ports on loopback, but the check is to judge them as they are deployed.
+                variables = self.variables(container) | {"PULSAR_PREFIX_bindAddress": "0.0.0.0"}
+                variables.pop("PULSAR_PREFIX_listeningInterface", None)
+                said = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120).stderr
+                lines = [line for line in said.splitlines() if not re.search("known defects|--strict allows", line)]
+                found += [f"{container.name}: {line}" for line in lines]
+        return found
 
     def complaints_about_keys(self):
         lines = [line for name in self.containers for line in self.log(name).splitlines()]

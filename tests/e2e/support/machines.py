@@ -172,7 +172,7 @@ class MachineNode(Node):
         self.id, self.port, self.web_port = f"{machine.name}:3181", 6650, 8080
         for key in ("bindAddress", "bookiePort", "brokerServicePort", "webServicePort"):
             del self.settings[key]
-        self.settings |= settings
+        self.settings |= {"authenticationEnabled": "false"} | settings
         self.locate()
 
     def locate(self) -> None:

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bookkeeper_proto::identity::{HttpRight, PortKey};
 use bookkeeper_proto::service_info::BOOKIE_RPC;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo, UnderReplicationPaths};
 use broker_types::{BrokerError, BrokerErrorKind};
@@ -71,6 +72,13 @@ impl BookieCluster {
             }
         }
         Err(not_found())
+    }
+
+    /// Returns the bearer token for the admin ports, if the cluster has the key from which it is derived.
+    pub async fn bookie_admin_token(&self) -> Result<Option<String>, BrokerError> {
+        let path = PortKey::path(&LedgersRoot::default());
+        let node = self.bookie_store().get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(node.map(|node| PortKey(node.value).http_token(HttpRight::Admin)))
     }
 
     /// Returns the quorums of a new ledger, unless a policy says otherwise.

@@ -113,7 +113,7 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
 pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> {
     let max_frame_bytes = RemoteConfig::default().max_frame_bytes.max(keys.netty_max_frame_size_bytes.0 as usize);
     let plaintext = RemoteConfig { max_frame_bytes, ..RemoteConfig::default() };
-    if !uses_tls(keys)? {
+    if !uses_tls(keys)? || keys.rollout == hulse_config::Rollout::Listen {
         return Ok(plaintext);
     }
     let first = |keys: [&str; 2]| keys.into_iter().find_map(non_empty).map(PathBuf::from);
@@ -212,6 +212,10 @@ impl Budget {
 }
 
 impl ClusterSettings {
+    pub(crate) fn store(&self) -> crate::exposure::store::Store {
+        crate::exposure::store::Store { address: self.metadata.store.clone(), options: self.connect_options.clone() }
+    }
+
     pub(crate) fn from_keys(keys: &Keys) -> Result<ClusterSettings, SettingsError> {
         if keys.bookie_port == 0 && (!keys.allow_ephemeral_ports || keys.bookie_id.is_empty()) {
             return Err(SettingsError::EphemeralPort);

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use admin::{Listener, OriginCheck};
-use bookie_server::http::{self, Family, Kind, Metric, Router};
+use bookie_server::http::{self, Access, Family, Kind, Metric, Router};
 use hulse_config::Bookie as Keys;
 use runtime::TaskKind;
 use runtime::net::BoundPort;
@@ -66,8 +66,14 @@ impl HttpPorts {
         })
     }
 
-    /// Serves `pages` on the admin port and only `metrics` on the metrics port.
-    pub(crate) fn serve(self, pages: Router, metrics: Router) -> std::io::Result<HttpServers> {
+    /// Serves `pages` on the admin port and only `metrics` on the metrics port, to the clients that `access` admits.
+    pub(crate) fn serve(
+        self,
+        pages: Router,
+        metrics: Router,
+        access: &watch::Receiver<Access>,
+    ) -> std::io::Result<HttpServers> {
+        let [pages, metrics] = [pages, metrics].map(|router| http::guarded(router, access.clone()));
         let (stop, stopping) = watch::channel(false);
         let stopped = || {
             let mut stopping = stopping.clone();

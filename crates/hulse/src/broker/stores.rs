@@ -19,6 +19,7 @@ use thiserror::Error;
 use super::settings::ClusterSettings;
 use super::view::{SPARE_WITH_ABSENCE, SUBTREES, WATCHED};
 use crate::capacity::etcd::EtcdForecast;
+use crate::exposure::store::Store;
 use crate::machine::Machine;
 use crate::metadata_command::{Access, reconcile_at_start};
 use crate::starting_store::Starting;
@@ -61,6 +62,34 @@ fn others(known: &[String]) -> String {
     if known.is_empty() { String::new() } else { format!(", but there is {}", known.join(", ")) }
 }
 
+/// Returns each of a broker's stores once.
+pub(super) fn configured(cluster_settings: &ClusterSettings, keys: &hulse_config::Cluster) -> Vec<Store> {
+    let options = ConnectOptions {
+        session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
+        operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
+        max_packet_bytes: keys.max_packet_bytes.0 as usize,
+        private_nodes: keys.zk_enable_security,
+        watch_scope: WATCHED,
+        ..ConnectOptions::default()
+    };
+    let own = keys.metadata_store_config_path.as_str();
+    // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of the
+    // same kind.
+    let is_same_kind = discriminant(&cluster_settings.bookkeeper.store) == discriminant(&cluster_settings.metadata);
+    let mut stores: Vec<Store> = Vec::new();
+    for (address, file) in [
+        (&cluster_settings.metadata, own),
+        (&cluster_settings.configuration, &keys.configuration_store_config_path),
+        (&cluster_settings.bookkeeper.store, if is_same_kind { own } else { "" }),
+    ] {
+        if stores.iter().all(|known| known.address != *address) {
+            let options = ConnectOptions { config_path: (!file.is_empty()).then(|| file.into()), ..options.clone() };
+            stores.push(Store { address: address.clone(), options });
+        }
+    }
+    stores
+}
+
 impl Stores {
     pub(super) async fn connect(
         cluster_settings: &ClusterSettings,
@@ -71,39 +100,14 @@ impl Stores {
         view_bytes: usize,
     ) -> Result<Stores, StoresError> {
         let keys = access.cluster;
-        let options = ConnectOptions {
-            session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
-            operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
-            max_packet_bytes: keys.max_packet_bytes.0 as usize,
-            private_nodes: keys.zk_enable_security,
-            watch_scope: WATCHED,
-            ..ConnectOptions::default()
-        };
         let mut open: Vec<(Address, Arc<dyn MetadataStore>)> = Vec::new();
         let mut forecasts = Vec::new();
-        let own = keys.metadata_store_config_path.as_str();
-        // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of
-        // the same kind.
-        let bookkeeper_file =
-            if discriminant(&cluster_settings.bookkeeper.store) == discriminant(&cluster_settings.metadata) {
-                own
-            } else {
-                ""
-            };
-        for (address, file) in [
-            (&cluster_settings.metadata, own),
-            (&cluster_settings.configuration, &keys.configuration_store_config_path),
-            (&cluster_settings.bookkeeper.store, bookkeeper_file),
-        ] {
-            if open.iter().all(|(known, _)| known != address) {
-                let options =
-                    ConnectOptions { config_path: (!file.is_empty()).then(|| file.into()), ..options.clone() };
-                let failed = |source| StoresError::Connect { address: Box::new(address.clone()), source };
-                if !is_node || *address != cluster_settings.bookkeeper.store {
-                    forecasts.push(EtcdForecast::start(address, &options, keys.etcd_compaction.0).map_err(failed)?);
-                }
-                open.push((address.clone(), machine.connect_store(address, &options).await.map_err(failed)?));
+        for Store { address, options } in &configured(cluster_settings, keys) {
+            let failed = |source| StoresError::Connect { address: Box::new(address.clone()), source };
+            if !is_node || *address != cluster_settings.bookkeeper.store {
+                forecasts.push(EtcdForecast::start(address, options, keys.etcd_compaction.0).map_err(failed)?);
             }
+            open.push((address.clone(), machine.connect_store(address, options).await.map_err(failed)?));
         }
         let of = |address: &Address| {
             let found = open.iter().find(|(known, _)| known == address);

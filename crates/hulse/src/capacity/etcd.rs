@@ -43,6 +43,8 @@ struct EtcdCheck {
     members: EtcdMembers,
     /// The members that did not serve when any last did, each with the reason.
     missing: Vec<(String, String)>,
+    /// The members with known defects when any last told its version, each with that version.
+    outdated: Vec<(String, String)>,
 }
 
 /// How full an etcd cluster is, and how long it will last. Nodes send it to `hulse node status`.
@@ -83,7 +85,7 @@ impl EtcdForecast {
             monitor.add(
                 "etcd",
                 LONG_PERIOD,
-                EtcdCheck { server, forecast: self.clone(), members, missing: Vec::new() },
+                EtcdCheck { server, forecast: self.clone(), members, missing: Vec::new(), outdated: Vec::new() },
             );
         }
     }
@@ -91,8 +93,17 @@ impl EtcdForecast {
 
 impl Check for EtcdCheck {
     async fn run(&mut self, found: &mut Findings) -> Result<(), String> {
-        if let Some(missing) = self.members.missing().await {
+        // The defects concern the replication between members.
+        let outdated = async { if self.members.are_several() { self.members.outdated().await } else { None } };
+        let (missing, outdated) = tokio::join!(self.members.missing(), outdated);
+        if let Some(missing) = missing {
             self.missing = missing;
+        }
+        if let Some(outdated) = outdated {
+            self.outdated = outdated;
+        }
+        for (member, version) in &self.outdated {
+            found.open(&list::ETCD_OUTDATED, &[("member", member)], version);
         }
         for (member, reason) in &self.missing {
             found.open(&list::ETCD_MEMBER_DOWN, &[("member", member)], reason);

@@ -23,8 +23,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::checks::{self, Expects, Failure, Member, Target};
-use super::settings::{Settings, is_loopback};
+use super::settings::Settings;
 use crate::bookie::ClusterSettings;
+use crate::exposure::is_loopback;
 use crate::process::AnyError;
 
 /// Has an ephemeral child for each node that has started with an empty directory, unless it was refused.

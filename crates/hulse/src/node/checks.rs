@@ -146,7 +146,7 @@ impl Member {
     }
 
     pub(super) fn has_loopback_address(&self) -> Option<bool> {
-        Some(super::settings::is_loopback(self.address.as_ref()?.rsplit_once(':')?.0))
+        Some(crate::exposure::is_loopback(self.address.as_ref()?.rsplit_once(':')?.0))
     }
 }
 

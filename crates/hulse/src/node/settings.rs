@@ -1,13 +1,12 @@
 //! Derives the settings of a node's broker and bookie from one configuration.
 
-use std::net::IpAddr;
-
 use hulse_config::memory::{Budget, ByteSize};
 use hulse_config::{Bookie as BookieKeys, Cluster, ServingKeys, Values};
 use ledger::Narrowing;
 use thiserror::Error;
 
 use super::Args;
+use crate::exposure::is_loopback;
 use crate::functions::FunctionsConfig;
 use crate::machine::Machine;
 use crate::process::AnyError;
@@ -115,8 +114,4 @@ pub(super) fn derive_bookie_keys(values: &mut Values) -> Result<bool, AnyError> 
         return Err(SettingsError::OtherStore.into());
     }
     Ok(own.store == stores.metadata && own.store == stores.configuration)
-}
-
-pub(super) fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }

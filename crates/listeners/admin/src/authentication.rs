@@ -11,6 +11,7 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broker::api::{ClusterVersion, Feature};
 use http_server::PeerInfo;
 use hyper::ext::ReasonPhrase;
 use tracing::info;
@@ -21,8 +22,9 @@ use crate::{Admin, audit};
 #[derive(Clone, Debug)]
 pub struct Authentication {
     pub authenticator: Authenticator,
-    /// Whether the metrics endpoint also requires authentication (`authenticateMetricsEndpoint`).
-    pub authenticates_metrics: bool,
+    /// Whether the metrics endpoint also requires authentication (`authenticateMetricsEndpoint`). With `None`, the
+    /// cluster version decides.
+    pub authenticates_metrics: Option<bool>,
     /// Whether requests never get the anonymous role (`strictAuthMethod`).
     pub is_strict: bool,
 }
@@ -39,13 +41,16 @@ struct RawCredentials<'a> {
 }
 
 impl Authentication {
-    /// Whether a path is served without authentication. Load balancers and Prometheus have no credentials.
-    pub(crate) fn is_public(&self, path: &str) -> bool {
-        match path {
-            "/status.html" => true,
-            "/metrics" | "/metrics/" => !self.authenticates_metrics,
-            _ => false,
-        }
+    /// Whether a path is served without authentication. Load balancers have no credentials.
+    pub(crate) fn is_public(&self, path: &str, in_force: ClusterVersion) -> bool {
+        let guards_metrics = self.authenticates_metrics.unwrap_or(in_force.allows(Feature::ClosedPorts));
+        path == "/status.html" || is_metrics(path) && !guards_metrics
+    }
+
+    /// Whether a path is that of the metrics, and only those who may monitor the whole cluster get them. They name the
+    /// topics of all tenants.
+    pub(crate) fn restricts_metrics(&self, path: &str, in_force: ClusterVersion) -> bool {
+        is_metrics(path) && !self.is_public(path, in_force) && in_force.allows(Feature::ClosedPorts)
     }
 
     /// Authenticates a request by its headers and the mTLS certificate of its connection.
@@ -106,6 +111,10 @@ impl Authentication {
     }
 }
 
+pub(crate) fn is_metrics(path: &str) -> bool {
+    path.trim_end_matches('/') == "/metrics"
+}
+
 /// The token that a handler passes on in the caller's name.
 pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
@@ -145,7 +154,9 @@ pub(crate) async fn authenticate(State(admin): State<Admin>, mut request: Reques
             let preset = request.extensions().get::<Caller>().cloned();
             preset.unwrap_or_else(|| Caller::new(None, None, remote.map(|remote| remote.address)))
         }
-        Some(authentication) if authentication.is_public(request.uri().path()) => return next.run(request).await,
+        Some(authentication) if authentication.is_public(request.uri().path(), admin.broker.cluster_version()) => {
+            return next.run(request).await;
+        }
         Some(authentication) => match authentication.caller(request.headers(), remote).await {
             Ok((caller, identity)) => {
                 // Sessions that outlive the request need the identity's expiry time.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use authorization::Permission;
 use axum::extract::{Path, State};
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use broker::api::ErrorChain;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Admin;
-use crate::message_traces::{LIMITS, in_time};
+use crate::message_traces::{LIMITS, bookie_headers, in_time};
 use crate::permission_checks::{Routes, get, put};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
 use crate::request::{Body, QueryParams};
@@ -53,7 +53,7 @@ async fn set_state(
             writable.len() - 1
         )));
     }
-    if request_state(&bookie, &root, read_only).await? != read_only {
+    if request_state(&admin, &bookie, &root, read_only).await? != read_only {
         return Err(Refusal::precondition(format!(
             "bookie {bookie} stays read-only, because its disk is full or has failed: see its log"
         )));
@@ -69,12 +69,11 @@ async fn set_state(
     reply::no_content()
 }
 
-/// Returns whether the bookie is read-only afterwards. It gets none of the broker's credentials.
-async fn request_state(bookie: &str, root: &str, read_only: bool) -> Result<bool, Refusal> {
+/// Returns whether the bookie is read-only afterwards.
+async fn request_state(admin: &Admin, bookie: &str, root: &str, read_only: bool) -> Result<bool, Refusal> {
     let url = format!("{root}/api/v1/bookie/state/readonly");
     let body = json!({ "readOnly": read_only }).to_string().into();
-    let mut request = http_client::Request { method: Method::PUT, body, ..http_client::Request::get(&url) };
-    request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let request = http_client::Request { method: Method::PUT, url: &url, headers: bookie_headers(admin).await?, body };
     let response = http_client::send(request, LIMITS, None).await.map_err(|error| {
         let reason = format!("bookie {bookie} may or may not have changed its state: {}", ErrorChain(&error));
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)

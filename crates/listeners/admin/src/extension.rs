@@ -3,11 +3,12 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use authorization::Caller;
+use authorization::{Authorization, Caller, Permission, ResourceContext};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use broker::api::ClusterVersion;
 use futures_util::future::BoxFuture;
 use http_server::{AuditEvent, PeerInfo};
 
@@ -71,24 +72,33 @@ pub(crate) async fn dispatch(State(admin): State<Admin>, mut request: Request, n
     }
 }
 
-/// Serves only `extension`, which gets every request, in a process that has no broker.
+/// Serves only `extension`, which gets every request, in a process that has no broker. `authorization` and
+/// `in_force` decide who may read its metrics.
 pub async fn serve_extension(
     listeners: Vec<Listener>,
     limits: Limits,
     authentication: Option<Authentication>,
+    authorization: Option<Authorization>,
+    in_force: ClusterVersion,
     extension: Arc<dyn Extension>,
     stop: BoxFuture<'static, ()>,
 ) {
     let handler = async move |request: Request| {
         let remote = request.extensions().get::<PeerInfo>().cloned();
         let (method, uri, headers) = (request.method().clone(), request.uri().clone(), request.headers().clone());
-        let caller = match authentication.filter(|authentication| !authentication.is_public(uri.path())) {
+        let is_restricted = authentication.as_ref().is_some_and(|one| one.restricts_metrics(uri.path(), in_force));
+        let caller = match authentication.filter(|authentication| !authentication.is_public(uri.path(), in_force)) {
             None => Caller::new(None, None, remote.map(|remote| remote.address)),
             Some(authentication) => match authentication.caller(&headers, remote.as_ref()).await {
                 Ok((caller, _)) => caller,
                 Err(_) => return unauthorized(),
             },
         };
+        let is_denied =
+            |rules: &Authorization| rules.decide(&caller, Permission::Monitor, ResourceContext::default()).is_err();
+        if is_restricted && authorization.as_ref().is_some_and(is_denied) {
+            return unauthorized();
+        }
         let answer = extension.serve(caller.clone(), request).await;
         if !AuditEvent::is_read_only(&method) && !answer.status().is_informational() {
             let (role, original, from) = (caller.role(), caller.original_principal(), caller.address());

@@ -125,7 +125,7 @@ pub use telemetry::Sample;
 pub use audit::Changed;
 pub use authentication::{METHOD as AUTHENTICATION_METHOD, bearer_token, name_and_password, unauthorized};
 pub use cross_site::has_own_origin;
-pub use message_traces::{LIMITS as NODE_LIMITS, in_time};
+pub use message_traces::{LIMITS as NODE_LIMITS, bookie_headers, in_time};
 pub use message_views::{TARGET as VIEWS_TARGET, Viewed};
 pub use path::{Topic as TopicInPath, namespace as namespace_in_path};
 pub use peer_brokers::HttpPeerBrokers;
@@ -133,6 +133,7 @@ pub use permission_checks::{Endpoint, RouteDeclaration, Routes, delete, get, pos
 pub use producing::{SingleMessage, SinglePublisher};
 pub use request::Body;
 pub use stored_message::Page as MessagePage;
+pub use users::check_grantee;
 
 /// The state of the HTTP listener, shared by all request handlers. It is cheap to clone.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use authorization::{Permission, TopicOperation};
 use axum::Router;
 use axum::extract::{Query, State};
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use broker::api::{ErrorChain, TopicName, peer_url};
 use broker::{BrokerError, BrokerErrorKind};
 use futures_util::future::join_all;
@@ -231,13 +231,12 @@ impl<'a> Gathering<'a> {
         self.add(answers);
     }
 
-    /// A bookie gets none of the broker's credentials.
     async fn ask_bookie(&self, id: &str) -> Result<Value, BrokerError> {
         let root = self.admin.broker.bookie_cluster().bookie_admin_url(id).await?;
         let url = format!("{root}{BOOKIE_ROOT}{}", self.path);
         let body = if self.body.is_null() { String::new() } else { self.body.to_string() }.into();
-        let mut request = http_client::Request { method: self.method.clone(), body, ..http_client::Request::get(&url) };
-        request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let headers = bookie_headers(self.admin).await?;
+        let request = http_client::Request { method: self.method.clone(), url: &url, headers, body };
         let response = http_client::send(request, LIMITS, None).await;
         let failed = |error| BrokerError::new(BrokerErrorKind::ServiceNotReady, ErrorChain(&error).to_string());
         peer_brokers::parse(&root, response.map_err(failed)?)
@@ -258,6 +257,18 @@ impl<'a> Gathering<'a> {
             self.unanswered.push(Unanswered { node, reason });
         }
     }
+}
+
+/// Returns the headers of a request to a bookie's admin port. A bookie gets its own token, and none of the broker's
+/// credentials.
+pub async fn bookie_headers(admin: &Admin) -> Result<HeaderMap, BrokerError> {
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    if let Some(token) = admin.broker.bookie_cluster().bookie_admin_token().await? {
+        let value = HeaderValue::try_from(format!("Bearer {token}")).expect("a token is Base64");
+        headers.insert(header::AUTHORIZATION, value);
+    }
+    Ok(headers)
 }
 
 pub async fn in_time<T>(request: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {

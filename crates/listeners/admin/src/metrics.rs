@@ -54,8 +54,8 @@ pub(crate) const MAX_SCRAPED_TOPICS: usize = 200_000;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .route("/metrics", get(Permission::Public, redirect))
-        .route("/metrics/", get(Permission::Public, scrape))
+        .route("/metrics", get(Permission::Monitor, redirect))
+        .route("/metrics/", get(Permission::Monitor, scrape))
 }
 
 async fn redirect() -> Response {

@@ -158,7 +158,7 @@ fn guarded(
         let handler = handler.clone();
         let serve = move |admin: Admin, mut request: Request| async move {
             // No public endpoint parses a body.
-            if permission == Permission::Public {
+            if permission == Permission::Public || has_open_metrics(&admin, request.uri().path()) {
                 return handler(request, admin).await;
             }
             if admin.broker.is_authorization_enabled() {
@@ -179,6 +179,13 @@ fn guarded(
             Box::pin(serve(admin, request))
         }
     }
+}
+
+/// Whether `path` is that of the metrics, and this server requires no permission for them.
+fn has_open_metrics(admin: &Admin, path: &str) -> bool {
+    let authentication = admin.settings().authentication.as_ref();
+    crate::authentication::is_metrics(path)
+        && !authentication.is_some_and(|one| one.restricts_metrics(path, admin.broker.cluster_version()))
 }
 
 async fn check(admin: &Admin, permission: Permission, parts: &mut Parts) -> Result<(), Refusal> {

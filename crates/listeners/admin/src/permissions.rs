@@ -130,6 +130,7 @@ async fn of_namespace(State(admin): State<Admin>, Path((tenant, namespace)): Nam
 async fn grant(State(admin): State<Admin>, Path((tenant, namespace, role)): ThreeNames, body: Body) -> Answer {
     let actions = actions(body)?;
     let name = path::namespace(&tenant, &namespace)?;
+    crate::check_grantee(&admin, &role, &tenant)?;
     let done = change(&admin, &name, |auth| drop(auth.namespace_auth.insert(role.clone(), actions.clone()))).await;
     done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Topic's namespace does not exist")?;
     reply::no_content()
@@ -153,6 +154,7 @@ async fn grant_subscription(
 ) -> Answer {
     let roles = body.parse::<Vec<String>>()?.unwrap_or_default();
     let name = path::namespace(&tenant, &namespace)?;
+    roles.iter().try_for_each(|role| crate::check_grantee(&admin, role, &tenant))?;
     let change = change(&admin, &name, |auth| {
         auth.subscription_auth_roles.insert(subscription.clone(), roles.clone());
     });
@@ -207,6 +209,7 @@ async fn grant_topic(
 ) -> Answer {
     let actions = actions(body)?;
     check_exists(&admin, &topic).await?;
+    crate::check_grantee(&admin, &role, topic.namespace().tenant())?;
     change(&admin, &topic.namespace(), |auth| {
         auth.destination_auth.entry(topic.to_string()).or_default().insert(role.clone(), actions.clone());
     })

@@ -66,6 +66,7 @@ async fn grant(State(admin): State<Admin>, Path((tenant, namespace)): Names, Que
     }
     let namespace = path::namespace(&tenant, &namespace)?;
     let usual: &[Operation] = if right.exchange.is_some() { &[Operation::Write] } else { &APPLICATION_OPERATIONS };
+    crate::check_grantee(&admin, &right.role, &tenant)?;
     admin.broker.roles().change_acls(&namespace, &right.acls(&namespace, usual)?, Change::Add).await?;
     reply::no_content()
 }

@@ -62,6 +62,7 @@ async fn check(admin: &Admin, body: Body) -> Result<TenantInfo, Refusal> {
 
 async fn create(State(admin): State<Admin>, Path(tenant): Path<String>, body: Body) -> Answer {
     let info = check(&admin, body).await?;
+    crate::users::check_admins(&admin, &tenant, &[], &info)?;
     crate::users::prepare_tenant(&admin, &tenant).await?;
     admin
         .broker
@@ -89,6 +90,7 @@ async fn update(
     if let Some(added) = info.allowed_clusters.iter().find(|cluster| !before.allowed_clusters.contains(cluster)) {
         check_may_add_cluster(&admin, &caller, &tenant, added).await?;
     }
+    crate::users::check_admins(&admin, &tenant, before.admin_roles.as_deref().unwrap_or_default(), &info)?;
     let change = difference(&before, &info);
     admin.broker.update_tenant(&tenant, info).await.override_error(Kind::NotFound, StatusCode::NOT_FOUND, not_found)?;
     let mut answer = reply::no_content()?;

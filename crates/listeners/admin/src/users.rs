@@ -7,8 +7,8 @@ use authorization::{Caller, Permission};
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{BrokerErrorKind, Found, HomeGiver, NamespaceName, Tenant};
-use network::{UserAdmin, Users, is_named_after};
+use broker::api::{BrokerErrorKind, Found, HomeGiver, NamespaceName, Tenant, TenantInfo};
+use network::{UserAdmin, Users, is_named_after, shows_owner};
 use runtime::clock::unix_ms;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -27,6 +27,7 @@ pub(crate) fn routes() -> Routes {
         .route("/admin/v2/users/{user}", get(Open, read).put(Open, create).delete(Open, remove))
         .route("/admin/v2/users/{user}/passwords", post(Open, add_password))
         .route("/admin/v2/users/{user}/passwords/{id}", delete(Open, remove_password))
+        .route("/admin/v2/users/{user}/passwords/{id}/confirm", post(SuperUser, confirm_password))
         .route("/admin/v2/revocations", get(SuperUser, revocations).post(SuperUser, revoke_token))
         .route("/admin/v2/revocations/{role}", post(SuperUser, revoke_before).delete(SuperUser, forget_revocations))
 }
@@ -39,8 +40,8 @@ pub(crate) async fn delete_of_tenant(admin: &Admin, tenant: &Found<Tenant>) -> R
 
 /// Makes sure that no present user gets what is meant for a new tenant.
 ///
-/// `shop-eu` is refused while `shop` has a user `shop-eu-admin`. An earlier tenant of the name has left its users if it was
-/// deleted in another cluster, or by Pulsar.
+/// `shop-eu` is refused while `shop` has a user `shop-eu` or `shop-eu-admin`. An earlier tenant of the name has left its
+/// users if it was deleted in another cluster, or by Pulsar.
 pub(crate) async fn prepare_tenant(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
     let Some(users) = users(admin).ok().filter(|users| users.authenticator.is_some()) else { return Ok(()) };
     match Box::pin(users.delete_of_tenant(tenant, &admin.broker.find().without_tenant(tenant))).await {
@@ -50,14 +51,27 @@ pub(crate) async fn prepare_tenant(admin: &Admin, tenant: &str) -> Result<(), Re
     }
     for (name, user) in users.store.list(None).await? {
         if let Some(owner) = user.tenant.as_deref()
-            && is_named_after(tenant, owner)
-            && is_named_after(&name, tenant)
+            && is_named_after(&name, owner)
+            && !shows_owner(&name, owner, tenant)
         {
             let why = format!("the tenant {owner} has the user `{name}`: delete it, or give the tenant another name");
             return Err(Refusal::new(StatusCode::CONFLICT, why));
         }
     }
     Ok(())
+}
+
+/// See [`Users::check_grantee`].
+pub fn check_grantee(admin: &Admin, role: &str, tenant: &str) -> Result<(), Refusal> {
+    let Ok(users) = users(admin) else { return Ok(()) };
+    Ok(users.check_grantee(role, tenant)?)
+}
+
+/// Checks the administrators of `after` that are not among those `before`.
+pub(crate) fn check_admins(admin: &Admin, tenant: &str, before: &[String], after: &TenantInfo) -> Result<(), Refusal> {
+    let Ok(users) = users(admin) else { return Ok(()) };
+    let mut added = after.admin_roles.iter().flatten().filter(|role| !before.contains(role));
+    Ok(added.try_for_each(|role| users.check_admin(role, tenant))?)
 }
 
 #[derive(Deserialize)]
@@ -172,6 +186,17 @@ async fn remove_password(
     reply::no_content()
 }
 
+async fn confirm_password(State(admin): State<Admin>, Path((name, id)): Path<(String, u32)>) -> Answer {
+    authenticator(&admin).ok_or_else(|| Refusal::precondition("enable authentication first, and then confirm"))?;
+    let confirm = |user: Option<User>| {
+        let mut user = user.ok_or(UserError::NO_USER)?;
+        user.confirm_credential(id)?;
+        Ok(Some(user))
+    };
+    store(&admin)?.change_user(&name, admin.broker.cluster_version(), confirm).await?;
+    reply::no_content()
+}
+
 async fn revocations(State(admin): State<Admin>) -> Answer {
     reply::json(store(&admin)?.revocations().await?)
 }
@@ -240,9 +265,13 @@ fn secret_in(body: Body, field: &str) -> Result<Option<String>, Refusal> {
 }
 
 fn describe(name: &str, user: &User, uses: &Uses) -> Value {
-    let passwords = user.credentials().iter();
-    let passwords =
-        passwords.map(|one| json!({ "id": one.id, "mechanisms": one.mechanisms(), "lastUsed": uses.of(one) }));
+    let passwords = user.credentials().iter().map(|one| {
+        let mut password = json!({ "id": one.id, "mechanisms": one.mechanisms(), "lastUsed": uses.of(one) });
+        if one.is_unconfirmed {
+            password["unconfirmed"] = true.into();
+        }
+        password
+    });
     json!({ "name": name, "tenant": user.tenant, "passwords": Vec::from_iter(passwords) })
 }
 

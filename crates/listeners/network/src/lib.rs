@@ -70,4 +70,6 @@ pub use self::publish_throttle::PublishThrottle;
 pub use self::shared::{Network, max_forwarded_bytes};
 pub use self::spill::Spilled;
 pub use self::transport::{Closed, Intake, LONG_MESSAGE, OUTPUT_HIGH_WATERMARK, QueuedItems, TenantSlot, Transport};
-pub use self::users::{DeletedUsers, UserAdmin, Users, follow_deleted_tenants, is_named_after, keep_password_uses};
+pub use self::users::{
+    DeletedUsers, UserAdmin, Users, follow_deleted_tenants, is_named_after, keep_password_uses, shows_owner,
+};

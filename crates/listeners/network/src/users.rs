@@ -3,6 +3,7 @@
 //!
 //! A user belongs to its tenant for life. Its name is checked once, when it is created: a tenant gets no name that has
 //! been given anything elsewhere. What others grant the user later, they grant to that tenant's user, and it ends with it.
+//! So they may do that only if the name shows whose user it is.
 
 mod deleting;
 mod other_clusters;
@@ -10,7 +11,7 @@ mod uses;
 
 use authentication::{Authenticator, User, UserError, UserStore, check_user_name};
 use authorization::{Caller, Permission};
-use broker::api::{AuthorizationError, BrokerError, Resource};
+use broker::api::{AuthorizationError, BrokerError, Feature, Resource};
 use broker::{Broker, BrokerErrorKind};
 
 pub use self::deleting::DeletedUsers;
@@ -69,6 +70,27 @@ impl Users<'_> {
         Ok(())
     }
 
+    /// Requires that `tenant` can see who gets the rights that it grants to `role`. If that is the user of another tenant,
+    /// the administrators of that one get them too, because they control its passwords.
+    pub fn check_grantee(self, role: &str, tenant: &str) -> Result<(), UserError> {
+        match self.other_owner(role, tenant) {
+            Some(owner) if !shows_owner(role, &owner, tenant) => Err(UserError::Invalid(format!(
+                "the role `{role}` is a user of the tenant {owner}, whose administrators control its password and would \
+                 get these rights: grant them to another role, or to a user that is named `{owner}-…` and not after {tenant}"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Requires that no other tenant controls a new administrator of `tenant`.
+    pub fn check_admin(self, role: &str, tenant: &str) -> Result<(), UserError> {
+        let Some(owner) = self.other_owner(role, tenant) else { return Ok(()) };
+        Err(UserError::Invalid(format!(
+            "the role `{role}` is a user of the tenant {owner}, whose administrators control its password and would \
+             administer {tenant}: name another role, or delete that user first"
+        )))
+    }
+
     /// Stores a new user, whose tenant `right` covers.
     pub async fn create(self, right: UserAdmin<'_>, name: &str, user: &User) -> Result<(), UserError> {
         check_user_name(name)?;
@@ -123,10 +145,15 @@ impl Users<'_> {
             return denied(format!("begin the user's name with `{tenant}-`, or ask a superuser"));
         }
         let tenants = self.network.broker().tenants().await.map_err(unavailable)?;
-        if tenants.iter().any(|other| other.len() > tenant.len() && is_named_after(name, other)) {
+        if tenants.iter().any(|other| !shows_owner(name, tenant, other)) {
             return denied("the name begins like those of another tenant: ask a superuser".to_owned());
         }
         Ok(())
+    }
+
+    fn other_owner(self, role: &str, tenant: &str) -> Option<String> {
+        let is_checked = self.network.broker().cluster_version().allows(Feature::CheckedGrantees);
+        self.store.known(role)?.tenant.clone().filter(|owner| is_checked && owner != tenant)
     }
 
     /// Such a role has its meaning from the operator, with or without a user.
@@ -136,9 +163,16 @@ impl Users<'_> {
     }
 }
 
-/// Returns whether a user's name has the form `TENANT-…`.
+/// Returns whether a name has the form `TENANT-…`.
 pub fn is_named_after(name: &str, tenant: &str) -> bool {
     name.strip_prefix(tenant).is_some_and(|rest| rest.starts_with('-'))
+}
+
+/// Returns whether a user's name is taken for one of `owner` rather than of `other`. It belongs to the longest tenant that
+/// fits, and a tenant's own name fits too.
+pub fn shows_owner(name: &str, owner: &str, other: &str) -> bool {
+    let fits_other = name == other || is_named_after(name, other);
+    is_named_after(name, owner) && !(fits_other && other.len() > owner.len())
 }
 
 fn failed(error: BrokerError, when_not_found: &'static str) -> UserError {
@@ -147,4 +181,22 @@ fn failed(error: BrokerError, when_not_found: &'static str) -> UserError {
 
 fn unavailable(error: BrokerError) -> UserError {
     UserError::Unavailable(error.message)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_name_belongs_to_the_longest_tenant_that_fits() {
+        for (name, owner, other, expected) in [
+            ("red-app", "red", "blue", true),
+            ("red-app", "red", "red", true),
+            ("red-us-app", "red-us", "red", true),
+            ("red-user", "red", "red-us", true),
+            ("red-us", "red", "red-us", false),
+            ("red-us-app", "red", "red-us", false),
+            ("billing", "red", "blue", false),
+        ] {
+            assert_eq!(super::shows_owner(name, owner, other), expected, "{name} of {owner} beside {other}");
+        }
+    }
 }

@@ -121,7 +121,6 @@ pub(crate) async fn under_replicated_ledgers(admin: &Admin) -> Result<usize, Bro
     }
 }
 
-/// A bookie gets none of the broker's credentials.
 async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
     let root = admin.broker.bookie_cluster().bookie_admin_url(id).await.map_err(|mut error| {
         // The figures of a node's bookie come from its broker, so it needs no admin port.
@@ -132,7 +131,9 @@ async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
     });
     let url = format!("{}/metrics", root?);
     let failed = |reason| BrokerError::new(BrokerErrorKind::ServiceNotReady, reason);
-    match http_client::send(http_client::Request::get(&url), NODE_LIMITS, None).await {
+    let request =
+        http_client::Request { headers: admin::bookie_headers(admin).await?, ..http_client::Request::get(&url) };
+    match http_client::send(request, NODE_LIMITS, None).await {
         Ok(response) if response.status.is_success() => Ok(Figures::of(&String::from_utf8_lossy(&response.body))),
         Ok(response) => Err(failed(format!("{url} responded with status {}", response.status))),
         Err(error) => Err(failed(ErrorChain(&error).to_string())),

@@ -7,6 +7,8 @@
 //! | Empty | A [`Greeting`] |
 //! | [`PortKey::prove`] of that greeting, if it has a challenge | Empty |
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use prost::Message;
@@ -80,6 +82,24 @@ pub enum Mismatch {
 #[derive(Clone, PartialEq, Eq)]
 pub struct PortKey(pub Bytes);
 
+/// What a bearer token for the HTTP port of a bookie allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HttpRight {
+    Metrics,
+    /// The admin API and the metrics.
+    Admin,
+}
+
+impl HttpRight {
+    /// No [`Greeting`] begins with a zero byte, so a false bookie cannot make a client sign this.
+    fn label(self) -> &'static [u8] {
+        match self {
+            HttpRight::Metrics => b"\0hulse-http-metrics-1",
+            HttpRight::Admin => b"\0hulse-http-admin-1",
+        }
+    }
+}
+
 impl Greeting {
     pub fn parse(bytes: &[u8]) -> Option<Greeting> {
         Greeting::decode(bytes).ok().filter(|greeting| !greeting.bookie.is_empty())
@@ -138,6 +158,16 @@ impl PortKey {
         self.mac(greeting).verify_slice(proof).is_ok()
     }
 
+    /// Returns the bearer token for the HTTP ports of the cluster's bookies. It does not admit to the bookie port.
+    pub fn http_token(&self, right: HttpRight) -> String {
+        URL_SAFE_NO_PAD.encode(self.prove(right.label()))
+    }
+
+    /// Compares in constant time.
+    pub fn accepts_http_token(&self, right: HttpRight, token: &str) -> bool {
+        URL_SAFE_NO_PAD.decode(token).is_ok_and(|proof| self.accepts(right.label(), &proof))
+    }
+
     fn mac(&self, greeting: &[u8]) -> Hmac<Sha1> {
         Hmac::<Sha1>::new_from_slice(&self.0).expect("HMAC takes a key of any length").chain_update(greeting)
     }
@@ -171,6 +201,17 @@ mod tests {
         // Test case 2 of RFC 2202.
         let proof = PortKey("Jefe".into()).prove(b"what do ya want for nothing?");
         assert_eq!(format!("{proof:x}"), "effcdf6ae5eb2fa2d27416d5f184df9c259a7c79");
+    }
+
+    #[test]
+    fn an_http_token_has_one_right_and_is_no_proof_of_a_greeting() {
+        let key = PortKey("key".into());
+        let tokens = [HttpRight::Metrics, HttpRight::Admin].map(|right| key.http_token(right));
+        // Operators keep these in the configuration of their scrapers.
+        assert_eq!(tokens, ["HWhvyngOiKWIxh2fCWjIo9WaFs0", "uZiI31HY6Zn2bBajpcwBmg-ks2s"]);
+        assert_eq!(tokens.map(|token| key.accepts_http_token(HttpRight::Admin, &token)), [false, true]);
+        assert!(!key.accepts_http_token(HttpRight::Admin, ""));
+        assert_eq!([HttpRight::Metrics, HttpRight::Admin].map(|right| Greeting::parse(right.label())), [None, None]);
     }
 
     #[test]

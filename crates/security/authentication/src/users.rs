@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use cluster_version::{ClusterVersion, NotInForce};
+use cluster_version::{ClusterVersion, Feature, NotInForce};
 use metadata::{Expected, Guard, Incarnation, MetadataError, MetadataStore, Mirrored as _, RecordMirror, Update};
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::BackgroundJob;
@@ -38,6 +38,8 @@ pub struct UserStore {
     pub(crate) changed: Arc<Notify>,
     pub(crate) uses: SeenUses,
     is_followed: AtomicBool,
+    /// Whether the server has no authentication, so that anybody can set a password through it.
+    is_open: bool,
     connections: HashQueue,
     /// The HTTP server has far fewer connections to spare.
     requests: HashQueue,
@@ -92,7 +94,8 @@ impl FoundUser {
 }
 
 impl UserStore {
-    /// Returns the store that the authenticator follows. Without one, users can be prepared for a later start.
+    /// Returns the store that the authenticator follows. Without one, users can be prepared for a later start,
+    /// after which a superuser must confirm their passwords.
     pub fn of(authenticator: Option<&Authenticator>, store: &Arc<dyn MetadataStore>) -> Arc<Self> {
         authenticator.and_then(Authenticator::user_store).cloned().unwrap_or_else(|| {
             let changed = Arc::<Notify>::default();
@@ -102,6 +105,7 @@ impl UserStore {
                 changed,
                 uses: SeenUses::default(),
                 is_followed: AtomicBool::new(false),
+                is_open: authenticator.is_none(),
                 connections: HashQueue::new(WAITING_CONNECTIONS),
                 requests: HashQueue::new(FEW_WAITING),
                 decoy_key: scram::random(),
@@ -155,8 +159,11 @@ impl UserStore {
         change: impl Fn(Option<User>) -> Result<Option<User>, UserError>,
     ) -> Result<(), UserError> {
         let update = |before: Option<User>| {
-            let Some(after) = change(before.clone())? else { return Ok(Update::Delete) };
-            if before.as_ref() == Some(&after) {
+            let Some(mut after) = change(before.clone())? else { return Ok(Update::Delete) };
+            if self.is_open && in_force.allows(Feature::UnconfirmedPasswords) {
+                after.distrust_new_passwords(before.as_ref());
+            }
+            if before.is_some_and(|before| before.is_stored_like(&after)) {
                 return Ok(Update::Keep);
             }
             Ok(Update::Write(after.encode(in_force)?.into()))

@@ -4,6 +4,7 @@
 //! bookies is delegated to [`Peers`], and re-replicating them to [`BookieRemoval`]. Endpoints that this version does
 //! not implement return status 501.
 
+mod access;
 mod autorecovery;
 mod bookie;
 mod cluster;
@@ -35,6 +36,7 @@ use metadata::MetadataStore;
 use telemetry::log_filter;
 use tokio::sync::watch;
 
+pub use self::access::{Access, guarded};
 use self::autorecovery::AutoRecoveryState;
 pub use self::autorecovery::{BookieRemoval, RemovalRefused};
 pub use self::metrics::{Family, Kind, Metric, Summary, metrics_source, write_families};
@@ -202,15 +204,10 @@ pub fn bookie_router(context: BookieHttpContext) -> Router {
         .with_state(RouterState { context, window: Arc::default() })
 }
 
-/// Closes the endpoints that read or delete ledgers, which would bypass the authentication of the bookie port.
-pub fn without_ledgers(router: Router) -> Router {
-    let refusal = (axum::http::StatusCode::FORBIDDEN, "this bookie authenticates its clients: use `hulse shell`");
-    Router::new().route("/api/v1/ledger/{*rest}", any(move || std::future::ready(refusal))).fallback_service(router)
-}
-
-/// Builds a router with `/metrics`, like BookKeeper's separate metrics port, and the readiness probe.
+/// Builds a router with `/metrics`, like BookKeeper's separate metrics port, and the probes.
 pub fn bookie_metrics(context: BookieHttpContext) -> Router {
     Router::new()
+        .route("/heartbeat", any(async || "OK\n"))
         .route("/api/v1/bookie/is_ready", any(bookie::is_ready))
         .route("/metrics", any(metrics::get_metrics))
         .with_state(RouterState { context, window: Arc::default() })
@@ -226,9 +223,12 @@ pub fn auto_recovery_router(context: AutoRecoveryHttpContext) -> Router {
         .with_state(context)
 }
 
-/// Builds a router with only `/metrics` for a process that runs only auto-recovery.
+/// Builds a router with only `/metrics` and the probe for a process that runs only auto-recovery.
 pub fn auto_recovery_metrics(context: AutoRecoveryHttpContext) -> Router {
-    Router::new().route("/metrics", any(metrics::get_auto_recovery_metrics)).with_state(context)
+    Router::new()
+        .route("/heartbeat", any(async || "OK\n"))
+        .route("/metrics", any(metrics::get_auto_recovery_metrics))
+        .with_state(context)
 }
 
 /// Reads or changes the log levels of this process. BookKeeper has no such endpoint.

@@ -90,4 +90,10 @@ features! {
     ChangeDataRepairs: V0_9,
         "Sources of change data stop at what they cannot publish, repair the rows that DDL changes, and empty the copies of dropped tables.";
     BrokerRoster: V0_9, "A broker confirms AMQP declarations only once a broker that ran before it has heard of it.";
+    ClosedPorts: V0_9,
+        "With authentication, the ports of all bookies and all pages of metrics require credentials, unless a key opens them.";
+    UnconfirmedPasswords: V0_9,
+        "A password that is set on a server without authentication does not work until a superuser confirms it.";
+    CheckedGrantees: V0_9,
+        "A tenant's user cannot be made an administrator of another tenant, and gets rights there only if its name shows whose it is.";
 }

@@ -40,6 +40,7 @@ pub(crate) enum Action {
     EndpointInfo,
     ClusterInfo,
     WhatIsInstanceId,
+    HttpToken,
     InitNewCluster,
     MetaFormat,
     NukeExistingCluster,
@@ -200,6 +201,12 @@ pub(crate) const COMMANDS: &[Command] = &[
         Action::ClusterInfo,
     ),
     command("whatisinstanceid", "Print the instance id of the cluster", &[], Action::WhatIsInstanceId),
+    command(
+        "httptoken",
+        "Print the bearer token for the HTTP ports of the bookies (Hulse only)",
+        &[flag("m", "metrics", "A token that only reads /metrics")],
+        Action::HttpToken,
+    ),
     command("initnewcluster", "Write the metadata of a new cluster", &[], Action::InitNewCluster),
     command(
         "metaformat",

@@ -18,7 +18,7 @@ use crate::{Authentication, Settings, service};
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
 /// Settings with authentication enabled. `user` and `proxy` have the password `secret`.
-fn settings_with_authentication(anonymous: Option<&str>, authenticates_metrics: bool) -> Settings {
+fn settings_with_authentication(anonymous: Option<&str>, authenticates_metrics: Option<bool>) -> Settings {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
     let settings = authentication::Settings {
         providers: vec![class("Token"), class("Basic")],
@@ -83,7 +83,7 @@ fn the_caller_is_derived_from_the_headers() {
         (Some("guest"), vec![(by, &wrong), (method, "basic")], refused),
         (Some("guest"), vec![(by, &user)], "user -"),
     ] {
-        with_fixture(BrokerConfig::default(), settings_with_authentication(anonymous, false), async |fixture| {
+        with_fixture(BrokerConfig::default(), settings_with_authentication(anonymous, Some(false)), async |fixture| {
             let layer = middleware::from_fn_with_state(fixture.admin.clone(), authenticate);
             let router: Router = Router::new().route("/", routing::get(show)).layer(layer);
             let answer = router.oneshot(request("/", &headers)).await.unwrap();
@@ -101,16 +101,16 @@ fn the_caller_is_derived_from_the_headers() {
 }
 
 #[test]
-fn only_status_and_metrics_are_public() {
-    for authenticates_metrics in [false, true] {
+fn only_the_status_is_public_unless_the_metrics_are_opened() {
+    for authenticates_metrics in [Some(false), Some(true)] {
         with_fixture(
             BrokerConfig::default(),
             settings_with_authentication(None, authenticates_metrics),
             async |fixture| {
                 for (path, is_open) in [
                     ("/status.html", true),
-                    ("/metrics", !authenticates_metrics),
-                    ("/metrics/", !authenticates_metrics),
+                    ("/metrics", authenticates_metrics == Some(false)),
+                    ("/metrics/", authenticates_metrics == Some(false)),
                     ("/admin/v2/brokers/health", false),
                     ("/admin/v2/clusters", false),
                     ("/admin/v2/clusters/", false),
@@ -133,7 +133,7 @@ fn only_status_and_metrics_are_public() {
 
 #[test]
 fn authentication_results_are_counted() {
-    with_fixture(BrokerConfig::default(), settings_with_authentication(None, false), async |fixture| {
+    with_fixture(BrokerConfig::default(), settings_with_authentication(None, Some(false)), async |fixture| {
         for token in [token("a"), token("b"), "wrong".to_owned()] {
             let request = request("/admin/v2/clusters", &[("Authorization", &format!("Bearer {token}"))]);
             service(fixture.admin.clone()).oneshot(request).await.unwrap();

@@ -77,6 +77,9 @@ impl Call {
         permissions: Option<&Permissions>,
     ) -> Result<bool, Exception> {
         let wanted = permissions.map(|permissions| acls_of(role, permissions)).transpose()?.unwrap_or_default();
+        if !wanted.is_empty() {
+            self.users(&self.user_store()).check_grantee(role, namespace.tenant())?;
+        }
         let mut existed = false;
         let mut replace = |policies: &mut Policies| {
             let present = acls_by_role(policies)?.remove(role).unwrap_or_default();

@@ -139,11 +139,11 @@ impl Call {
         Ok(self.session.broker().tenant(tenant).await?.and_then(|info| info.admin_roles).unwrap_or_default())
     }
 
-    fn user_store(&self) -> Arc<UserStore> {
+    pub(super) fn user_store(&self) -> Arc<UserStore> {
         UserStore::of(self.shared.settings.authenticator.as_ref(), &self.shared.store)
     }
 
-    fn users<'a>(&'a self, store: &'a UserStore) -> Users<'a> {
+    pub(super) fn users<'a>(&'a self, store: &'a UserStore) -> Users<'a> {
         Users { network: &self.shared.network, store, authenticator: self.shared.settings.authenticator.as_ref() }
     }
 }

@@ -183,6 +183,9 @@ async fn prepare(cx: &Cx, creation: &AclCreation) -> Result<(NamespaceName, Acl)
     let acl =
         Acl { pattern, role, host: parse_host(&creation.host)?, operation, allows: creation.permission_type == ALLOW };
     authorize(cx, NamespaceOperation::GrantPermission, &namespace).await?;
+    if acl.allows {
+        super::users::check_grantee(cx, &acl.role, namespace.tenant())?;
+    }
     if cx.broker().namespace(&namespace).await?.is_none() {
         if namespace != cx.client.metadata_namespace || !cx.shared.settings.creates_internal_topics {
             return Err(invalid_request(format!("the namespace {namespace} does not exist: create it first")));

@@ -75,6 +75,14 @@ fn store(cx: &Cx) -> Arc<UserStore> {
     UserStore::of(cx.shared.settings.authenticator.as_ref(), &cx.shared.store)
 }
 
+/// See [`Users::check_grantee`].
+pub(super) fn check_grantee(cx: &Cx, role: &str, tenant: &str) -> Result<(), Refusal> {
+    let store = store(cx);
+    let users =
+        Users { network: &cx.shared.network, store: &store, authenticator: cx.shared.settings.authenticator.as_ref() };
+    users.check_grantee(role, tenant).map_err(|error| Refusal::new(Code::PolicyViolation, error.to_string()))
+}
+
 pub(super) async fn describe_credentials(
     cx: Cx,
     request: DescribeUserScramCredentialsRequest,

@@ -57,7 +57,7 @@ fn a_console_session_has_the_role_of_its_token_and_lasts_twelve_hours() {
         ..Default::default()
     });
     let authentication =
-        Authentication { authenticator: authenticator.unwrap(), authenticates_metrics: false, is_strict: false };
+        Authentication { authenticator: authenticator.unwrap(), authenticates_metrics: None, is_strict: false };
     let of_admin = admin::Settings { authentication: Some(authentication), ..Default::default() };
     let settings = Settings { is_read_only: true, ..Settings::default() };
     with_brokers::<1>(BrokerConfig::default(), of_admin, settings, async |[fixture]| {

@@ -19,6 +19,9 @@ use crate::{AuthenticationError, INTERNAL_ROLE_PREFIX, Identity, Origin, UserSto
 /// The interval at which files are looked at, and the least time between two passes over all logins.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+const UNCONFIRMED_PASSWORD: &str = "the password was set while authentication was off: a superuser must run \
+    `hulse admin users confirm-password`";
+
 /// A pass lets the other tasks of its thread run after this many logins.
 const LOGINS_AT_ONCE: usize = 1024;
 
@@ -57,7 +60,12 @@ impl Authenticator {
         }
         if let Proof::StoredPassword(hash) = identity.proof {
             let owner = self.user_store().and_then(|all| all.owner_of(&identity.role, hash));
-            identity.user = Some(owner.ok_or_else(|| AuthenticationError::new(WRONG_PASSWORD))?);
+            let refusal = || {
+                let user = self.user_store().and_then(|all| all.known(&identity.role));
+                let is_unconfirmed = user.is_some_and(|user| user.has_unconfirmed(hash));
+                AuthenticationError::new(if is_unconfirmed { UNCONFIRMED_PASSWORD } else { WRONG_PASSWORD })
+            };
+            identity.user = Some(owner.ok_or_else(refusal)?);
         }
         let validity = self.inner.logins.add(&identity, origin);
         self.check_again(&identity).map_err(AuthenticationError::new)?;

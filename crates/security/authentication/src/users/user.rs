@@ -1,7 +1,8 @@
 //! A user, and its node `/kafka/scram/user-<name>`. The name is the role.
 //!
 //! Version 1 has a verifier for each SCRAM mechanism, and is written whenever it can express the user. Version 2 adds the
-//! tenant, and passwords that have a verifier for both mechanisms. Version 3 adds the tags.
+//! tenant, and passwords that have a verifier for both mechanisms. Version 3 adds the tags, and version 4 marks the passwords
+//! that wait for a superuser's confirmation.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +42,9 @@ pub struct User {
 pub struct Credential {
     pub id: u32,
     verifiers: BTreeMap<Hash, Verifier>,
+    /// It was set on a server without authentication, so anybody may have set it. It admits nobody.
+    #[serde(default, rename = "unconfirmed", skip_serializing_if = "std::ops::Not::not")]
+    pub is_unconfirmed: bool,
     #[serde(skip)]
     verified: Verified,
 }
@@ -97,7 +101,7 @@ impl User {
 
     /// Makes this the only password, unless the user has it already. This computes for some milliseconds.
     pub fn set_password(&mut self, password: &str) -> Result<(), UserError> {
-        if password.len() <= MAX_PASSWORD && self.verify(password.as_bytes()).is_some() {
+        if password.len() <= MAX_PASSWORD && self.verify(password.as_bytes()).is_some_and(|one| self.has(one)) {
             return Ok(());
         }
         self.remove_passwords();
@@ -109,8 +113,14 @@ impl User {
     }
 
     pub fn remove_credential(&mut self, id: u32) -> Result<(), UserError> {
-        let at = self.credentials.iter().position(|credential| credential.id == id);
-        self.credentials.remove(at.ok_or(UserError::NotFound("the user has no password with this number"))?);
+        self.credentials.remove(self.index_of(id)?);
+        Ok(())
+    }
+
+    /// Lets a password work that was set without authentication.
+    pub fn confirm_credential(&mut self, id: u32) -> Result<(), UserError> {
+        let index = self.index_of(id)?;
+        self.credentials[index].is_unconfirmed = false;
         Ok(())
     }
 
@@ -125,8 +135,27 @@ impl User {
         self.credentials.retain(|credential| !credential.verifiers.contains_key(&hash));
     }
 
+    /// Whether this is one of the passwords that work.
     pub(crate) fn has(&self, verifier: Fingerprint) -> bool {
-        self.credentials.iter().flat_map(Credential::fingerprints).any(|one| one == verifier)
+        self.credentials.iter().any(|one| !one.is_unconfirmed && one.matches(verifier))
+    }
+
+    pub(crate) fn has_unconfirmed(&self, verifier: Fingerprint) -> bool {
+        self.credentials.iter().any(|one| one.is_unconfirmed && one.matches(verifier))
+    }
+
+    /// Marks each password as unconfirmed, unless it has worked `before`.
+    pub(super) fn distrust_new_passwords(&mut self, before: Option<&User>) {
+        let earlier = before.map_or(&[][..], User::credentials);
+        for credential in &mut self.credentials {
+            credential.is_unconfirmed = !earlier.iter().any(|one| *one == *credential && !one.is_unconfirmed);
+        }
+    }
+
+    /// Unlike `==`, this also compares which passwords are confirmed.
+    pub(super) fn is_stored_like(&self, other: &User) -> bool {
+        let mut pairs = self.credentials.iter().zip(&other.credentials);
+        self == other && pairs.all(|(one, other)| one.is_unconfirmed == other.is_unconfirmed)
     }
 
     /// Returns the verifier that a password matches. This computes for some milliseconds.
@@ -145,7 +174,10 @@ impl User {
     pub(super) fn encode(&self, in_force: ClusterVersion) -> Result<Vec<u8>, UserError> {
         let tenant = self.tenant.clone();
         let tags = self.tags.clone();
-        let encoded = if !tags.is_empty() {
+        let encoded = if self.credentials.iter().any(|one| one.is_unconfirmed) {
+            in_force.require(Feature::UnconfirmedPasswords, "a password that waits for its confirmation")?;
+            serde_json::to_vec(&Stored { version: 4, tenant, tags, credentials: &self.credentials })
+        } else if !tags.is_empty() {
             in_force.require(Feature::AmqpUsers, "the tags of a user")?;
             serde_json::to_vec(&Stored { version: 3, tenant, tags, credentials: &self.credentials })
         } else if tenant.is_some() || self.credentials.iter().any(|one| one.verifiers.len() != 1) {
@@ -158,9 +190,14 @@ impl User {
         Ok(encoded.expect("a struct of strings and numbers encodes"))
     }
 
+    fn index_of(&self, id: u32) -> Result<usize, UserError> {
+        let index = self.credentials.iter().position(|credential| credential.id == id);
+        index.ok_or(UserError::NotFound("the user has no password with this number"))
+    }
+
     fn push(&mut self, verifiers: BTreeMap<Hash, Verifier>) {
         let id = self.credentials.last().map_or(1, |last| last.id.wrapping_add(1));
-        self.credentials.push(Credential { id, verifiers, verified: Verified::default() });
+        self.credentials.push(Credential { id, verifiers, is_unconfirmed: false, verified: Verified::default() });
     }
 }
 
@@ -172,8 +209,13 @@ impl Credential {
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = Fingerprint> {
         self.verifiers.values().map(Verifier::fingerprint)
     }
+
+    fn matches(&self, verifier: Fingerprint) -> bool {
+        self.fingerprints().any(|one| one == verifier)
+    }
 }
 
+/// The store sets `is_unconfirmed`, so a user that a caller has written equals the one that it reads back.
 impl PartialEq for Credential {
     fn eq(&self, other: &Self) -> bool {
         self.id == other.id && self.verifiers == other.verifiers
@@ -192,7 +234,7 @@ impl Mirrored for User {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        if let Ok(Stored { version: 2 | 3, tenant, tags, credentials }) = serde_json::from_slice(bytes) {
+        if let Ok(Stored { version: 2..=4, tenant, tags, credentials }) = serde_json::from_slice(bytes) {
             return Some(Self { tenant, tags, credentials });
         }
         let stored: Stored<BTreeMap<Hash, Verifier>> = serde_json::from_slice(bytes).ok()?;
@@ -261,6 +303,34 @@ mod tests {
         assert_eq!(user.tags, ["management"]);
         assert_eq!(user.encode(ClusterVersion::V0_8).unwrap(), golden.as_bytes());
         assert!(user.encode(ClusterVersion::V0_7).is_err());
+    }
+
+    #[test]
+    fn a_golden_unconfirmed_password_works_only_after_its_confirmation() {
+        let golden = GOLDEN_2.replace(r#""version":2"#, r#""version":4"#).replace("}}}]", r#"}},"unconfirmed":true}]"#);
+        let mut user = User::decode(golden.as_bytes()).unwrap();
+        assert_eq!(user.encode(ClusterVersion::V0_9).unwrap(), golden.as_bytes());
+        assert!(user.encode(ClusterVersion::V0_8).is_err());
+        let password = user.verify(b"pencil").unwrap();
+        assert!(!user.has(password) && user.has_unconfirmed(password));
+        user.confirm_credential(3).unwrap();
+        assert!(user.has(password));
+        assert_eq!(user.encode(ClusterVersion::V0_9).unwrap(), GOLDEN_2.as_bytes());
+    }
+
+    #[test]
+    fn a_server_without_authentication_cannot_make_a_password_work() {
+        let marks = |user: &User| Vec::from_iter(user.credentials().iter().map(|one| one.is_unconfirmed));
+        let working = User::decode(GOLDEN_2.as_bytes()).unwrap();
+        let mut planted = working.clone();
+        planted.add_password("of a stranger").unwrap();
+        let mut again = planted.clone();
+        planted.distrust_new_passwords(Some(&working));
+        assert_eq!(marks(&planted), [false, true]);
+        assert!(again == planted && !again.is_stored_like(&planted));
+        // Kafka's requests can set the very same verifier a second time.
+        again.distrust_new_passwords(Some(&planted));
+        assert_eq!(marks(&again), [false, true]);
     }
 
     #[test]

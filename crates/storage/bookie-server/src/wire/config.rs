@@ -1,6 +1,7 @@
 //! Settings of the wire server, the bookie's listener for the BookKeeper protocol.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bookkeeper_proto::identity::{Greeting, PortKey};
@@ -61,7 +62,8 @@ pub struct WireConfig {
     /// What the bookie tells Hulse's clients about itself. With `None`, it answers as a Java bookie does.
     pub greeting: Option<Greeting>,
     /// If set, only clients that prove this key, or whose certificate was verified, are served.
-    pub port_key: Option<PortKey>,
+    /// [`Server::demand`](super::Server::demand) sets it while the server runs.
+    pub port_key: OnceLock<PortKey>,
 }
 
 impl Default for WireConfig {
@@ -87,7 +89,7 @@ impl Default for WireConfig {
             drain_timeout: Duration::from_secs(10),
             tls: None,
             greeting: None,
-            port_key: None,
+            port_key: OnceLock::new(),
         }
     }
 }

@@ -61,7 +61,7 @@ pub(super) enum CloseReason {
     #[error("the peer sent a request without TLS; set onlySecureClientsAllowed=false to allow plaintext clients")]
     TlsRequired,
     #[error(
-        "the peer has not proved the cluster's key; Java clients and Hulse 0.4.0 need tlsClientAuthentication=true or bookieAuthenticationEnabled=false"
+        "the peer has not proved the cluster's key; Java clients need tlsClientAuthentication=true or bookieAuthenticationEnabled=false"
     )]
     NotAdmitted,
     #[error("TLS handshake failed")]

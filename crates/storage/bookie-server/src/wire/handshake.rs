@@ -17,7 +17,7 @@ pub(super) enum Handshake {
 
 impl Handshake {
     pub(super) fn new(config: &WireConfig) -> Handshake {
-        if config.port_key.is_some() { Handshake::Stranger } else { Handshake::Admitted }
+        if config.port_key.get().is_some() { Handshake::Stranger } else { Handshake::Admitted }
     }
 
     /// Returns the response to an AUTH request, or `None` if the connection must be closed.
@@ -35,7 +35,7 @@ impl Handshake {
                 *self = Handshake::Challenged(sent.clone());
                 (PLUGIN, sent)
             }
-            (Handshake::Challenged(sent), Some(_)) if config.port_key.as_ref()?.accepts(sent, &asked.payload) => {
+            (Handshake::Challenged(sent), Some(_)) if config.port_key.get()?.accepts(sent, &asked.payload) => {
                 *self = Handshake::Admitted;
                 (PLUGIN, Bytes::new())
             }
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn only_a_fresh_proof_of_the_key_admits() {
         let (key, greeting) = (PortKey("key".into()), Some(Greeting::default()));
-        let config = WireConfig { greeting, port_key: Some(key.clone()), ..WireConfig::default() };
+        let config = WireConfig { greeting, port_key: key.clone().into(), ..WireConfig::default() };
         let auth = |payload| AuthMessage { plugin: PLUGIN.into(), payload };
         let challenged = |random| {
             let mut state = Handshake::new(&config);

@@ -39,7 +39,7 @@ mod tls;
 mod watch;
 
 pub use self::config::WireConfig;
-pub use self::server::{Server, StartError};
+pub use self::server::{EarlierConnections, Server, StartError};
 pub use self::space::{DiskSpace, Folders, Space};
 pub use self::stats::{Latencies, Op, OpLatencies, WireCounts, WireStats};
 pub use self::tls::{TlsConfig, TlsError};

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ::tls::ServerTls;
 use bookie::Storage;
+use bookkeeper_proto::identity::PortKey;
 use runtime::net::{BoundPort, DetachedStream, TcpListener, TcpStream};
 use runtime::{TaskKind, Thread};
 use rustc_hash::FxHashMap;
@@ -69,6 +70,15 @@ pub(super) struct Shared {
     pub(super) tls: Option<ServerTls>,
     connections: AtomicUsize,
     next_id: AtomicU64,
+    /// The connections with lower ids must end.
+    first_allowed_id: watch::Sender<u64>,
+}
+
+/// The connections that were opened before the port demanded a key.
+#[must_use = "they are served until they are ended"]
+pub struct EarlierConnections {
+    shared: Arc<Shared>,
+    next_id: u64,
 }
 
 /// The state that the connections of one I/O thread share.
@@ -120,6 +130,7 @@ impl Server {
             connections: AtomicUsize::new(0),
             // Id 0 is reserved for "no connection".
             next_id: AtomicU64::new(1),
+            first_allowed_id: watch::Sender::new(0),
             config,
         });
         let (stop, stopped) = watch::channel(false);
@@ -158,6 +169,13 @@ impl Server {
         self.local_addr
     }
 
+    /// Makes new connections prove `key`. Returns `None` if the port demands a key already, which then stays.
+    pub fn demand(&self, key: PortKey) -> Option<EarlierConnections> {
+        self.shared.config.port_key.set(key).ok()?;
+        // A connection takes its id before it looks for the key. So all that have missed the key have a lower id.
+        Some(EarlierConnections { shared: self.shared.clone(), next_id: self.shared.next_id.fetch_add(1, SeqCst) })
+    }
+
     /// Number of reads that wait for a thread of the read pool.
     pub fn queued_reads(&self) -> usize {
         self.shared.pool.queued()
@@ -179,6 +197,13 @@ impl Server {
         let _ = self.stop.send(true);
         self.threads.drain(..).for_each(Thread::join);
         self.shared.pool.stop();
+    }
+}
+
+impl EarlierConnections {
+    /// Each takes no further request, answers those in progress, and closes.
+    pub fn end(self) {
+        self.shared.first_allowed_id.send_replace(self.next_id);
     }
 }
 
@@ -214,19 +239,18 @@ async fn run_thread(
         outboxes: RefCell::default(),
     });
     let mut tasks = JoinSet::new();
+    let mut first_allowed_id = shared.first_allowed_id.subscribe();
     loop {
         runtime::select! {
             // The branch order does not matter: a connection that arrives during shutdown is stopped like the others.
             _ = stopped.wait_for(|stopped| *stopped) => break,
             Some(socket) = inbox.recv() => thread.open(socket, &mut tasks),
+            Ok(()) = first_allowed_id.changed() => thread.stop_connections_before(*first_allowed_id.borrow()),
             // Reap finished connection tasks.
             Some(_) = tasks.join_next() => {}
         }
     }
-    let outboxes: Vec<Arc<Outbox>> = thread.outboxes.borrow().values().cloned().collect();
-    outboxes.iter().for_each(|outbox| outbox.stop());
-    // This also wakes the long polls of other threads. Every thread does it once, which is harmless.
-    shared.watches.wake_all();
+    thread.stop_connections_before(u64::MAX);
     let drained = timeout(shared.config.drain_timeout, async { while tasks.join_next().await.is_some() {} }).await;
     if drained.is_err() {
         tracing::warn!(
@@ -296,6 +320,12 @@ impl IoThread {
             TaskKind::Connection("bookie connection"),
             Connection::new(self.clone(), socket, id, outbox).run(),
         );
+    }
+
+    fn stop_connections_before(&self, id: u64) {
+        self.outboxes.borrow().iter().filter(|(own, _)| **own < id).for_each(|(_, outbox)| outbox.stop());
+        // This also wakes the long polls of other threads. Every thread does it once, which is harmless.
+        self.shared.watches.wake_all();
     }
 
     /// Records that a connection has closed.

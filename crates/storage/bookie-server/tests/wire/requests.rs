@@ -1,5 +1,6 @@
 //! Tests of the responses to each kind of request, beyond the recorded cases.
 
+use bookkeeper_proto::identity::{Greeting, PLUGIN, PortKey};
 use bookkeeper_proto::wire::{
     AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, Fence, HIGH_PRIORITY, InfoRequest,
     Request, RequestFrame, Response, ResponseFrame, Status, WriteLacRequest,
@@ -264,4 +265,25 @@ fn in_version_2_only_hulse_is_told_unknown() {
     let hello = AuthMessage { plugin: bookkeeper_proto::identity::PLUGIN.to_owned(), payload: Bytes::new() };
     assert_eq!(client.ask(Request::Auth(hello)).status(), Status::Ok);
     assert_eq!(client.ask_v2(read(1, 0)).status(), Status::UnknownLedgerState);
+}
+
+#[test]
+fn a_running_port_begins_to_demand_a_key() {
+    let fixture = Fixture::with_wire(|config| config.greeting = Some(Greeting::default()));
+    let key = PortKey("key".into());
+    let mut earlier = fixture.connect();
+    assert_eq!(earlier.ask(add(1, 0, -1, b"a")), added(Status::Ok, 1, 0));
+
+    let unproven = fixture.server().demand(key.clone()).unwrap();
+    assert!(fixture.server().demand(PortKey("other".into())).is_none());
+    assert_eq!(fixture.connect().ask(read(1, 0)).status(), Status::Unauthorized);
+    let mut proven = fixture.connect();
+    let auth = |payload| Request::Auth(AuthMessage { plugin: PLUGIN.to_owned(), payload });
+    let Response::Auth { message, .. } = proven.ask(auth(Bytes::new())) else { panic!("no greeting") };
+    assert_eq!(proven.ask(auth(key.prove(&message.payload))).status(), Status::Ok);
+    assert_eq!(earlier.ask(read(1, 0)).status(), Status::Ok);
+
+    unproven.end();
+    assert!(earlier.try_receive().is_none());
+    assert_eq!(proven.ask(read(1, 0)).status(), Status::Ok);
 }

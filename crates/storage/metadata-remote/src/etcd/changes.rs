@@ -109,9 +109,7 @@ async fn can_ask_for_progress(etcd: &Etcd) -> Result<bool, Status> {
 }
 
 fn reports_progress_in_order(version: &str) -> bool {
-    let numbers = version.split('.').map(|number| number.parse::<u32>().ok()).collect::<Option<Vec<_>>>();
-    let Some(&[major, minor, patch]) = numbers.as_deref() else { return false };
-    matches!((major, minor, patch), (3, 4, 31..) | (3, 5, 13..) | (3, 6.., _) | (4.., _, _))
+    matches!(super::wire::release(version), Some((3, 4, 31..) | (3, 5, 13..) | (3, 6.., _) | (4.., _, _)))
 }
 
 /// Starts one stream and publishes its changes until it ends.

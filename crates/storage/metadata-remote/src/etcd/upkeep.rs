@@ -285,6 +285,34 @@ impl EtcdUpkeep {
 }
 
 impl EtcdMembers {
+    /// Returns whether a member lets a client read that has neither the password nor the certificate of `options`.
+    pub async fn admit_strangers(address: &Address, options: &ConnectOptions) -> Result<bool, ConnectError> {
+        let Address::Etcd { endpoints } = address else { return Ok(false) };
+        let mut config = Config::read(options)?;
+        config.tls.identity = None;
+        let mut reads = Vec::new();
+        for endpoint in endpoints {
+            let etcd = Etcd::new(Members::new(std::slice::from_ref(endpoint), &config)?, None);
+            let request = RangeRequest { key: key(MARKER), ..RangeRequest::default() };
+            reads.push(async move { within(PROBE_TIMEOUT, etcd.range(request)).await.is_ok() });
+        }
+        Ok(join_all(reads).await.contains(&true))
+    }
+
+    pub fn are_several(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// Returns the endpoints whose release has known defects, each with its version. It returns `None` if no member
+    /// tells its version.
+    pub async fn outdated(&self) -> Option<Vec<(String, String)>> {
+        let probes = self.0.iter().map(|(endpoint, etcd)| async move {
+            Some((endpoint.clone(), within(PROBE_TIMEOUT, etcd.status()).await.ok()?.version))
+        });
+        let versions = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+        (!versions.is_empty()).then(|| versions.into_iter().filter(|(_, version)| is_outdated(version)).collect())
+    }
+
     /// Returns the endpoints that do not answer or have no leader, each with the reason. It returns `None` if that holds
     /// for all of them, because the fault may then be on this side.
     pub async fn missing(&self) -> Option<Vec<(String, String)>> {
@@ -350,6 +378,12 @@ async fn status(etcd: &Etcd) -> Result<StatusResponse, Status> {
     }
 }
 
+/// Source: etcd's changelogs. These releases have fixed the corruption by a snapshot during a defragmentation, and the
+/// renewal of revoked leases.
+fn is_outdated(version: &str) -> bool {
+    matches!(wire::release(version), Some((3, ..4, _) | (3, 4, ..38) | (3, 5, ..23) | (3, 6, ..5)))
+}
+
 fn is_full(status: &StatusResponse) -> bool {
     status.errors.iter().any(|error| error.contains("NOSPACE"))
 }
@@ -411,6 +445,16 @@ fn ranges_outside(roots: &[&str]) -> Vec<(Bytes, Bytes)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_series_is_outdated_before_its_fix() {
+        for version in ["3.3.27", "3.4.23", "3.4.37", "3.5.22", "3.6.4"] {
+            assert!(is_outdated(version), "{version}");
+        }
+        for version in ["", "3.4.38", "3.5.23", "3.6.5", "3.7.0", "3.8.0-alpha.0", "4.0.0"] {
+            assert!(!is_outdated(version), "{version}");
+        }
+    }
 
     #[test]
     fn a_key_is_foreign_unless_a_root_covers_it() {

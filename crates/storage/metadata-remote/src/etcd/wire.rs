@@ -320,6 +320,12 @@ fn compare(path: &str, result: Is, target: Target, target_union: TargetUnion) ->
     }
 }
 
+/// Parses the version in a member's status. A prerelease gives `None`.
+pub(super) fn release(version: &str) -> Option<(u32, u32, u32)> {
+    let numbers = version.split('.').map(|number| number.parse().ok()).collect::<Option<Vec<u32>>>()?;
+    <[u32; 3]>::try_from(numbers).ok().map(Into::into)
+}
+
 /// Compares etcd's version of a key: the number of writes since its creation, or 0 if the key does not exist.
 pub(super) fn version_is(path: &str, version: i64) -> Compare {
     compare(path, Is::Equal, Target::Version, TargetUnion::Version(version))

@@ -35,6 +35,29 @@ conditions! {
         ..SERVER
     };
 
+    ETCD_OUTDATED = Condition {
+        name: "HulseEtcdOutdated",
+        summary: "the etcd member {member} runs a release with known defects",
+        description: "One of several members of etcd runs a release before 3.4.38, 3.5.23 or 3.6.5.",
+        warning: after(HOUR),
+        effect: "It can corrupt its data if it gets a snapshot while it is defragmented, and can renew a lease that was \
+            revoked. Hulse defragments a full etcd, and its sessions are leases.",
+        cure: "Upgrade the members one at a time, to at least 3.4.38, 3.5.23 or 3.6.5.",
+        query: Some(r#"max by (cluster, member) (hulse_condition{condition="HulseEtcdOutdated"}) > 0"#),
+        ..SERVER
+    };
+
+    STORE_OPEN = Condition {
+        name: "HulseMetadataStoreOpen",
+        summary: "the metadata store of {server} admits clients without credentials",
+        description: "A server requires authentication, but its metadata store does not.",
+        warning: after(HOUR),
+        effect: "Whoever reaches the store can read the key of the bookie ports, and can gain all rights by writing to it.",
+        cure: "Name credentials in `metadataStoreConfigPath` on all servers, and then make the store demand them.",
+        details: Some("security/tls.md#metadata-stores"),
+        ..SERVER
+    };
+
     COMPACTION_REFUSED = Condition {
         name: "HulseEtcdCompactionRefused",
         summary: "etcd does not let {server} compact its history",

@@ -38,6 +38,19 @@ conditions! {
         ..SERVER
     };
 
+    PORT_OPEN = Condition {
+        name: "HulsePortOpen",
+        summary: "{server} serves {kind} to other machines without authentication",
+        description: "A server that advertises an address beyond loopback serves a port without authentication.",
+        warning: after(HOUR),
+        effect: "Whoever reaches that port can use it. A bookie port or a page of metrics that a key has opened does not \
+            count.",
+        cure: "Set `securityDirectory` or `authenticationEnabled=true`. If the server has that already, finalize the \
+            upgrade.",
+        details: Some("security/ports.md"),
+        ..SERVER
+    };
+
     CHECK_FAILED = Condition {
         name: "HulseCheckFailed",
         summary: "{server} cannot check {check}",

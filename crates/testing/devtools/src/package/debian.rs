@@ -14,6 +14,7 @@ pub(super) fn package(programs: &[Program], pages: &[Page]) -> Result<Vec<u8>, F
         files.folder(folder, 0o755, 0)?;
     }
     files.programs("usr/bin/", programs)?;
+    files.copy("usr/bin/hulse-new-cluster", &packaging.join("hulse-new-cluster"), 0o755)?;
     for name in PULSAR_TOOL_NAMES {
         files.link(&format!("usr/bin/{name}"), "hulse")?;
     }

@@ -1,5 +1,6 @@
 //! Commands that initialize, format and delete a cluster's metadata.
 
+use bookkeeper_proto::identity::{HttpRight, PortKey};
 use bookkeeper_proto::layout::{INSTANCE_ID_PATH, LAYOUT_PATH, LEDGERS_ROOT, LayoutError};
 use bookkeeper_proto::ledger_path::RootChild;
 use bookkeeper_proto::{LedgerManager, LedgersRoot, UnderReplicationPaths};
@@ -23,6 +24,17 @@ pub(super) async fn instance_id(
 ) -> Result<(), Failure> {
     let id = read_instance_id(store).await?.ok_or_else(no_cluster)?;
     call.console.print_line(format!("Metadata Service Uri: {uri} InstanceId: {id}"))
+}
+
+/// `httptoken`: prints a bearer token for the HTTP ports of the bookies.
+pub(super) async fn http_token(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+    let path = PortKey::path(&LedgersRoot::default());
+    let Some(node) = store.get(&path).await.map_err(failed("read", &path))? else {
+        let why = "The bookies of this cluster need no token yet: start one with bookieAuthenticationEnabled=true";
+        return Err(Failure::Refused(why.to_owned()));
+    };
+    let right = if call.args.has("metrics") { HttpRight::Metrics } else { HttpRight::Admin };
+    call.console.print_line(PortKey(node.value).http_token(right))
 }
 
 /// `initnewcluster`: initializes the cluster's metadata. Fails if the ledgers root already exists.

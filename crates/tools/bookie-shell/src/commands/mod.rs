@@ -75,6 +75,7 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
         Action::ListBookies => bookies::list(call, &**store).await,
         Action::EndpointInfo => bookies::endpoints(call, &**store).await,
         Action::ClusterInfo => bookies::cluster_info(call, &**store, under_replication).await,
+        Action::HttpToken => cluster::http_token(call, &**store).await,
         Action::WhatIsInstanceId => cluster::instance_id(call, &**store, uri).await,
         Action::InitNewCluster => cluster::init(call, &**store, uri).await,
         Action::MetaFormat => cluster::format(call, &**store).await,
