@@ -234,8 +234,14 @@ class Side:
         self.count += 1
         properties = pika.BasicProperties(delivery_mode=2, headers=headers)
         self.channel("publisher").basic_publish(exchange, self.prefix + queue, b"%d" % self.count, properties)
-        time.sleep(0.2 if exchange else 0)
+        if exchange:
+            time.sleep(0.2)
+            # On a busy machine, the message would otherwise be routed by what a later operation declares.
+            until(lambda: not any(self.waiting_in(name) for name in WAITING * 2))
         return self.count, exchange, sorted(headers)
+
+    def waiting_in(self, name: str) -> int:
+        return int(self.channel("admin").queue_declare(self.prefix + name, passive=True).method.message_count)
 
     def get(self, queue: str) -> Any:
         if self.is_stream(queue) or self.has_preemption(queue):
