@@ -32,7 +32,7 @@ pub(crate) use self::copying::RunningServer;
 
 #[derive(Debug, Parser)]
 #[command(
-    after_help = "The backup is a data directory: start it with `hulse standalone --data-dir TARGET`. The server can keep running during the backup. Ledgers that were offloaded to tiered storage are not copied: the backup refers to their objects."
+    after_help = "The backup is a data directory: start it with `hulse standalone --data-dir TARGET`. That server is a copy, which changes nothing outside itself until `hulse admin copy promote`. The server can keep running during the backup. Ledgers that were offloaded to tiered storage are not copied: the backup refers to their objects."
 )]
 pub(crate) struct Args {
     /// Data directory of `hulse standalone`

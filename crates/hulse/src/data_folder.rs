@@ -23,6 +23,8 @@ const DISKS_VERSION: u32 = 3;
 /// The name of [`FORMAT_FILE`] while a backup is being written to the directory. An incomplete backup must not look
 /// like a data directory.
 const UNFINISHED_FILE: &str = "UNFINISHED-COPY";
+/// The empty file with which a backup, or an operator, marks a directory as a copy. Another meaning needs another name.
+const COPY_FILE: &str = "COPY";
 /// The lock file that [`RealDisk`] creates to hold the directory for this process.
 const LOCK_FILE: &str = "LOCK";
 /// The directory that `mkfs` creates at the top of an ext4 file system. Usually only root can read it.
@@ -210,10 +212,21 @@ pub(crate) fn begin_copy(source: &Path, root: &Path) -> io::Result<()> {
 /// Durably turns a backup into a data directory. Everything in it must be durable already, except for the directory
 /// entries of `root` itself.
 pub(crate) fn end_copy(root: &Path) -> io::Result<()> {
+    disk::create_private_file(&root.join(COPY_FILE))?.sync_all()?;
     let folder = File::open(root)?;
     folder.sync_all()?;
     fs::rename(root.join(UNFINISHED_FILE), root.join(FORMAT_FILE))?;
     folder.sync_all()
+}
+
+pub(crate) fn has_copy_mark(root: &Path) -> Result<bool, DataFolderError> {
+    root.join(COPY_FILE).try_exists().map_err(|source| DataFolderError::Io { root: root.to_owned(), source })
+}
+
+/// Removes the mark durably, so that it does not come back after a promotion.
+pub(crate) fn remove_copy_mark(root: &Path) -> Result<(), DataFolderError> {
+    let removed = fs::remove_file(root.join(COPY_FILE)).and_then(|()| File::open(root)?.sync_all());
+    removed.map_err(|source| DataFolderError::Io { root: root.to_owned(), source })
 }
 
 /// Empties the directory of an unfinished backup. The marker file is removed last, so that any remains are still

@@ -287,6 +287,9 @@ impl Frontend {
         more_samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<Frontend, AnyError> {
         features::check_data(&*storage.metadata).await?;
+        if let Some(root) = &deployment.data_dir {
+            crate::restored::take_mark(root, &*storage.metadata).await?;
+        }
         let Deployment { ref host, is_standalone, transactions, .. } = deployment;
         let (offloading, load_balancer) = (deployment.offloading.clone(), deployment.load_balancer.clone());
         let (offload, has_topic_metrics) = (offloading.defaults.clone(), keys.expose_topic_level_metrics);
@@ -544,6 +547,9 @@ impl Frontend {
         self.protocols.announce();
         if let Some(line) = release::reminder(self.broker.stored_cluster_version()) {
             print_line(&format!("  version   {line}"));
+        }
+        if let Err(copy) = self.broker.copy_status().check() {
+            print_line(&format!("  COPY      {copy}"));
         }
         if let Some(address) = self.unauthenticated_address {
             print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));

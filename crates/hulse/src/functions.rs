@@ -9,6 +9,7 @@ use std::time::Duration;
 use broker::api::{Domain, NamespaceName, Packages, TopicName};
 use clap::Parser;
 use client::{ClientOptions, Credentials, ServiceUrl};
+use copy_status::CopyStatus;
 use function_model::WorkerInfo;
 use function_runtime::BrokerAccess;
 pub(crate) use functions_worker::Worker;
@@ -204,7 +205,8 @@ impl FunctionsConfig {
             worker_hostname: host.advertised.to_owned(),
             port,
         };
-        let defaults = self.settings(own, &config.cluster, [service_url, web_service_url], store.clone())?;
+        let (urls, copy_status) = ([service_url, web_service_url], host.broker.copy_status().clone());
+        let defaults = self.settings(own, &config.cluster, urls, store.clone(), copy_status)?;
         let worker = Worker::new(Settings {
             client: ClientOptions { credentials: Credentials::default(), tls, ..host.client.clone() },
             instance_access: BrokerAccess {
@@ -243,6 +245,7 @@ impl FunctionsConfig {
         cluster: &str,
         [service_url, web_service_url]: [String; 2],
         store: Arc<dyn MetadataStore>,
+        copy_status: CopyStatus,
     ) -> Result<Settings, AnyError> {
         let keys = &self.keys;
         if !self.unused_keys.is_empty() {
@@ -283,6 +286,7 @@ impl FunctionsConfig {
             namespace,
             compacts_metadata: keys.compacts_metadata,
             store,
+            copy_status,
             lease: Some(Duration::from_millis(keys.lease_ms.0.max(1000).into())),
             packages: None,
             functions_directory: keys.functions_directory.clone().into(),
@@ -443,8 +447,11 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     let monitor = crate::monitoring::start_for_process(&worker_id);
     crate::monitoring::check_store(monitor, &*store);
     let own = WorkerInfo { worker_id, worker_hostname: host.clone(), port };
-    let defaults =
-        config.settings(own, &keys.cluster, [keys.service_url.clone(), keys.web_service_url.clone()], store.clone())?;
+    let copy_status = CopyStatus::open(store.clone()).await?;
+    // The task ends with the store.
+    runtime::spawn(TaskKind::Critical("following the status of a copy"), copy_status.clone().follow());
+    let urls = [keys.service_url.clone(), keys.web_service_url.clone()];
+    let defaults = config.settings(own, &keys.cluster, urls, store.clone(), copy_status)?;
     let authorization = serving.authorization_enabled.then(|| authorization::Authorization {
         super_users: serving.super_user_roles.0.clone(),
         read_only: serving.read_only_roles.0.clone(),

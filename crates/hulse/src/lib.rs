@@ -123,6 +123,7 @@ mod questions;
 mod recovery_daemon;
 mod recovery_report;
 mod release;
+mod restored;
 mod samples;
 #[cfg(feature = "cli")]
 mod shell;

@@ -283,7 +283,7 @@ async fn restore(
         log.close();
     }
     cli_tools::print_line(
-        "restored: restart the bookies, start the brokers, run `hulse verify`, and take a new backup",
+        "restored: restart the bookies, start the brokers, run `hulse verify` and `hulse admin copy promote`, and take a new backup",
     );
     Ok(())
 }

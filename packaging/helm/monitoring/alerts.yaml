@@ -112,6 +112,16 @@ groups:
           description: 'A client retries with wrong or expired credentials, or somebody guesses them. The log lines `authentication failed` name the peer and the reason. Renew the credentials, or block the peer.'
           runbook_url: docs/operating/runbooks.md#hulseauthenticationfailures
 
+      - alert: HulseCopyNotPromoted
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseCopyNotPromoted"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: 'This server or cluster is a copy.'
+          description: 'It serves its clients, but offloads nothing, deletes no offloaded ledger, replicates nothing, and runs no function or connector. `hulse admin copy status` says why. If it replaces the original, stop that and run `hulse admin copy promote`. In a drill, silence this alert.'
+          runbook_url: docs/operating/runbooks.md#hulsecopynotpromoted
+
       - alert: HulseUpgradeNotFinalized
         expr: >-
           max by (cluster, cluster_version) (hulse_upgrade_not_finalized) > 0

@@ -50,7 +50,7 @@ def test_compacted_topics_keep_their_latest_records_while_they_move(start_cluste
             )
 
         until(lambda: all(map(is_compacted, TENANTS)), SECONDS, "the compaction")
-        until(lambda: any((tmp_path / "cold").iterdir()), SECONDS, "the offloading")
+        until(lambda: any((tmp_path / "cold").glob("*-ledger-*")), SECONDS, "the offloading")
         for tenant in TENANTS:
             latest = sorted({record[1]: record for record in committed[tenant]}.values())
             read = receive(clients.consumer(f"{tenant}/n/t"), len(latest))

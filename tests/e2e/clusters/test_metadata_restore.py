@@ -221,6 +221,39 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
         assert read_all(client, "t") == texts("t", range(35))
 
 
+def test_a_restore_beside_the_running_cluster_is_refused(start_cluster, tmp_path):
+    running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"
+    broker, [bookie] = running.broker(metadataStoreSessionTimeoutMillis=30_000), running.bookies
+    with connected(broker) as client, contextlib.ExitStack() as cleanup:
+        client.subscribe("t", "s").close()
+        [ledger] = publish_keyed(client, "t", [0])
+        metadata("backup", "--metadata-store", running.store, backup)
+        spare = cluster.etcd(tmp_path / "spare")
+        cleanup.callback(spare.stop)
+        restore = ["restore", "--metadata-store", spare.store, backup]
+        assert "nothing was changed: add --yes" in metadata(*restore)
+        for options in [], ["--without-bookie", bookie.id]:
+            assert f"bookie {bookie.id} still serves a cluster" in metadata(*restore, "--yes", *options, code=1)
+        assert publish_keyed(client, "t", [1]) == [ledger]
+
+        # A bookie that is down during the restore may return to the original.
+        broker.stop()
+        bookie.stop()
+        metadata(*restore, "--yes", "--without-bookie", bookie.id)
+        bookie.start()
+        copy = cluster.Broker(tmp_path / "copy", spare.store)
+        cleanup.callback(copy.kill9)
+        copy.start(wait=False)
+
+        def refuses_the_bookie():
+            with contextlib.suppress(OSError):
+                copy.call("GET", "/admin/v2/persistent/public/default/t/examinemessage?initialPosition=earliest")
+            return "handshake failed" in copy.log_text()
+
+        until(refuses_the_bookie, 60, "the copy to refuse the original's bookie")
+        assert copy.get("/admin/v2/hulse/copy")["reason"] == "its metadata was restored from a backup"
+
+
 def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_cluster, tmp_path):
     running, backup = start_cluster(bookies=3, zkTimeout=30_000), tmp_path / "backup"
     broker, quick = running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), running.bookies[0]

@@ -383,7 +383,7 @@ def test_an_unreadable_ledger_is_kept_until_it_can_be_read(own, tmp_path):
     assert restart(clients).produce(topic, batch(b"b")) == (0, 1)
     written = listed_ledgers(clients, topic)
     until(lambda: "deleting it from its bookies" in clients.server.log_text(), SECONDS, "the offloading")
-    files = {file: file.read_bytes() for file in store.rglob("*") if file.is_file()}
+    files = {file: file.read_bytes() for file in store.rglob("*-ledger-*")}
     for file in files:
         file.unlink()
     until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")

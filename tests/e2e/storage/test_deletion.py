@@ -70,9 +70,9 @@ def nodes(store):
 
 def everything(store, client, objects):
     """The nodes, ledgers, records of system logs and objects, without those that brokers have for themselves."""
-    found = {str(path) for path in objects.rglob("*") if path.is_file()}
+    found = {str(path) for path in objects.rglob("*") if path.is_file() and not path.name.startswith("hulse-")}
     for path, value in nodes(store).items():
-        is_own = path.startswith("/loadbalance/") or any(
+        is_own = path.startswith(("/loadbalance/", "/hulse/store-generations-1/")) or any(
             name in path + str(value) for name in ("public/", "pulsar/127")
         )
         if "doomed" in path or (value and not is_own):

@@ -461,6 +461,7 @@ def test_a_restored_backup_uses_its_own_copy_of_the_directory(configured, tmp_pa
     settings |= directory(new)
     shutil.copytree(old, new, dirs_exist_ok=True)
     restored = configured(**settings)
+    assert command(restored, "admin", "copy", "promote")[0] == 0
     read_and_delete(Topic(restored, "t"), lambda: [file for file in first if (new / file.name).exists()])
     # A deletion that is repeated after a crash finds its objects gone.
     for file in objects - first:

@@ -46,6 +46,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("metadata", &["tls", "disk"]),
     ("cluster-features", &[]),
     ("cluster-version", &["bookkeeper-proto", "cluster-features", "metadata"]),
+    ("copy-status", &["metadata"]),
     ("audit-trail", &["metadata"]),
     ("authentication", &["tls", "pulsar-proto", "http-client", "java-properties", "metadata", "cluster-version"]),
     (
@@ -76,10 +77,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "managed-ledger",
-        &["small-collections", "pulsar-proto", "bookkeeper-proto", "metadata", "cluster-version", "ledger"],
+        &[
+            "small-collections",
+            "pulsar-proto",
+            "bookkeeper-proto",
+            "metadata",
+            "cluster-version",
+            "copy-status",
+            "ledger",
+        ],
     ),
     ("aws-credentials", &["java-properties"]),
-    ("tiered-storage", &["aws-credentials", "bookkeeper-proto", "ledger", "managed-ledger"]),
+    ("tiered-storage", &["aws-credentials", "bookkeeper-proto", "metadata", "copy-status", "ledger", "managed-ledger"]),
     ("policies", &["avro", "pulsar-proto"]),
     ("authorization", &["pulsar-proto", "policies"]),
     ("kafka-records", &["buffer-pool", "checksum", "pulsar-proto"]),
@@ -144,6 +153,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "client",
             "metadata",
             "cluster-version",
+            "copy-status",
             "leader-election",
             "load-balancer",
             "ledger",
@@ -335,6 +345,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "metadata-backup",
         &[
+            "copy-status",
             "pulsar-proto",
             "bookkeeper-proto",
             "metadata",
@@ -367,6 +378,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "functions-worker",
         &[
+            "copy-status",
             "cluster-version",
             "conditions",
             "bookkeeper-proto",

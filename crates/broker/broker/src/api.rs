@@ -21,6 +21,7 @@ pub use crate::attaching::new_consumer;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
 pub use crate::closed_topics::ClosedTopics;
+pub use crate::copies::status_error;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{
     DELETED_TENANTS, DeleteNodes, Deleted, DeletedTenant, DeletedUser, DeletingNodes, Deletion, Deletions, DeletionsOf,
@@ -65,6 +66,7 @@ pub use broker_types::{
 };
 pub use client::{ClientOptions, Credentials};
 pub use cluster_version::{ClusterVersion, Feature, FinalizeError, NotInForce};
+pub use copy_status::CopyStatus;
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};

@@ -82,6 +82,7 @@ mod bookie_cluster;
 mod catalog;
 mod closed_topics;
 mod compaction;
+mod copies;
 mod decommissions;
 mod delayed_messages;
 mod deletion;

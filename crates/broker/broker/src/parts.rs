@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use broker_types::{BrokerConfig, TenantLimiters};
+use copy_status::CopyStatus;
 use managed_ledger::Context;
 use tenancy::{OwnershipDriver, Tenancy};
 use tenant_budget::TenantBudget;
@@ -45,6 +46,7 @@ pub(crate) struct Resources {
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) storage: Context,
+    pub(crate) copy_status: CopyStatus,
     pub(crate) tenancy: Arc<Tenancy>,
     pub(crate) ownership: Arc<OwnershipDriver>,
     pub(crate) registration: Arc<Registration>,
@@ -114,6 +116,11 @@ impl Broker {
     /// Returns the transaction coordinators and their participants.
     pub fn transactions(&self) -> &Arc<Transactions> {
         &self.inner().transactions
+    }
+
+    /// Returns whether this cluster is a copy of another one.
+    pub fn copy_status(&self) -> &CopyStatus {
+        &self.inner().copy_status
     }
 
     /// Returns the connections to other clusters.

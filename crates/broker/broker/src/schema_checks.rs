@@ -10,7 +10,7 @@ use metadata::Guard;
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
-use schemas::subjects::{Registration, SubjectError, Subjects, Version, topic_of};
+use schemas::subjects::{Registration, Replica, SubjectError, Subjects, Version, topic_of};
 use schemas::{SchemaRegistry, SchemaRules, Translator};
 use tenancy::Tenancy;
 use topics::{NewConsumer, NewProducer, SHADOW_SOURCE, TopicRequest};
@@ -48,7 +48,12 @@ impl TopicSchemas {
         let store = &resources.storage.metadata;
         let schemas = Arc::new(SchemaRegistry::new(store.clone(), resources.storage.ledgers.clone()));
         Arc::new(Self {
-            subjects: Arc::new(Subjects::new(store.clone(), schemas.clone())),
+            subjects: Arc::new(Subjects::new(
+                store.clone(),
+                schemas.clone(),
+                resources.tenancy.clone(),
+                resources.config.cluster.clone(),
+            )),
             schemas,
             translators: Mutex::default(),
             max_message_bytes: resources.config.max_message_bytes,
@@ -157,16 +162,29 @@ impl TopicSchemas {
     ) -> Result<Version, SubjectError> {
         let mut strategy = None;
         if let Some(topic) = topic_of(namespace, &request.subject) {
-            if broker_types::is_system(&topic) || self.catalog.shadow_source(&topic).await?.is_some() {
-                return Err(SubjectError::NotPermitted(format!(
-                    "{topic} is a system or shadow topic, and takes no schema"
-                )));
-            }
+            self.check_takes_subject(&topic).await?;
             // Pulsar's default would refuse changes that Confluent's default allows.
             strategy =
                 Some(self.schema_rules(&topic).await?.compatibility).filter(|one| *one != SchemaCompatibility::Full);
         }
         self.subjects.register(namespace, request, strategy.unwrap_or(SchemaCompatibility::AlwaysCompatible)).await
+    }
+
+    /// Stores a version that another cluster has sent; see [`Subjects::receive`].
+    pub async fn receive_subject(&self, namespace: &NamespaceName, replica: &Replica) -> Result<(), SubjectError> {
+        if let Some(topic) = topic_of(namespace, &replica.subject) {
+            self.check_takes_subject(&topic).await?;
+        }
+        self.subjects.receive(namespace, replica).await
+    }
+
+    async fn check_takes_subject(&self, topic: &TopicName) -> Result<(), SubjectError> {
+        if broker_types::is_system(topic) || self.catalog.shadow_source(topic).await?.is_some() {
+            return Err(SubjectError::NotPermitted(format!(
+                "{topic} is a system or shadow topic, and takes no schema"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the translator that all readers of a topic share.

@@ -14,6 +14,7 @@ use broker_types::{
 };
 use bytes::Bytes;
 use cluster_version::{ClusterVersion, Feature};
+use copy_status::CopyStatus;
 use futures_util::future::BoxFuture;
 use ledger::{ErrorChain, LedgerError, Ledgers};
 use managed_ledger::discarding::DiscardCounts;
@@ -161,6 +162,7 @@ pub(crate) struct Inner {
     pub(crate) deleted_namespaces: mpsc::Sender<pulsar_proto::NamespaceName>,
     pub(crate) ledgers: Arc<Ledgers>,
     pub(crate) storage: Context,
+    pub(crate) copy_status: CopyStatus,
     pub(crate) registration: Arc<Registration>,
     pub(crate) peers: Arc<PeerClient>,
     /// Signalled whenever a permission may have been granted or revoked.
@@ -219,6 +221,7 @@ impl Broker {
         if !config.initializes_cluster {
             check_load_managers(&*store, &config.broker_id).await?;
         }
+        let copy_status = crate::copies::open(&storage, &config.cluster).await?;
         let tenancy = Arc::new(Tenancy::new(store.clone(), config.cluster.clone(), limits(&config)));
         let urls = ClusterUrls {
             web_service_url: &config.web_service_url,
@@ -309,6 +312,7 @@ impl Broker {
             memory: client_memory,
             tenant_limiters,
             symptoms: symptoms.clone(),
+            copy_status,
         };
         let (policy_requests, policy_queues) = PolicyRequests::new(policy_questions);
         // Each part uses only parts that are created before it, and none of them knows the broker.
@@ -386,6 +390,7 @@ impl Broker {
             storage: storage.clone(),
             registration: registration.clone(),
             peers: resources.peers,
+            copy_status: resources.copy_status,
             permission_changes: watch::Sender::new(()),
             denial_log_limit: Mutex::new(AttemptLimiter::new(Rate::per_second(10))),
             shards: resources.shards,
@@ -422,6 +427,8 @@ impl Broker {
         if let Some(follower) = version_follower {
             broker.spawn(TaskKind::Critical("following the cluster version"), move || follower.run());
         }
+        let copy_status = broker.copy_status().clone();
+        broker.spawn(TaskKind::Critical("following the status of a copy"), move || copy_status.follow());
         let cleaner = broker.clone();
         broker.spawn(TaskKind::Duty("deleting inactive topics"), move || cleaner.delete_inactive_topics(deletions_rx));
         let context = storage.clone();

@@ -1,13 +1,14 @@
 //! The registry as Confluent's clients know it: in each namespace, subjects whose versions name schemas by id.
 //!
 //! `index` has the rules, `changes` their stored form, and `store` and `indexes` make them durable. `topics` keeps the
-//! subject `T-value` and the schema of the topic `T` in step.
+//! subject `T-value` and the schema of the topic `T` in step. `replicas` takes versions to other clusters.
 
 pub(crate) mod changes;
 pub(crate) mod definition;
 mod index;
 pub(crate) mod indexes;
 mod record_names;
+mod replicas;
 mod shared_map;
 mod store;
 #[cfg(test)]
@@ -19,15 +20,18 @@ use std::sync::Arc;
 use broker_types::{BrokerError, BrokerErrorKind, SchemaCompatibility};
 use metadata::MetadataStore;
 use pulsar_proto::NamespaceName;
+use tenancy::Tenancy;
 use tokio::sync::Semaphore;
 
 use self::changes::StoredSchema;
 pub use self::changes::{Mode, Reference, Version};
 use self::definition::Resolved;
 pub use self::definition::{Definition, Format, Style};
+use self::index::Numbering;
 pub use self::index::{Imported, Index, Removal, Visible};
 pub use self::indexes::SUBJECT_PAGES;
 use self::indexes::{Indexes, Turns};
+pub use self::replicas::{Offer, Replica};
 use self::store::Draft;
 pub use self::topics::topic_of;
 pub(crate) use self::topics::{if_possible, subject_of};
@@ -43,6 +47,9 @@ pub struct Subjects {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) schemas: Arc<SchemaRegistry>,
     indexes: Arc<Indexes>,
+    tenancy: Arc<Tenancy>,
+    /// The name of this broker's cluster.
+    cluster: String,
     /// The writers of one broker take turns, so that only brokers race.
     writers: Turns,
     /// Limits the schemas and batches that are unpacked at the same time.
@@ -104,9 +111,14 @@ impl From<Problem> for SubjectError {
 }
 
 impl Subjects {
-    pub fn new(store: Arc<dyn MetadataStore>, schemas: Arc<SchemaRegistry>) -> Self {
+    pub fn new(
+        store: Arc<dyn MetadataStore>,
+        schemas: Arc<SchemaRegistry>,
+        tenancy: Arc<Tenancy>,
+        cluster: String,
+    ) -> Self {
         let (indexes, writers) = (Indexes::new(store.clone()), Turns::default());
-        Self { store, schemas, indexes, writers, computing: Arc::new(Semaphore::new(2)) }
+        Self { store, schemas, indexes, tenancy, cluster, writers, computing: Arc::new(Semaphore::new(2)) }
     }
 
     /// Returns the index with every change that any broker has confirmed.
@@ -231,7 +243,16 @@ impl Subjects {
         let stored =
             StoredSchema { guid: guid.into(), text: runtime::random::value(), format: format as i32, references };
         draft.texts.insert(stored.text, text);
-        Ok((schema, draft.index_mut().add(&request.subject, stored, request.imported)?))
+        let numbering = self.numbering(&draft.namespace).await?;
+        Ok((schema, draft.index_mut().add(&request.subject, stored, request.imported, numbering)?))
+    }
+
+    /// The tenant decides, because a single topic may be replicated, and a namespace may be later.
+    async fn numbering(&self, namespace: &NamespaceName) -> Result<Numbering, BrokerError> {
+        let tenant = self.tenancy.cached_tenant(namespace.tenant()).await?;
+        let is_other = |cluster: &String| *cluster != self.cluster && cluster != "global";
+        let has_others = tenant.is_some_and(|tenant| tenant.allowed_clusters.iter().any(is_other));
+        Ok(if has_others { Numbering::Derived } else { Numbering::Sequential })
     }
 
     async fn check_against(

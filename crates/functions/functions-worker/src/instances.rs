@@ -82,7 +82,7 @@ impl Slot {
             runtime::select! {
                 biased;
                 _ = orders.changed() => {}
-                () = self.start_and_renew(worker, &code, id) => {}
+                () = self.run_unless_copy(worker, &code, id) => {}
             }
             let (instance, is_killed) = (self.instance.lock().take(), matches!(*orders.borrow(), Order::Kill));
             match instance {
@@ -94,6 +94,24 @@ impl Slot {
                 },
                 None => {}
             }
+        }
+    }
+
+    /// Runs the instance whenever this cluster is no copy.
+    async fn run_unless_copy(&self, worker: &Worker, code: &Code, id: u32) {
+        let status = &worker.settings.copy_status;
+        loop {
+            let copy = match status.require_original().await {
+                Err(copy) => copy,
+                // The instance is in the slot, so dropping the second branch loses at most a download.
+                Ok(()) => runtime::select! {
+                    biased;
+                    copy = status.until_copy() => copy,
+                    () = self.start_and_renew(worker, code, id) => return,
+                },
+            };
+            self.refuse(&code.function, id, Refusal::unavailable(copy.to_string())).await;
+            status.until_original().await;
         }
     }
 
@@ -114,11 +132,16 @@ impl Slot {
                 refusal = self.renew(worker, &code.function, &scope) => refusal,
                 never = worker.answer_size_limits(requests, has_token.then_some(&scope)) => match never {},
             };
-            self.set_error(&code.function, id, refusal);
-            let instance = self.instance.lock().take();
-            if let Some(instance) = instance {
-                instance.kill().await;
-            }
+            self.refuse(&code.function, id, refusal).await;
+        }
+    }
+
+    /// Kills the instance if it runs, and gives the reason.
+    async fn refuse(&self, function: &Function, id: u32, refusal: Refusal) {
+        self.set_error(function, id, refusal);
+        let instance = self.instance.lock().take();
+        if let Some(instance) = instance {
+            instance.kill().await;
         }
     }
 

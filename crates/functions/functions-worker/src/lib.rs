@@ -97,6 +97,8 @@ pub struct Settings {
     pub compacts_metadata: bool,
     /// The brokers' metadata store. It holds the leases, the state of functions and the key of internal tokens.
     pub store: Arc<dyn MetadataStore>,
+    /// A copy runs no instance, because any of them may change something outside it.
+    pub copy_status: copy_status::CopyStatus,
     /// `None` if there cannot be another worker.
     pub lease: Option<Duration>,
     /// `None` if packages are reached through the brokers' REST API.

@@ -126,7 +126,7 @@ fn a_stopped_folder_is_copied_as_it_is_and_only_its_owner_can_read_the_copy() {
     fs::write(root.join("log/99.free"), "x").unwrap();
     let disk = RealDisk::open(&root).unwrap();
     copying::copy_stopped(&disk, &target, &mut |_| Ok(())).unwrap();
-    assert_eq!(names(&target), ["FORMAT", "LOCK", "log", "metadata"]);
+    assert_eq!(names(&target), ["COPY", "FORMAT", "LOCK", "log", "metadata"]);
     let mode = |path: &Path| fs::metadata(target.join(path)).unwrap().permissions().mode() & 0o777;
     for file in ["metadata/metadata.db", "log/1.seg"].map(Path::new) {
         assert!(fs::read(root.join(file)).unwrap() == fs::read(target.join(file)).unwrap());

@@ -246,7 +246,7 @@ impl Answerer {
             Expects::Nothing => true,
             Expects::Bookie => {
                 let id = BookieId(target.node.clone());
-                let greeting = async { self.bookies.find(&id).await?.check_identity().await.ok() };
+                let greeting = async { self.bookies.find(&id).await?.check_identity().await.ok().map(drop) };
                 timeout(HANDSHAKE_TIMEOUT, greeting).await == Ok(Some(()))
             }
             Expects::Greeting(number) => in_time(socket.read_u32()).await.is_ok_and(|read| read == number),

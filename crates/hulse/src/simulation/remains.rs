@@ -73,6 +73,8 @@ async fn remove_orphans(region: &Region) {
 
 async fn check_stores(region: &Region) -> Result<(), String> {
     let mut left = region.objects.names().await;
+    // The record of the store's owner belongs to no tenant.
+    left.retain(|name| !name.starts_with("hulse-owner-") && !name.starts_with("hulse-claim-"));
     for (path, text) in nodes_of_tenant(region).await {
         // A load report lists bundles until the next one is written, which may take a quarter of an hour.
         if !path.starts_with("/loadbalance/brokers/") {

@@ -47,6 +47,7 @@ mod brokers;
 mod cluster_version;
 mod clusters;
 mod compaction;
+mod copies;
 mod cross_site;
 mod delayed_messages;
 mod extension;
@@ -362,6 +363,7 @@ fn routes() -> Routes {
         .merge(scalable::routes())
         .merge(metrics::routes())
         .merge(cluster_version::routes())
+        .merge(copies::routes())
         .merge(users::routes())
         .merge(log_filter::routes())
         .merge(allowed::routes())

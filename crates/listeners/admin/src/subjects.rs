@@ -1,10 +1,12 @@
 //! Confluent's Schema Registry API, once for each namespace, below `/schema-registry/{tenant}/{namespace}`.
 //!
 //! The permission of a request depends on the subjects that it names, so this is an [`Extension`] that checks them itself.
-//! `call` has the permissions and the parameters, `schemas` and `settings` the handlers, and `failure` the error codes.
+//! `call` has the permissions and the parameters, `schemas`, `settings` and `replicas` the handlers, and `failure` the
+//! error codes.
 
 mod call;
 mod failure;
+mod replicas;
 mod schemas;
 mod settings;
 
@@ -62,7 +64,8 @@ impl Extension for SchemaRegistryApi {
     fn only_reads(&self, request: &Request) -> bool {
         let Some(path) = request.uri().path().strip_prefix(ROOT) else { return false };
         let parts = Vec::from_iter(path.split('/'));
-        request.method() == Method::POST && matches!(parts[..], [_, _, "subjects", _] | [_, _, "compatibility", ..])
+        request.method() == Method::POST
+            && matches!(parts[..], [_, _, "subjects", _] | [_, _, "compatibility", ..] | [_, _, "replicas", "missing"])
     }
 }
 
@@ -104,6 +107,8 @@ async fn answer(broker: &Broker, caller: Caller, request: Request) -> Answer {
         ("POST", ["compatibility", "subjects", name, "versions", number @ ..]) if number.len() <= 1 => {
             schemas::check(call, read(name).await?, number.first().copied()).await
         }
+        ("POST", ["replicas", "missing"]) => replicas::missing(call).await,
+        ("POST", ["replicas"]) => replicas::receive(call).await,
         ("DELETE", ["subjects", name]) => schemas::delete(call, manage(name).await?, None).await,
         ("DELETE", ["subjects", name, "versions", number]) => {
             schemas::delete(call, manage(name).await?, Some(number)).await

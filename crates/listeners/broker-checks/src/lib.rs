@@ -44,6 +44,7 @@ pub fn add_to(monitor: &Monitor, broker: &Broker, has_bundle_metrics: bool) {
         // This goes by the quorums that a new ledger would get, which nodes lower while one of them is away.
         let lacks_bookies = !broker.config().initializes_cluster && !broker.bookie_cluster().is_writable();
         found.judge(&list::TOO_FEW_WRITABLE, lacks_bookies.into(), &[]);
+        found.judge(&list::UNPROMOTED_COPY, broker.copy_status().check().is_err().into(), &[]);
         found.judge(&list::NOT_FINALIZED, (broker.stored_cluster_version() < ClusterVersion::NEWEST).into(), &[]);
     });
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::LedgerId;
+use copy_status::CopyStatus;
 use ledger::Ledgers;
 
 use crate::formats::{KeyValue, LedgerInfo, OffloadContext};
@@ -23,6 +24,15 @@ use crate::task::Context;
 /// The stores to which a process offloads ledgers. The futures need no particular runtime.
 #[async_trait]
 pub trait TieredStorage: Send + Sync {
+    /// Makes every later write depend on the status, and on who owns its store. `cluster` tells this cluster and its
+    /// copies from others that use the same store. Only the first call counts.
+    fn guard_writes(&self, _status: &CopyStatus, _cluster: &[u8]) {}
+
+    /// Fails while this server is a copy of another one, and so writes to no store.
+    fn check_original(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Chooses the unique name and the place of a new copy. Nothing is written yet.
     fn plan(&self, store: &StoreSettings) -> Result<OffloadContext, StorageError>;
 

@@ -13,6 +13,7 @@
 //! - An entry is returned only if the checksum of its block is right, or, in Pulsar's objects, which have none, if its
 //!   id and length are.
 //! - No error message contains a credential.
+//! - A server uploads and deletes only in a store that it owns, and a copy owns none; see `owner`.
 //!
 //! # Where to start
 //!
@@ -32,6 +33,7 @@ pub mod format;
 pub mod fuzz;
 mod metrics;
 mod moved;
+mod owner;
 mod reader;
 mod settings;
 mod storage;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use managed_ledger::{StorageError, StoredObject};
 use object_store::{Attributes, PutPayload};
 
+use crate::owner::Ownership;
 use crate::store::{Names, Store};
 
 /// The two stores in which the objects may be.
@@ -33,7 +34,12 @@ impl Moved {
         }
     }
 
-    pub(crate) async fn for_deleting(self, names: &Names, is_complete: bool) -> Result<Arc<Store>, StorageError> {
+    pub(crate) async fn for_deleting(
+        self,
+        names: &Names,
+        is_complete: bool,
+        ownership: Option<&Ownership>,
+    ) -> Result<Arc<Store>, StorageError> {
         let Moved { current, former } = self;
         current.check_directory().await?;
         if current.has(&names.index).await? || current.has(&names.data).await? {
@@ -48,6 +54,7 @@ impl Moved {
         if let Ok(former) = former
             && is_complete
             && !current.has(&marker(&former)).await?
+            && !is_foreign(&former, ownership).await?
         {
             return Ok(former);
         }
@@ -73,6 +80,13 @@ impl Moved {
             }
         }
         self.current.list().await
+    }
+}
+
+async fn is_foreign(store: &Store, ownership: Option<&Ownership>) -> Result<bool, StorageError> {
+    match ownership {
+        Some(ownership) => ownership.is_foreign(store).await,
+        None => Ok(false),
     }
 }
 

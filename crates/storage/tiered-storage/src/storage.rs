@@ -1,11 +1,13 @@
 //! [`ObjectStorage`]: the stores and the ledgers being read of one process, and the limits that they share.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::{EntryId, LedgerId};
+use copy_status::CopyStatus;
 use ledger::{LedgerError, Ledgers};
 use managed_ledger::formats::OffloadContext;
 use managed_ledger::{
@@ -23,6 +25,7 @@ use crate::client::{Client, REQUEST_TIMEOUT};
 use crate::format::Index;
 use crate::metrics::{Registry, TopicMetrics};
 use crate::moved::Moved;
+use crate::owner::{Ownership, refusal};
 use crate::reader::{Pieces, Reader};
 use crate::settings::{Config, Credentials, Location};
 use crate::store::{Names, Store};
@@ -53,6 +56,8 @@ pub struct ObjectStorage(Arc<Shared>);
 struct Shared {
     config: Config,
     threads: Threads,
+    /// Unset in a tool, which only reads.
+    ownership: OnceLock<Arc<Ownership>>,
     stores: Mutex<HashMap<(Location, Credentials), Arc<Store>>>,
     readers: Mutex<Readers>,
     pieces: Pieces,
@@ -92,6 +97,7 @@ impl ObjectStorage {
         let left = config.memory_bytes.saturating_sub(config.max_transfers.saturating_mul(TRANSFER_BYTES));
         let cache_bytes = left.max(config.memory_bytes / 3).min(MAX_CACHE_BYTES);
         ObjectStorage(Arc::new(Shared {
+            ownership: OnceLock::new(),
             threads: Threads::new(config.max_transfers),
             stores: Mutex::default(),
             readers: Mutex::default(),
@@ -163,6 +169,23 @@ impl Shared {
 
     fn store_of(&self, copy: &OffloadedLedger) -> Result<Arc<Store>, StorageError> {
         self.store(&copy.store, Some(&copy.context))
+    }
+
+    /// Starts to answer the claims of others to a store, unless a task does already.
+    fn defend(&self, ownership: &Arc<Ownership>, store: &Arc<Store>) -> Result<(), StorageError> {
+        if !store.is_defended.swap(true, Ordering::Relaxed) {
+            let task = ownership.clone().defend(Arc::downgrade(store));
+            let started = self.threads.first().detach(TaskKind::Critical("ownership of an offload store"), task);
+            started.inspect_err(|_| store.is_defended.store(false, Ordering::Relaxed))?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless this server may write to the store.
+    async fn require_owned(&self, store: &Arc<Store>) -> Result<(), StorageError> {
+        let Some(ownership) = self.ownership.get() else { return Ok(()) };
+        self.defend(ownership, store)?;
+        Box::pin(ownership.require(store)).await
     }
 
     /// Returns `None` if the store that `copy` names is the only one in which it can be.
@@ -333,7 +356,7 @@ async fn unless_cancelled(
 }
 
 /// Finishes recorded deletions whenever it is woken, and keeps trying while some are left.
-async fn keep_deleting(mut wake_ups: mpsc::Receiver<Context>) {
+async fn keep_deleting(mut wake_ups: mpsc::Receiver<Context>, status: Option<CopyStatus>) {
     let mut reading = BackgroundJob::new("read the recorded deletions of offloaded ledgers");
     let mut deleting = BackgroundJob::new("delete copies of offloaded ledgers").urgent();
     while let Some(context) = wake_ups.recv().await {
@@ -346,13 +369,31 @@ async fn keep_deleting(mut wake_ups: mpsc::Receiver<Context>) {
             }
             // Wake-ups shorten the wait, but not below a second.
             sleep(Duration::from_secs(1)).await;
-            drop(timeout(backoff.next_delay(), wake_ups.recv()).await);
+            match status.as_ref().filter(|status| status.check().is_err()) {
+                // The deletions of objects wait for the promotion. Those on bookies do not.
+                Some(copy) => drop(timeout(backoff.next_delay(), copy.until_original()).await),
+                None => drop(timeout(backoff.next_delay(), wake_ups.recv()).await),
+            }
         }
     }
 }
 
 #[async_trait]
 impl TieredStorage for ObjectStorage {
+    fn guard_writes(&self, status: &CopyStatus, cluster: &[u8]) {
+        let own = self.0.config.own.has_driver().then(|| self.0.store(&self.0.config.own, None).ok()).flatten();
+        let ownership = self.0.ownership.get_or_init(|| Arc::new(Ownership::new(status.clone(), cluster, own.clone())));
+        let Some(own) = own else { return };
+        status.begin_check();
+        if let Err(error) = self.0.defend(ownership, &own) {
+            tracing::warn!(%error, "cannot check who owns the offload store now");
+        }
+    }
+
+    fn check_original(&self) -> Result<(), StorageError> {
+        self.0.ownership.get().map_or(Ok(()), |ownership| ownership.status.check().map_err(refusal))
+    }
+
     fn plan(&self, store: &StoreSettings) -> Result<OffloadContext, StorageError> {
         Ok(self.0.config.resolve(store, None)?.0.context(random::uuid().as_u128()))
     }
@@ -377,8 +418,12 @@ impl TieredStorage for ObjectStorage {
                 thread,
             };
             let in_turn = async {
-                let _permits = shared.turn(&store).await;
-                upload.run().await.inspect_err(|error| {
+                let owned_upload = async {
+                    shared.require_owned(&store).await?;
+                    let _permits = shared.turn(&store).await;
+                    upload.run().await
+                };
+                owned_upload.await.inspect_err(|error| {
                     counters.update(|metrics| {
                         metrics.offload_errors += 1;
                         metrics.write_errors += u64::from(error.kind != StorageErrorKind::SourceLost);
@@ -415,10 +460,13 @@ impl TieredStorage for ObjectStorage {
     async fn remove(&self, copy: OffloadedLedger) -> Result<(), StorageError> {
         let (store, names) = (self.0.store_of(&copy), Names::of(&copy)?);
         let (moved, is_complete) = (self.0.moved(&copy.store, &copy.context), copy.context.complete());
+        let shared = self.0.clone();
         let remove = async move {
+            let current = moved.as_ref().map_or(store, |moved| Ok(moved.current.clone()))?;
+            shared.require_owned(&current).await?;
             let store = match moved {
-                Some(moved) => moved.for_deleting(&names, is_complete).await?,
-                None => store?,
+                Some(moved) => moved.for_deleting(&names, is_complete, shared.ownership.get().map(Arc::as_ref)).await?,
+                None => current,
             };
             store.check_directory().await?;
             // The uploads go first, so that none becomes an object afterwards. The index, which says whose objects
@@ -439,7 +487,7 @@ impl TieredStorage for ObjectStorage {
         let mut running = self.0.deletions.lock();
         if running.is_none() {
             let (sender, wake_ups) = mpsc::channel(1);
-            let deleting = keep_deleting(wake_ups);
+            let deleting = keep_deleting(wake_ups, self.0.ownership.get().map(|one| one.status.clone()));
             match self.0.threads.first().detach(TaskKind::Critical("deletion of offloaded ledgers"), deleting) {
                 Ok(task) => *running = Some((task, sender)),
                 Err(error) => tracing::warn!(%error, "cannot delete the objects of offloaded ledgers now"),
@@ -456,11 +504,12 @@ impl TieredStorage for ObjectStorage {
     }
 
     async fn check(&self, store: &StoreSettings) -> Result<(), StorageError> {
-        let store = self.0.store(store, None)?;
+        let (store, is_copy) = (self.0.store(store, None)?, self.check_original().is_err());
         let probe = async move {
             let url = store.location.url_of("");
             let silent = |_| StorageError::unavailable(format!("{url} did not answer within {CHECK_TIMEOUT:?}"));
-            timeout(CHECK_TIMEOUT, store.probe()).await.map_err(silent)?
+            let probe = async { if is_copy { store.probe_reading().await } else { store.probe().await } };
+            timeout(CHECK_TIMEOUT, probe).await.map_err(silent)?
         };
         self.0.threads.first().run(probe).await
     }

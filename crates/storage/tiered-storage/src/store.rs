@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use crate::client::{Client, other};
 use crate::format::Index;
+use crate::owner::Owner;
 use crate::settings::{Credentials, Driver, Location};
 use crate::unfinished::{Unfinished, remove_staged};
 use crate::xml;
@@ -31,6 +32,8 @@ const FAILING_FOR: Duration = Duration::from_secs(30);
 /// An index of this size describes a ledger of some terabytes.
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 
+const MAX_NOTE_BYTES: u64 = 1024;
+
 /// The object that [`Store::probe`] writes. Its name is fixed, so that the next probe removes what a crash leaves.
 const PROBE: &str = "hulse-access-check";
 
@@ -42,6 +45,10 @@ pub(crate) struct Store {
     reads: Semaphore,
     /// Uploads and their verifications.
     pub transfers: Semaphore,
+    /// What this process has last written as the store's owner. It is locked during a claim.
+    pub held: tokio::sync::Mutex<Option<Owner>>,
+    /// Whether a task answers the claims of others.
+    pub is_defended: AtomicBool,
     failed_at: Mutex<Option<Instant>>,
     has_warned_of_listing: AtomicBool,
 }
@@ -82,6 +89,8 @@ impl Store {
             client: OnceCell::new_with(client),
             reads: Semaphore::new(MAX_READS),
             transfers: Semaphore::new(max_transfers),
+            held: tokio::sync::Mutex::default(),
+            is_defended: AtomicBool::new(false),
             failed_at: Mutex::default(),
             has_warned_of_listing: AtomicBool::new(false),
         }
@@ -163,6 +172,23 @@ impl Store {
 
     pub(crate) async fn read_index(&self, name: &str) -> Result<Index, StorageError> {
         Index::decode(&self.get(name, None).await?).map_err(|error| self.damaged(name, error))
+    }
+
+    /// Reads a small object that may not exist. It does not wait behind the reads of ledgers.
+    pub(crate) async fn read_note(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
+        let objects = &self.client().await?.objects;
+        let read = async {
+            let response = objects.get(&name.into()).await?;
+            if response.range.end - response.range.start > MAX_NOTE_BYTES {
+                return Err(other(format!("the response is longer than {MAX_NOTE_BYTES} bytes")));
+            }
+            response.bytes().await
+        };
+        match read.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.error("read", name, &error)),
+        }
     }
 
     pub(crate) async fn has(&self, name: &str) -> Result<bool, StorageError> {
@@ -269,6 +295,12 @@ impl Store {
                 self.location.endpoint
             ))),
         }
+    }
+
+    /// Like [`Self::probe`], but only reads.
+    pub(crate) async fn probe_reading(&self) -> Result<(), StorageError> {
+        self.check_directory().await?;
+        self.read_note(PROBE).await.map(drop)
     }
 
     /// Writes, reads and deletes a small object.

@@ -180,6 +180,8 @@ fn every_verb_is_compared() {
     missing.retain(|verb| !matches!(verb.split_once(' '), Some(("users" | "revocations", _) | ("brokers", "ping"))));
     // This group runs in `tests/e2e/operations/test_cluster_version.py`.
     missing.retain(|verb| !verb.starts_with("cluster-version "));
+    // This group runs in `tests/e2e/clusters/test_copies.py`.
+    missing.retain(|verb| !verb.starts_with("copy "));
     // This one runs in `tests/e2e/protocols/test_protocol_audit.py`.
     missing.retain(|verb| !verb.starts_with("audit "));
     // Nor has it these verbs, which the next tests check.

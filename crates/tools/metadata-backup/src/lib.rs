@@ -9,7 +9,9 @@
 //!
 //! # Invariants
 //!
-//! - A restore writes nothing, to the store or to a bookie, before [`restore`] is called.
+//! - A restore writes nothing, to the store or to a bookie, before [`restore`] is called, nor while a bookie serves a
+//!   cluster.
+//! - A restored cluster is a [copy](copy_status), and accepts no process of a bookie that has started with the former store.
 //! - A ledger counts as gone only if all its bookies have answered.
 //! - The plan names every store that is known and was not searched.
 //! - A ledger that cannot be traced gets metadata too, so that garbage collection leaves it alone.
@@ -68,6 +70,12 @@ pub enum Error {
         "cannot list what bookie {bookie} holds. Start it with `hulse bookie --without-metadata`; if it is lost or a Java bookie, add --without-bookie {bookie}"
     )]
     Bookie { bookie: BookieId, source: BookieError },
+    #[error(
+        "bookie {0} still serves a cluster, whose ledgers a restore would fence; nothing was changed. To replace that cluster's store, stop its brokers and restart every bookie with --without-metadata. To test the backup, leave out --yes"
+    )]
+    InService(BookieId),
+    #[error("cannot ask bookie {bookie} whether it still serves a cluster")]
+    Greeting { bookie: BookieId, source: std::io::Error },
     #[error("another process is reconciling the store with the bookies")]
     Reconciling,
     #[error("the address of bookie {0} is unknown: add --bookie {0}=HOST:PORT, or --without-bookie {0}")]

@@ -3,6 +3,7 @@
 use bookie_server::cluster::Cluster;
 use bookie_server::continuity::{node_path, unreconciled_path};
 use bookkeeper_proto::id_counter::IdCounter;
+use bookkeeper_proto::identity::Claim;
 use bookkeeper_proto::layout::INSTANCE_ID_PATH;
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use bytes::Bytes;
@@ -45,6 +46,7 @@ pub async fn restore(
     progress: Progress<'_>,
 ) -> Result<(), Error> {
     let leftovers = check_target(store).await?;
+    survey.check_out_of_service(progress).await?;
     survey.fence(progress).await?;
     drop_deleted_replicas(&mut nodes, survey, progress).await?;
     store.put(RESTORING, Bytes::new(), Expected::Any).await?;
@@ -53,6 +55,7 @@ pub async fn restore(
     }
     if let Some(first_new) = backup.first_new_ledger {
         skip_used_ids(store, &mut nodes, first_new, (backup, survey, objects), progress).await?;
+        make_copy(&mut nodes);
         // The new version stops the brokers that are still running.
         let accepted = make_current(&mut nodes, survey);
         count_past(store, backup, &accepted, 1, progress).await?;
@@ -112,6 +115,21 @@ pub(crate) fn cluster_with(instance_id: Option<&Bytes>) -> Cluster {
     Cluster {
         root: LedgersRoot::default(),
         instance_id: instance_id.map(|id| String::from_utf8_lossy(id).into_owned()),
+    }
+}
+
+/// Keeps the restored cluster away from all that the original may still use.
+fn make_copy(nodes: &mut Nodes) {
+    let status = copy_status::restored_node(nodes.get(copy_status::NODE), "its metadata was restored from a backup");
+    nodes.insert(copy_status::NODE.to_owned(), status);
+    // A bookie that was left out may return to the original. Each start adds one to its generation, so it stays below
+    // the time, and brokers refuse it.
+    let claims = Claim::path(&LedgersRoot::default(), &BookieId(String::new()));
+    for (_, value) in nodes.range_mut(claims.clone()..).take_while(|(path, _)| path.starts_with(&claims)) {
+        if let Some(claim) = Claim::parse(value) {
+            let generation = claim.generation.max(clock::unix().as_millis() as u64);
+            *value = Claim { generation, ..claim }.to_bytes();
+        }
     }
 }
 

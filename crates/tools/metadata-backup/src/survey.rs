@@ -1,7 +1,9 @@
 //! Finds out which ledgers the bookies hold, whose they are, and where they end.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::label::{Label, LedgerKind};
@@ -17,6 +19,7 @@ use ledger::remote::RemoteBookie;
 use ledger::{BookieAccess, Quorums};
 use managed_ledger::remainder::{self, is_remainder};
 use pulsar_proto::TopicName;
+use tokio::time::timeout;
 
 use crate::backup::below;
 use crate::ensembles::{self, Replicas};
@@ -24,6 +27,8 @@ use crate::{Backup, Error, Objects, Progress, for_each};
 
 /// This many ledgers before the first new one may belong to topics that were being created. Their labels tell.
 const IDS_IN_FLIGHT: i64 = 4096;
+
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The component in the metadata of a ledger whose owner is unknown.
 const UNTRACED: &str = "hulse-untraced";
@@ -34,6 +39,11 @@ pub trait Inventory: BookieAccess {
     async fn ledgers(&self) -> Result<BTreeSet<LedgerId>, BookieError>;
 
     async fn entries(&self, ledger: LedgerId) -> Result<Availability, BookieError>;
+
+    /// Whether it was started with a metadata store, and so may serve a cluster. One that cannot say counts as not.
+    async fn has_metadata(&self) -> io::Result<bool> {
+        Ok(false)
+    }
 }
 
 /// How the bookies are found and read.
@@ -55,6 +65,8 @@ pub struct Survey {
     /// The bookies that were asked, with their ledgers.
     pub(crate) bookies: BTreeMap<BookieId, (Arc<dyn Inventory>, BTreeSet<LedgerId>)>,
     pub(crate) left_out: BTreeSet<BookieId>,
+    /// Those of them whose address is known.
+    unasked: Vec<(BookieId, Arc<dyn Inventory>)>,
     /// Every ledger that has entries, may have some on a bookie that was not asked, or was closed empty.
     pub(crate) ledgers: BTreeMap<i64, Found>,
     /// The replicas that a broker might still add to, each with its last entry.
@@ -96,6 +108,10 @@ impl Inventory for RemoteBookie {
     async fn entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
         self.list_entries(ledger).await
     }
+
+    async fn has_metadata(&self) -> io::Result<bool> {
+        Ok(timeout(GREETING_TIMEOUT, self.check_identity()).await??.is_some_and(|generation| generation > 0))
+    }
 }
 
 impl Survey {
@@ -112,7 +128,8 @@ impl Survey {
                 known.insert(ledger, LedgerMetadata::decode(value).map_err(|_| Error::Node(path.clone()))?);
             }
         }
-        let mut survey = Survey { left_out: options.left_out.clone(), ..Survey::default() };
+        let unasked = options.left_out.iter().filter_map(|id| Some((id.clone(), (options.connect)(id)?))).collect();
+        let mut survey = Survey { left_out: options.left_out.clone(), unasked, ..Survey::default() };
         let mut inspected = survey.inspect_all(backup, &known, options, progress).await?;
         // A writer may have closed a ledger before entries that it never confirmed. The next ledger says where.
         let labels = inspected.iter().map(|one| &one.label).chain(objects.new.values().map(|copy| &copy.label));
@@ -137,6 +154,18 @@ impl Survey {
         survey.ledgers.extend(known.into_iter().map(|(ledger, metadata)| (ledger.0, unchanged(metadata))));
         survey.ledgers.extend(closed);
         Ok(survey)
+    }
+
+    /// Fails if a bookie still serves its cluster, also one that was left out.
+    pub(crate) async fn check_out_of_service(&self, progress: Progress<'_>) -> Result<(), Error> {
+        let asked = self.bookies.iter().map(|(bookie, (access, _))| (bookie, access));
+        let all = Vec::from_iter(asked.chain(self.unasked.iter().map(|(bookie, access)| (bookie, access))));
+        let check = async |(bookie, access): (&BookieId, &Arc<dyn Inventory>)| match access.has_metadata().await {
+            Ok(true) => Err(Error::InService(bookie.clone())),
+            Err(source) if !self.left_out.contains(bookie) => Err(Error::Greeting { bookie: bookie.clone(), source }),
+            Ok(false) | Err(_) => Ok(()),
+        };
+        for_each((progress, "checking that no bookie serves a cluster"), all, check).await.map(drop)
     }
 
     /// Fences the ledgers that were not closed, and fails if anything was written since the survey.

@@ -1,5 +1,6 @@
 //! Serves one link: makes sure that the remote topic matches the local one, opens the producer, and passes frames to it.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use broker_types::{Schema, is_system};
@@ -15,6 +16,7 @@ use topics::{LinkCommand, LinkEvents, LinkRequest};
 
 use super::Replication;
 use super::remote::Remote;
+use super::subjects::SubjectSender;
 
 /// A longer reason is cut. Pulsar puts whole schemas and stack traces into some errors.
 const MAX_REASON_BYTES: usize = 1000;
@@ -33,10 +35,32 @@ impl Replication {
             Ok(producer) => producer,
             Err(reason) => return fail(&request.events, reason),
         };
+        let target = (&*request.cluster, &request.topic);
+        let mut subjects = self.subject_sender(&request.cluster, &request.topic);
+        if let Some(sender) = &mut subjects
+            && let Err(reason) = Box::pin(self.send_subjects(sender, target, &producer)).await
+        {
+            return fail(&request.events, reason);
+        }
         request.events.set_connection(producer.address());
         let (producer_id, max_message_bytes) = (producer.id(), producer.max_message_bytes());
         request.events.push(Event::Connected { producer_id, max_message_bytes });
-        while let Some(command) = commands.recv().await {
+        let is_shadow = replication::shadow::is_shadow(&request.cluster);
+        let mut becomes_copy = pin!(self.copy_status.until_copy());
+        loop {
+            // A copy sends nothing more, and a new schema goes ahead of its records. All branches are cancel-safe.
+            let command = runtime::select! {
+                biased;
+                copy = &mut becomes_copy, if !is_shadow => return fail(&request.events, copy.to_string()),
+                Some(sender) = after_change(subjects.as_mut()) => {
+                    match Box::pin(self.send_subjects(sender, target, &producer)).await {
+                        Ok(()) => continue,
+                        Err(reason) => return fail(&request.events, reason),
+                    }
+                }
+                command = commands.recv() => command,
+            };
+            let Some(command) = command else { return };
             match command {
                 LinkCommand::Send(frames) => producer.send(frames),
                 LinkCommand::RegisterSchema(local) => {
@@ -160,6 +184,12 @@ impl Replication {
             Err(error) => Err(ErrorChain(&error).to_string()),
         }
     }
+}
+
+/// Waits until the subjects have changed. Returns `None` if they never will.
+async fn after_change(sender: Option<&mut SubjectSender>) -> Option<&mut SubjectSender> {
+    let sender = sender?;
+    sender.changes.next().await.map(|_| sender)
 }
 
 fn report(events: &LinkEvents, event: RawEvent, is_shadow: bool) {

@@ -9,10 +9,12 @@ mod offsets;
 mod remote;
 mod resume;
 mod shadows;
+mod subjects;
 
 use std::sync::{Arc, OnceLock};
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
+use copy_status::CopyStatus;
 use http_client::{Method, StatusCode};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
@@ -35,8 +37,10 @@ pub use self::shadows::parse_shadow_source;
 /// Connects the replicators of this broker's topics to other clusters and to shadow topics.
 pub struct Replication {
     remote_clusters: RemoteClusters,
+    sent_subjects: subjects::SentSubjects,
     offset_receiver: OnceLock<offsets::OffsetReceiver>,
     config: Arc<BrokerConfig>,
+    copy_status: CopyStatus,
     tenancy: Arc<Tenancy>,
     ownership: Arc<OwnershipDriver>,
     shards: Arc<Shards>,
@@ -57,8 +61,10 @@ impl Replication {
     ) -> Arc<Self> {
         Arc::new(Self {
             remote_clusters: RemoteClusters::default(),
+            sent_subjects: subjects::SentSubjects::default(),
             offset_receiver: OnceLock::new(),
             config: resources.config.clone(),
+            copy_status: resources.copy_status.clone(),
             tenancy: resources.tenancy.clone(),
             ownership: resources.ownership.clone(),
             shards: resources.shards.clone(),

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** every address that a replicator dials comes from that registration, which only a superuser can write,
 //! or from the answers of the cluster that it names. A tenant can only choose among the clusters that it is allowed.
+//! A copy gets no client of another cluster.
 //!
 //! Errors are sentences for the `reason` in the statistics, because all of them are answered by trying again.
 
@@ -55,6 +56,7 @@ pub(super) struct Remote {
 impl Replication {
     /// Returns a cluster to which the topic may be replicated.
     pub(super) async fn remote_cluster(&self, cluster: &str, topic: &TopicName) -> Result<Arc<Remote>, String> {
+        self.copy_status.require_original().await.map_err(|copy| copy.to_string())?;
         // Policies are checked when they are set, but a producer can write topic-level policies directly.
         let namespace = topic.namespace();
         let tenant = self.tenancy.cached_tenant(namespace.tenant()).await.map_err(|error| error.message)?;
@@ -256,7 +258,11 @@ impl Remote {
             match self.send(&method, format!("{scheme}://{host}{path}"), Bytes::from(body.clone())).await {
                 Ok((status, value)) if status.is_success() || accepted.contains(&status) => return Ok(value),
                 Ok((status, value)) => {
-                    let reason = value["reason"].as_str().or(status.canonical_reason()).unwrap_or_default();
+                    let reason = value["reason"]
+                        .as_str()
+                        .or(value["message"].as_str())
+                        .or(status.canonical_reason())
+                        .unwrap_or_default();
                     return Err(format!("{reason} (HTTP {})", status.as_u16()));
                 }
                 Err(why) => failed = why,

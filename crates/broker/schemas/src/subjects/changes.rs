@@ -20,7 +20,7 @@ pub(super) const UNSET: i32 = -1;
 pub(crate) struct Changes {
     #[prost(uint32, tag = "1")]
     pub(crate) format_version: u32,
-    /// The highest id that was ever given out or imported.
+    /// The highest id that was ever given out or imported, except for derived ones.
     #[prost(int32, tag = "2")]
     pub(crate) last_id: i32,
     #[prost(btree_map = "int32, message", tag = "3")]

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use broker_types::SchemaCompatibility;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::SubjectError;
 use super::changes::{Changes, Mode, Reference, StoredSchema, Subject, UNSET, Version};
@@ -14,6 +15,9 @@ use super::shared_map::SharedMap;
 
 /// What an entry counts for besides its name and its value.
 const ENTRY_BYTES: usize = 16;
+
+/// Derived ids are the upper half of the positive numbers, and do not move the counter of the others.
+const FIRST_DERIVED_ID: i32 = 1 << 30;
 
 /// All that a namespace's registry has, except for the texts of the schemas. See [`Changes`] for the stored fields.
 ///
@@ -61,6 +65,15 @@ pub enum Removal {
 pub struct Imported {
     pub id: Option<i32>,
     pub version: Option<i32>,
+}
+
+/// How a new schema gets its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Numbering {
+    /// From 1 on, as in Confluent's registry.
+    Sequential,
+    /// From its content, so that clusters which cannot reach each other give one id to one schema.
+    Derived,
 }
 
 impl Visible {
@@ -220,6 +233,7 @@ impl Index {
         subject: &str,
         schema: StoredSchema,
         wanted: Imported,
+        numbering: Numbering,
     ) -> Result<Version, SubjectError> {
         let versions = self.versions(subject, Visible::All).unwrap_or_default();
         let is_wanted = |one: &&Version| {
@@ -242,7 +256,7 @@ impl Index {
             }
             _ => {}
         }
-        let id = wanted.id.or_else(|| self.id_of(&schema.guid)).or(self.last_id.checked_add(1));
+        let id = wanted.id.or_else(|| self.id_for(&schema, numbering));
         let Some((id, number)) = id.zip(wanted.version.or(next)) else {
             return refuse("the highest id or version is taken".into());
         };
@@ -254,7 +268,9 @@ impl Index {
             return refuse(format!("version {number} of subject `{subject}` is another schema"));
         }
         if self.guid(id).is_none() {
-            self.change(Changes { last_id: id, schemas: [(id, schema)].into(), ..Changes::default() });
+            let is_derived = wanted.id.is_none() && numbering == Numbering::Derived;
+            let last_id = if is_derived { 0 } else { id };
+            self.change(Changes { last_id, schemas: [(id, schema)].into(), ..Changes::default() });
         }
         let version = Version { number, id, is_deleted: false };
         self.change_subject(subject, |Subject { versions, .. }| match place {
@@ -262,6 +278,83 @@ impl Index {
             Err(at) => versions.insert(at, version),
         });
         Ok(version)
+    }
+
+    /// Adds a version of another cluster, unless the subject has its id. The caller checks that the id is free or names
+    /// this schema.
+    pub(super) fn add_replica(
+        &mut self,
+        subject: &str,
+        schema: StoredSchema,
+        version: Version,
+        links: &[u64],
+        level: Option<SchemaCompatibility>,
+    ) -> Result<(), SubjectError> {
+        let (id, versions) = (version.id, self.versions(subject, Visible::All).unwrap_or_default());
+        if versions.iter().any(|known| known.id == id) {
+            return Ok(());
+        }
+        let (at, number) = match versions.binary_search_by_key(&version.number, |known| known.number) {
+            Ok(_) => (versions.len(), versions.last().and_then(|last| last.number.checked_add(1))),
+            Err(at) => (at, Some(version.number)),
+        };
+        let number = number.ok_or_else(|| SubjectError::NotPermitted("the highest version is taken".into()))?;
+        if self.guid(id).is_none() {
+            let last_id = if id < FIRST_DERIVED_ID { id } else { 0 };
+            self.change(Changes { last_id, schemas: [(id, schema)].into(), ..Changes::default() });
+        }
+        let has_level = self.own_level(subject).or(self.own_level("")).is_some();
+        if let Some(level) = level.filter(|_| versions.is_empty() && !version.is_deleted && !has_level) {
+            let levels = [(subject.to_owned(), level.name().to_owned())].into();
+            self.change(Changes { levels, ..Changes::default() });
+        }
+        self.change_subject(subject, |subject| {
+            subject.versions.insert(at, Version { number, ..version });
+            links.iter().for_each(|key| _ = subject.links.entry(*key).or_insert(id));
+        });
+        Ok(())
+    }
+
+    /// Returns the version of a subject that has an id, and a live one if there is one.
+    pub(super) fn version_with(&self, subject: &str, id: i32) -> Option<Version> {
+        let versions = self.subjects.get(subject)?.versions.iter().filter(|version| version.id == id);
+        versions.min_by_key(|version| version.is_deleted).copied()
+    }
+
+    pub(super) fn id_at(&self, reference: &Reference) -> Option<i32> {
+        Some(self.version(&reference.subject, reference.version, Visible::All).ok()?.id)
+    }
+
+    pub(super) fn links_to(&self, subject: &str, id: i32) -> Vec<u64> {
+        let links = self.subjects.get(subject).into_iter().flat_map(|subject| &subject.links);
+        links.filter(|(_, linked)| **linked == id).map(|(key, _)| *key).collect()
+    }
+
+    /// Returns a hash that means one schema in all clusters. The GUID does not, because it has only the numbers of the
+    /// versions that the schema refers to. Derived ids come from this hash, so it must never change.
+    pub(super) fn fingerprint(&self, schema: &StoredSchema) -> u64 {
+        let mut hash = Sha256::new().chain_update(&schema.guid);
+        let mut references = Vec::from_iter(&schema.references);
+        references.sort_by_key(|reference| &reference.name);
+        for reference in references {
+            hash.update(self.id_at(reference).unwrap_or(0).to_be_bytes());
+        }
+        u64::from_be_bytes(*hash.finalize().first_chunk().expect("the hash has 32 bytes"))
+    }
+
+    /// Returns the id that a schema has or is to get, or `None` if the highest one is taken.
+    fn id_for(&self, schema: &StoredSchema, numbering: Numbering) -> Option<i32> {
+        let fits = |id: &i32| self.guid(*id).is_none_or(|guid| guid == schema.guid);
+        if numbering == Numbering::Sequential {
+            return self.id_of(&schema.guid).or_else(|| (self.last_id.checked_add(1)?..=i32::MAX).find(fits));
+        }
+        // An id that has only deleted versions is not used again, because it may be another schema's in another cluster.
+        let known = self.guids.iter_from((schema.guid.clone(), i32::MIN));
+        let mut known = known.take_while(|((guid, _), ())| *guid == schema.guid).map(|((_, id), ())| *id);
+        let first = FIRST_DERIVED_ID + (self.fingerprint(schema) % FIRST_DERIVED_ID as u64) as i32;
+        known
+            .find(|id| self.uses(*id).any(|(_, version)| !version.is_deleted))
+            .or_else(|| (first..=i32::MAX).chain(FIRST_DERIVED_ID..first).find(fits))
     }
 
     /// Notes the id that a schema of the subject's topic has.

@@ -288,7 +288,7 @@ pub(super) fn check_size(before: &Index, after: &Index, format: u32) -> Result<(
     Err(SubjectError::TooLarge(why.to_owned()))
 }
 
-fn index_path(namespace: &NamespaceName) -> String {
+pub(super) fn index_path(namespace: &NamespaceName) -> String {
     format!("/schema-subjects/{}", encode_form(namespace.as_str()))
 }
 

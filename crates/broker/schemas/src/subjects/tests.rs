@@ -172,10 +172,16 @@ fn stored(guid: u8, references: Vec<Reference>) -> StoredSchema {
 #[test]
 fn a_full_index_takes_no_version_but_can_be_emptied() {
     let mut full = Index::default();
-    full.add(&"s".repeat(crate::limits::MAX_INDEX_BYTES), stored(1, Vec::new()), Imported::default()).unwrap();
-    full.add("t", stored(1, Vec::new()), Imported::default()).unwrap();
+    full.add(
+        &"s".repeat(crate::limits::MAX_INDEX_BYTES),
+        stored(1, Vec::new()),
+        Imported::default(),
+        Numbering::Sequential,
+    )
+    .unwrap();
+    full.add("t", stored(1, Vec::new()), Imported::default(), Numbering::Sequential).unwrap();
     let (mut added, mut deleted) = (full.clone(), full.clone());
-    added.add("t", stored(2, Vec::new()), Imported::default()).unwrap();
+    added.add("t", stored(2, Vec::new()), Imported::default(), Numbering::Sequential).unwrap();
     deleted.delete("t", None, Removal::Soft).unwrap();
     for format in [WHOLE, PAGED] {
         assert!(check_size(&full, &added, format).is_err() && check_size(&full, &deleted, format).is_ok());
@@ -189,7 +195,7 @@ async fn the_stored_index_has_its_golden_bytes() {
         \x2a\x06\x12\x04FULL\x32\x05\x0a\x01s\x10\x02";
     let mut index = Index::default();
     let reference = Reference { name: "n".into(), subject: "r".into(), version: 3 };
-    index.add("s", stored(b'g', vec![reference]), Imported::default()).unwrap();
+    index.add("s", stored(b'g', vec![reference]), Imported::default(), Numbering::Sequential).unwrap();
     index.link("s", 9, 1);
     index.delete("s", None, Removal::Soft).unwrap();
     index.set_level("", Some(SchemaCompatibility::Full)).unwrap();
@@ -224,7 +230,7 @@ async fn racing_brokers_move_an_index_into_pages_once_all_can_read_them() {
         store.put("/hulse/brokers/b", registration.into(), Expected::Any).await.unwrap();
         let name = format!("{:0300}", step * 7919 % 149);
         let change = |index: &mut Index, guid: u8| {
-            index.add(&name, stored(guid, Vec::new()), Imported::default()).unwrap();
+            index.add(&name, stored(guid, Vec::new()), Imported::default(), Numbering::Sequential).unwrap();
             index.set_normalizing(&name, Some(step.is_multiple_of(2))).unwrap();
             for removal in [Removal::Soft, Removal::Permanent].into_iter().take((step % 7).saturating_sub(4)) {
                 index.delete(&name, None, removal).unwrap();
@@ -406,4 +412,60 @@ fn guids_and_link_keys_are_stable() {
             "bedba78783ec8f836aa09ea9df11819e 6c79f09bed3ee874"
         ]
     );
+}
+
+/// The id that is derived for the GUID 1.
+const DERIVED: i32 = 1_950_700_741;
+
+fn add_derived(index: &mut Index, subject: &str, schema: StoredSchema) -> i32 {
+    index.add(subject, schema, Imported::default(), Numbering::Derived).unwrap().id
+}
+
+#[test]
+fn clusters_derive_one_id_for_one_schema_in_any_order() {
+    let (mut east, mut west) = (Index::default(), Index::default());
+    let ids = [1, 2].map(|guid| add_derived(&mut east, "s", stored(guid, Vec::new())));
+    assert_eq!([2, 1].map(|guid| add_derived(&mut west, "s", stored(guid, Vec::new()))), [ids[1], ids[0]]);
+    // Clusters of all releases must derive the same.
+    assert_eq!((ids[0], east.last_id), (DERIVED, 0));
+
+    // Version 1 of `s` is another schema in each.
+    let referring = || stored(3, vec![Reference { name: "n".into(), subject: "s".into(), version: 1 }]);
+    assert_ne!(add_derived(&mut east, "t", referring()), add_derived(&mut west, "t", referring()));
+}
+
+#[test]
+fn an_earlier_id_is_kept_until_its_versions_are_deleted() {
+    let mut index = Index::default();
+    index.add("s", stored(1, Vec::new()), Imported::default(), Numbering::Sequential).unwrap();
+    assert_eq!(add_derived(&mut index, "t", stored(1, Vec::new())), 1);
+    for subject in ["s", "t"] {
+        index.delete(subject, None, Removal::Soft).unwrap();
+    }
+    assert_eq!(add_derived(&mut index, "s", stored(1, Vec::new())), DERIVED);
+}
+
+#[test]
+fn an_id_that_is_taken_is_passed_over() {
+    let mut index = Index::default();
+    let taken = |id| Version { number: 1, id, is_deleted: false };
+    index.add_replica("a", stored(8, Vec::new()), taken(DERIVED), &[], None).unwrap();
+    index.add_replica("a", stored(9, Vec::new()), taken(5), &[], None).unwrap();
+    assert_eq!(index.version("a", 2, Visible::Live).unwrap().id, 5);
+    assert_eq!(add_derived(&mut index, "s", stored(1, Vec::new())), DERIVED + 1);
+    assert_eq!(index.add("s", stored(2, Vec::new()), Imported::default(), Numbering::Sequential).unwrap().id, 6);
+}
+
+#[test]
+fn a_topic_offers_its_subjects_after_their_references() {
+    let mut index = Index::default();
+    let to_part = vec![Reference { name: "n".into(), subject: "u-value/part".into(), version: 1 }];
+    let all = [("u-value/part", Vec::new()), ("t-value", to_part), ("t-key", Vec::new()), ("u-value", Vec::new())];
+    for (guid, (subject, references)) in (1..).zip(all.into_iter().chain([("shop.Order", Vec::new())])) {
+        add_derived(&mut index, subject, stored(guid, references));
+    }
+    let subjects = |offers: Vec<Offer>| Vec::from_iter(offers.into_iter().map(|offer| offer.subject));
+    let topic = pulsar_proto::TopicName::parse("t-partition-1").unwrap();
+    assert_eq!(subjects(index.offers_of(&topic)), ["u-value/part", "t-value", "t-key"]);
+    assert_eq!(subjects(index.common_offers()), ["shop.Order"]);
 }

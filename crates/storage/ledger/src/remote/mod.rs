@@ -165,8 +165,10 @@ impl RemoteBookie {
 
     /// Checks on a new connection that this bookie answers at its address. Unlike a request, that waits for no disk, and
     /// does not fail with a connection to the bookie's previous process. The caller sets the timeout.
-    pub async fn check_identity(&self) -> std::io::Result<()> {
-        Box::pin(connection::connect(&self.source, &self.config)).await.map(drop)
+    ///
+    /// Returns the generation of a bookie that has greeted.
+    pub async fn check_identity(&self) -> std::io::Result<Option<u64>> {
+        Ok(Box::pin(connection::connect(&self.source, &self.config)).await?.1)
     }
 
     /// Records that the bookie has just started. Connections to an earlier generation, which may still run, then close.

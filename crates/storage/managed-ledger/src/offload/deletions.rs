@@ -107,6 +107,10 @@ impl Deletion {
         }
         if self.of == Doomed::Objects {
             let tiered = super::work::tiered(context)?;
+            // The record waits for the promotion.
+            if tiered.check_original().is_err() {
+                return Ok(false);
+            }
             // A restored node can call an upload unfinished that was completed later, and has replaced the bookies' copy.
             if let Some(listed) =
                 listed.filter(|_| !self.copy.context.complete() && !current.is_some_and(OffloadContext::is_offloaded))

@@ -77,6 +77,7 @@ pub(crate) fn tiered(context: &Context) -> Result<&dyn TieredStorage, StorageErr
 }
 
 fn plan(context: &Context, store: &StoreSettings) -> Result<Arc<OffloadContext>, StorageError> {
+    tiered(context)?.check_original()?;
     let mut planned = tiered(context)?.plan(store)?;
     if let Some(driver) = &mut planned.driver_metadata {
         driver.properties.push(KeyValue { key: WRITTEN_BY.to_owned(), value: "1".to_owned() });

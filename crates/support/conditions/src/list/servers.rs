@@ -129,6 +129,19 @@ conditions! {
         ..SERVER
     };
 
+    UNPROMOTED_COPY = Condition {
+        name: "HulseCopyNotPromoted",
+        summary: "this server or cluster is a copy",
+        description: "A server or cluster is a restored copy, or another one has taken over its offload store.",
+        warning: after(5 * MINUTE),
+        effect: "It serves its clients, but offloads nothing, deletes no offloaded ledger, replicates nothing, and runs \
+            no function or connector.",
+        cure: "`hulse admin copy status` says why. If it replaces the original, stop that and run `hulse admin copy \
+            promote`. In a drill, silence this alert.",
+        details: Some("operating/copies.md"),
+        ..SERVER
+    };
+
     NOT_FINALIZED = Condition {
         name: "HulseUpgradeNotFinalized",
         summary: "the upgrade is not finalized",

@@ -59,3 +59,13 @@ fn an_upgrade_is_open_until_it_is_finalized() {
         node.cures(&[list::NOT_FINALIZED], node.call("POST", "hulse/cluster-version", ())).await;
     });
 }
+
+#[test]
+fn a_restored_cluster_is_a_copy_until_it_is_promoted() {
+    script(async || {
+        let [first, second] = nodes(QUIET).await;
+        let restored = copy_status::restored_node(None, "it was restored");
+        first.store().put(copy_status::NODE, restored, metadata::Expected::Any).await.unwrap();
+        first.cures(&[list::UNPROMOTED_COPY], second.post("hulse/copy/promote", ())).await;
+    });
+}
