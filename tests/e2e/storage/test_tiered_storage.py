@@ -282,7 +282,7 @@ def test_a_directory_that_is_not_mounted_is_not_created(configured, tmp_path):
     server = configured(**SETTINGS, **directory(cold))
     server.announce("does not exist: create it")
     until(lambda: "tiered storage is ready" in server.log_text())
-    cold.rmdir()
+    cold.rename(tmp_path / "unmounted")
     topic = Topic(server, "t")
     topic.fill(range(30), 100)
     topic.offload()
@@ -478,10 +478,10 @@ def test_a_change_of_bucket_or_endpoint(configured, moto, bucket, gate, change):
     server.stop()
     new = bucket if change == "endpoint" else moto.bucket(f"bucket-{next(BUCKETS)}")
     if change in ("copied", "moved"):
-        for name in names:
+        for name in bucket.names(""):
             new.put(name, bucket.get(name))
     if change == "moved":
-        for name in [*names, ""]:
+        for name in [*bucket.names(""), ""]:
             bucket.call("DELETE", name)
     server.settings |= new.settings(gate.port if change == "endpoint" else None)
     server.start()

@@ -85,15 +85,15 @@ class Bucket:
         self.call("PUT")
         return self
 
-    def names(self):
-        """The objects of ledgers."""
+    def names(self, part="-ledger-"):
+        """The objects with this part in their names, which by default are those of ledgers."""
         names = []
         while True:
             marker = urllib.parse.quote(names[-1], safe="") if names else ""
             listing = self.call("GET", query=f"marker={marker}").decode()
             names += re.findall("<Key>(.*?)</Key>", listing)
             if "<IsTruncated>true" not in listing:
-                return [name for name in names if "-ledger-" in name]
+                return [name for name in names if part in name]
 
     def uploads(self):
         """The objects whose multipart uploads are neither completed nor aborted."""
