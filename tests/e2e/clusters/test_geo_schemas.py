@@ -10,6 +10,7 @@ from geo import EARLIEST, NAMESPACE, ask, connected, topic
 from hulse import free_port, until
 from kafka_records_wire import Wire, batch
 from pulsar.schema import Integer, JsonSchema, Record, String
+from test_authentication import CLASSES, SECRET, token
 from test_geo_replication import reason, start
 
 assert start  # A fixture.
@@ -25,9 +26,9 @@ def record(*names, name="Order", kind="long"):
 
 
 class Region:
-    def __init__(self, start, name):
+    def __init__(self, start, name, **settings):
         self.port = free_port()
-        self.server = start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{self.port}")
+        self.server = start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{self.port}", **settings)
 
     def registry(self):
         """A client with an empty cache."""
@@ -123,6 +124,37 @@ def test_an_id_from_before_the_replication_that_means_two_schemas_holds_back_the
     a.send({"order": 9, "cents": 5})
     until(lambda: Wire(b.port).fetch(TOPIC, 0).end == 2, what="both records")
     assert AvroDeserializer(b.registry())(Wire(b.port).read_all(TOPIC)[1][1], VALUE) == {"order": 9, "cents": 5}
+
+
+def test_only_an_admin_of_the_tenant_may_send_subjects(start, tmp_path):
+    (tmp_path / "key").write_bytes(SECRET)
+    a = Region(start, "a")
+    b = start(
+        "b",
+        headers={"Authorization": f"Bearer {token('admin')}"},
+        authenticationEnabled="true",
+        authenticationProviders=f"{CLASSES}Token",
+        tokenSecretKey=f"file://{tmp_path}/key",
+        authorizationEnabled="true",
+        superUserRoles="admin",
+    )
+    a.server.announce("make the replicator's role an admin of the tenant")
+    b.announce("denied")
+    geo.join([a.server, b], retention_policies=FOR_EVER)
+    plugin = "org.apache.pulsar.client.impl.auth.AuthenticationToken"
+    geo.register(a.server, b, authenticationPlugin=plugin, authenticationParameters=f"token:{token('east')}")
+    ask(b, "POST", NAMESPACE + "/permissions/east", ["produce", "consume"])
+    for server in b, a.server:
+        ask(server, "PUT", geo.path("t") + "/partitions?createLocalTopicOnly=true", 1)
+    a.send({"order": 1})
+    until(lambda: geo.caught_up(a.server, "t-partition-0", "b"), what="the record")
+    until(lambda: "an admin of the tenant" in a.server.log_text(), what="the warning")
+    assert b.get(ROOT + "/subjects") == []
+
+    ask(b, "POST", "/admin/v2/tenants/public", {"allowedClusters": ["a", "b"], "adminRoles": ["east"]})
+    ask(a.server, "PUT", geo.path("t") + "/unload")
+    a.send({"order": 2})
+    until(lambda: b.get(ROOT + "/subjects") == ["t-value"], what="the subject")
 
 
 class Person(Record):
