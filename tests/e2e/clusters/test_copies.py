@@ -146,6 +146,13 @@ def test_a_copy_replicates_neither_messages_nor_offsets_until_it_is_promoted(sta
     b.resumes_with("XY")
 
 
+def send_in_ledgers(server, texts):
+    """Each message gets a ledger of its own, so that two runs with the same counter have some ids in common."""
+    for text in texts:
+        send(server, "t", [text])
+        geo.ask(server, "PUT", geo.path("t") + "/unload")
+
+
 def test_acknowledgements_of_the_messages_that_a_restore_has_lost_remove_no_new_ones(start, tmp_path):
     a, b = start("a"), start("b")
     geo.join([a, b], deduplicationEnabled=True)
@@ -155,13 +162,13 @@ def test_acknowledgements_of_the_messages_that_a_restore_has_lost_remove_no_new_
         until(lambda: subscription(b, "t").get("isReplicated"))
     a.stop()
     back_up(a, tmp_path / "backup")
-    send(a.start(), "t", numbers(10))
+    send_in_ledgers(a.start(), numbers(10))
     until(lambda: subscription(b, "t")["msgBacklog"] == 10)
     a.stop()
     shutil.rmtree(a.folder)
     (tmp_path / "backup").rename(a.folder)
     b.stop()
-    send(a.start(), "t", numbers(10, 20))
+    send_in_ledgers(a.start(), numbers(10, 20))
 
     with geo.connected(b.start()) as client:
         consumer = client.subscribe(geo.topic("t"), "s", **replicated)
