@@ -42,6 +42,16 @@ groups:
           description: 'Both are registered, but requests for the other''s topics, groups and sessions fail. A broker tries nine others a minute. Restore the network between the two. Check that the other''s name has its present address, and with TLS that its certificate is trusted.'
           runbook_url: docs/operating/runbooks.md#hulsepeerunreachable
 
+      - alert: HulsePortOpen
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulsePortOpen"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.server }} serves {{ $labels.kind }} to other machines without authentication.'
+          description: 'Whoever reaches that port can use it. A bookie port or a page of metrics that a key has opened does not count. Set `securityDirectory` or `authenticationEnabled=true`. If the server has that already, finalize the upgrade.'
+          runbook_url: docs/operating/runbooks.md#hulseportopen
+
       - alert: HulseCheckFailed
         expr: >-
           max without (condition) (hulse_condition{condition="HulseCheckFailed"}) > 0
@@ -213,6 +223,26 @@ groups:
           summary: 'The etcd member {{ $labels.member }} does not serve.'
           description: 'The others still do, but the loss of another may stop the store. Hulse knows only the members in its `metadataStoreUrl`. Start the member. If its data is lost, replace it with `etcdctl member remove` and `etcdctl member add`. If it is meant to be gone, take it out of `metadataStoreUrl`.'
           runbook_url: docs/operating/runbooks.md#hulseetcdmemberdown
+
+      - alert: HulseEtcdOutdated
+        expr: >-
+          max by (cluster, member) (hulse_condition{condition="HulseEtcdOutdated"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: 'The etcd member {{ $labels.member }} runs a release with known defects.'
+          description: 'It can corrupt its data if it gets a snapshot while it is defragmented, and can renew a lease that was revoked. Hulse defragments a full etcd, and its sessions are leases. Upgrade the members one at a time, to at least 3.4.38, 3.5.23 or 3.6.5.'
+          runbook_url: docs/operating/runbooks.md#hulseetcdoutdated
+
+      - alert: HulseMetadataStoreOpen
+        expr: >-
+          max without (condition) (hulse_condition{condition="HulseMetadataStoreOpen"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: 'The metadata store of {{ $labels.server }} admits clients without credentials.'
+          description: 'Whoever reaches the store can read the key of the bookie ports, and can gain all rights by writing to it. Name credentials in `metadataStoreConfigPath` on all servers, and then make the store demand them.'
+          runbook_url: docs/operating/runbooks.md#hulsemetadatastoreopen
 
       - alert: HulseEtcdCompactionRefused
         expr: >-

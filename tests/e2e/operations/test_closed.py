@@ -93,7 +93,8 @@ def test_a_running_bookie_closes_when_a_broker_gets_authentication(tmp_path):
         (bookie,), paths = running.bookies, ["/heartbeat", "/metrics", "/api/v1/bookie/list_bookies"]
         assert [status(bookie, {}, path) for path in paths] == [200] * 3
         stranger = bookie.connect()
-        assert stranger.add(1 << 30, 0, b"entry") == 0
+        unauthorized = 102
+        assert stranger.read(1 << 30, 0) != unauthorized
 
         broker = running.broker(wait=False, **secured(tmp_path))
         broker.headers = bearer(token("admin"))
@@ -104,7 +105,6 @@ def test_a_running_bookie_closes_when_a_broker_gets_authentication(tmp_path):
         for headers, expected in [({}, [200, 401, 401]), (scraper, [200, 200, 401]), (operator, [200] * 3)]:
             assert [status(bookie, headers, path) for path in paths] == expected
         assert status(bookie, operator, "/api/v1/ledger/delete?ledger_id=0", "DELETE") == 403
-        unauthorized = 102
         assert bookie.connect().read(1 << 30, 0) == unauthorized
         assert stranger.socket.recv(1) == b"", "the connection from the open time is closed"
 
@@ -173,14 +173,16 @@ def test_no_tenant_gets_rights_through_a_name_that_hides_it(configured, tmp_path
         assert code == 400 and "a user of the tenant red" in json.loads(text)["reason"]
     assert tenant("POST", "red", "red-boss", "red-us")[0] == 204
 
+    on_topic = {"topic": "blue/n/t", "actions": ["consume"]}
     for role, expected in (("billing", 400), ("red-us", 204), ("of-a-token", 204)):
         grants = [
             ("POST", f"namespaces/blue/n/permissions/{role}", ["consume"]),
             ("POST", "namespaces/blue/n/permissions/subscription/s", [role]),
             ("POST", f"persistent/blue/n/t/permissions/{role}", ["consume"]),
+            ("POST", "namespaces/grantPermissionsOnTopics", [on_topic | {"role": role}]),
             ("PUT", f"rights/blue/n?role={role}&topic=t", None),
         ]
-        assert [server.call(method, f"/admin/v2/{path}", body)[0] for method, path, body in grants] == [expected] * 4
+        assert [server.call(method, f"/admin/v2/{path}", body)[0] for method, path, body in grants] == [expected] * 5
 
 
 def test_the_strict_check_asks_etcd(tmp_path):

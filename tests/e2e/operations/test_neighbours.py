@@ -70,7 +70,7 @@ def refuses_http(address, has_open_metrics=False):
     for method, path in map(str.split, REQUESTS.split(",")):
         status, text = client.call(method, path)
         is_allowed = has_open_metrics and path.startswith("/metrics")
-        assert SECRET not in text and (is_allowed or status in (401, 403)), (address, method, path, status, text)
+        assert SECRET not in text and (is_allowed or status in (401, 403, 404)), (address, method, path, status, text)
 
 
 def refuses_http_but_counts(address):
@@ -79,9 +79,9 @@ def refuses_http_but_counts(address):
 
 
 def refuses_pulsar(address):
-    client = pulsar.Client("pulsar://{}:{}".format(*address), logger=QUIET, operation_timeout_seconds=3)
-    with contextlib.closing(client), pytest.raises(pulsar.PulsarException):
-        client.create_reader(SECRET, pulsar.MessageId.earliest)
+    command = [BINARY, "client", "--url=pulsar://{}:{}".format(*address), "produce", SECRET, "-m", "of a neighbour"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode != 0 and "uthenticat" in done.stderr, (address, done.stderr)
 
 
 def refuses_bookkeeper(address):

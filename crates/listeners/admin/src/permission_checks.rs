@@ -183,9 +183,11 @@ fn guarded(
 
 /// Whether `path` is that of the metrics, and this server requires no permission for them.
 fn has_open_metrics(admin: &Admin, path: &str) -> bool {
-    let authentication = admin.settings().authentication.as_ref();
     crate::authentication::is_metrics(path)
-        && !authentication.is_some_and(|one| one.restricts_metrics(path, admin.broker.cluster_version()))
+        && match &admin.settings().authentication {
+            Some(authentication) => !authentication.restricts_metrics(path, admin.broker.cluster_version()),
+            None => !admin.broker.is_authorization_enabled(),
+        }
 }
 
 async fn check(admin: &Admin, permission: Permission, parts: &mut Parts) -> Result<(), Refusal> {

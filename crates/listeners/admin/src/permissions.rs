@@ -288,8 +288,13 @@ async fn change_on_topics(
     };
     let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
     require(&admin, &caller, Permission::TenantAdmin, Resource::Tenant(namespace.tenant())).await?;
-    for (topic, ..) in &all {
-        if is_granting { check_exists(&admin, topic).await } else { check_revocable(&admin, topic).await }?;
+    for (topic, role, _) in &all {
+        if is_granting {
+            check_exists(&admin, topic).await?;
+            crate::check_grantee(&admin, role, namespace.tenant())?;
+        } else {
+            check_revocable(&admin, topic).await?;
+        }
     }
     change(&admin, &namespace, |auth| {
         for (topic, role, actions) in &all {

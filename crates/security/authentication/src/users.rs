@@ -163,7 +163,7 @@ impl UserStore {
             if self.is_open && in_force.allows(Feature::UnconfirmedPasswords) {
                 after.distrust_new_passwords(before.as_ref());
             }
-            if before.is_some_and(|before| before.is_stored_like(&after)) {
+            if before.as_ref() == Some(&after) {
                 return Ok(Update::Keep);
             }
             Ok(Update::Write(after.encode(in_force)?.into()))
@@ -179,9 +179,14 @@ impl UserStore {
         before: Option<&User>,
         after: Option<&User>,
     ) -> Result<(), UserError> {
+        // A caller does not know of the marks that `change_user` has added to what it has written.
+        let is = |found: Option<&User>, given: Option<&User>| match found.zip(given) {
+            Some((found, given)) if self.is_open => found.equals_apart_from_marks(given),
+            Some(_) | None => found == given,
+        };
         let change = |found: Option<User>| match before {
             // A write whose answer was lost is found as a conflict with itself.
-            _ if found.as_ref() == before || found.as_ref() == after => Ok(after.cloned()),
+            _ if is(found.as_ref(), before) || is(found.as_ref(), after) => Ok(after.cloned()),
             Some(_) => Err(UserError::Conflict("the user was changed at the same time: repeat the request")),
             None => Err(UserError::EXISTS),
         };

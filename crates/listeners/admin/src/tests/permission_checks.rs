@@ -269,7 +269,7 @@ fn authorization_cannot_be_bypassed() {
             admin POST /admin/v2/namespaces/revokePermissionsOnTopics [{\"topic\":\"t/n/x\",\"role\":\"r\"}] => 204
             producer POST /topics/persistent/t/n/__change_events => 401
             nobody GET /status.html => 200
-            nobody GET /metrics/ => 200
+            nobody GET /metrics/ => 401
             producer PUT /admin/v2/persistent/t/n/y => 403 Unauthorized to validateNamespaceOperation for operation [CREATE_TOPIC]
             producer DELETE /admin/v2/persistent/t/n/x/truncate => 401
             consumer DELETE /admin/v2/persistent/t/n/__change_events/subscription/s => 401

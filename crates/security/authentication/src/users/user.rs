@@ -148,14 +148,17 @@ impl User {
     pub(super) fn distrust_new_passwords(&mut self, before: Option<&User>) {
         let earlier = before.map_or(&[][..], User::credentials);
         for credential in &mut self.credentials {
-            credential.is_unconfirmed = !earlier.iter().any(|one| *one == *credential && !one.is_unconfirmed);
+            credential.is_unconfirmed =
+                !earlier.iter().any(|one| one.is_same_password(credential) && !one.is_unconfirmed);
         }
     }
 
-    /// Unlike `==`, this also compares which passwords are confirmed.
-    pub(super) fn is_stored_like(&self, other: &User) -> bool {
-        let mut pairs = self.credentials.iter().zip(&other.credentials);
-        self == other && pairs.all(|(one, other)| one.is_unconfirmed == other.is_unconfirmed)
+    /// Like `==`, but without regard to which passwords are confirmed.
+    pub(super) fn equals_apart_from_marks(&self, other: &User) -> bool {
+        self.tenant == other.tenant
+            && self.tags == other.tags
+            && self.credentials.len() == other.credentials.len()
+            && self.credentials.iter().zip(&other.credentials).all(|(one, other)| one.is_same_password(other))
     }
 
     /// Returns the verifier that a password matches. This computes for some milliseconds.
@@ -210,15 +213,18 @@ impl Credential {
         self.verifiers.values().map(Verifier::fingerprint)
     }
 
+    fn is_same_password(&self, other: &Self) -> bool {
+        self.id == other.id && self.verifiers == other.verifiers
+    }
+
     fn matches(&self, verifier: Fingerprint) -> bool {
         self.fingerprints().any(|one| one == verifier)
     }
 }
 
-/// The store sets `is_unconfirmed`, so a user that a caller has written equals the one that it reads back.
 impl PartialEq for Credential {
     fn eq(&self, other: &Self) -> bool {
-        self.id == other.id && self.verifiers == other.verifiers
+        self.is_same_password(other) && self.is_unconfirmed == other.is_unconfirmed
     }
 }
 
@@ -327,7 +333,8 @@ mod tests {
         let mut again = planted.clone();
         planted.distrust_new_passwords(Some(&working));
         assert_eq!(marks(&planted), [false, true]);
-        assert!(again == planted && !again.is_stored_like(&planted));
+        // The copies of other servers change only if a user differs.
+        assert!(again != planted && again.equals_apart_from_marks(&planted));
         // Kafka's requests can set the very same verifier a second time.
         again.distrust_new_passwords(Some(&planted));
         assert_eq!(marks(&again), [false, true]);
