@@ -534,7 +534,7 @@ def node_page(tmp_path):
 @pytest.fixture
 def cluster_pages(start_cluster, tmp_path):
     """The metrics of a broker with authentication, and of a bookie with auto-recovery."""
-    running = start_cluster(autoRecoveryDaemonEnabled="true")
+    running = start_cluster(autoRecoveryDaemonEnabled="true", authenticateMetricsEndpoint="false")
     (tmp_path / "key").write_bytes(SECRET)
     tokens = {"authenticationProviders": f"{CLASSES}Token", "tokenSecretKey": f"file://{tmp_path}/key"}
     broker = running.broker(wait=False, authenticationEnabled="true", **tokens)
