@@ -108,7 +108,9 @@ impl<B: Clone + Ord, P: Clone + Ord> Prover<B, P> {
 
     /// These brokers have said yes. Returns whether that is a proof.
     pub fn on_agreed(&mut self, question: &Question<B>, agreeing: &BTreeSet<B>) -> bool {
-        let is_unanimous = question.listing > 0 && self.members.is_subset(agreeing);
+        // The others have said yes on the condition that all who were asked do, even one that is no longer a member.
+        let is_unanimous =
+            question.listing > 0 && self.members.union(&question.members).all(|one| agreeing.contains(one));
         if is_unanimous {
             self.proven = self.proven.max(question.last_request);
         }
