@@ -105,6 +105,15 @@ fn check_routing_after(fault: impl AsyncFn(&[Server; 3]) -> Channel + Send + 'st
         let mut channel = all[1].amqp().await;
         for queue in ["old", "new"] {
             channel.declare(queue, Value::Null).await;
+            // A write of the first node would have an unknown outcome, and be repeated.
+            if owner_and_other(&all, &format!("public/default/{queue}")).await.0.host() == all[0].host() {
+                let lookup = format!("/lookup/v2/topic/persistent/public/default/{queue}/bundle");
+                let bundle = all[0].call("GET", &lookup, ()).await.1.replace('"', "");
+                let unload =
+                    format!("namespaces/public/default/{bundle}/unload?destinationBroker={}:8080", all[1].host());
+                all[0].put(&unload, ()).await;
+                assert_eq!(channel.ready(queue).await, 0);
+            }
         }
         channel.bind("old", "amq.fanout", "").await;
         let mut publisher = fault(&all).await;
