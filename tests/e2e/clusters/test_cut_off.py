@@ -103,7 +103,8 @@ def test_nodes_without_the_store_lose_no_binding_of_one_that_has_started_since(t
         until(bound, SECONDS, "the binding")
         publishing = pool.submit(amqp.publish, publisher, "", b"m", exchange="amq.fanout")
         if has_crashed:
-            assert not concurrent.futures.wait([publishing], timeout=3).done
+            with pytest.raises((TimeoutError, pika.exceptions.ConnectionClosedByBroker)):
+                publishing.result(3)
             for node in (first, second):
                 reconnect_to_store(node)
         try:
