@@ -216,7 +216,7 @@ class Deployment:
                 return ":".join(["127.0.0.1", *map(str, ports)])
             return str(self.ports[name, int(found[0])]) if found[0].isdigit() else f"{self.folder / name}{found[0]}"
 
-        paths = r"(?<![\w.])/(?:data|etc/hulse|secrets|run/secrets|shell)/"
+        paths = r"(?<![\w.])/(?:data|etc/hulse|secrets|run/secrets|shell)/|^/run/secrets$"
         text = text.replace("${POD_NAME}", self.containers[name].variables.get("POD_NAME", "${POD_NAME}"))
         text = re.sub(rf"(?P<host>{hosts})(?P<ports>(?::\d+)+)|{PORT}|{paths}", rewrite, text)
         return text.replace("0.0.0.0", "127.0.0.1")
