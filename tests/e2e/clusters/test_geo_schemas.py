@@ -145,9 +145,9 @@ def test_only_an_admin_of_the_tenant_may_send_subjects(start, tmp_path):
     geo.register(a.server, b, authenticationPlugin=plugin, authenticationParameters=f"token:{token('east')}")
     ask(b, "POST", NAMESPACE + "/permissions/east", ["produce", "consume"])
     for server in b, a.server:
-        ask(server, "PUT", geo.path("t") + "/partitions?createLocalTopicOnly=true", 1)
+        assert server.call("PUT", geo.path("t") + "/partitions?createLocalTopicOnly=true", 1)[0] in (204, 409)
     a.send({"order": 1})
-    until(lambda: geo.caught_up(a.server, "t-partition-0", "b"), what="the record")
+    until(lambda: b.get(geo.path("t-partition-0") + "/stats")["msgInCounter"] == 1, what="the record")
     until(lambda: "an admin of the tenant" in a.server.log_text(), what="the warning")
     assert b.get(ROOT + "/subjects") == []
 
