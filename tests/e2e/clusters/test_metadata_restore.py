@@ -428,7 +428,9 @@ def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monke
             "restore", *sets, "--metadata-store", running.store, backup, "--yes"
         )
     running.bookies[0].start()
-    Topic(running.broker(**settings), "t").check(range(count), 20)
+    broker = running.broker(**settings)
+    change(broker, "POST", "hulse/copy/promote")
+    Topic(broker, "t").check(range(count), 20)
 
 
 def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
