@@ -1,4 +1,4 @@
-"""Gives a real server wrong clocks, with a library that is preloaded into its process. It needs Linux and a C compiler."""
+"""Gives a real server wrong clocks, with a preloaded library. It needs Linux and a C compiler."""
 
 import pathlib
 import struct

@@ -30,7 +30,11 @@ pub enum AnnounceError {
     Registry(#[from] MetadataError),
     #[error(transparent)]
     Refused(#[from] PeerError),
-    #[error("none of the brokers that ran before this one ({brokers}) has heard of it, and they may still be running")]
+    #[error(
+        "none of the brokers that ran before this one ({brokers}) has heard of it, and they may still be running: \
+         start one of them or give it the metadata store back, or, if all have ended, start one broker with \
+         amqpAwaitFormerBrokers=false"
+    )]
     NotOnRoster { brokers: String },
 }
 

@@ -18,6 +18,7 @@ use futures_util::stream;
 use metadata::{Expected, MetadataError, Node};
 use runtime::BackgroundJob;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::info;
 
 use crate::registry::{COOKIES, Changed, Listing};
 use crate::{AnnounceError, Peers, Service};
@@ -118,13 +119,24 @@ impl Peers {
                     return Err(listing.roster.refusal());
                 }
             }
-            let next = next_roster(&listing, rules.service, own, leaving.is_some());
+            let offering = listing.members.iter().filter(|member| member.offer(rules.service).is_some());
+            let mut others = BTreeSet::from_iter(offering.map(|member| member.id.clone()));
+            if next_roster(&listing, others.clone(), own, leaving.is_some()) == *stored {
+                return Ok(());
+            }
+            // A request that hangs would keep the questions of others from being answered.
+            if self.0.proof.is_store_silent() {
+                return Err(silent_store().into());
+            }
+            // After an outage, the listing still has the registrations that have ended. Such a broker may stay, but not return.
+            let registered = registry.store().children(HULSE_BROKERS).await?;
+            others.retain(|id| registered.contains(id) || leaving.is_none() && stored.contains(id));
+            let next = next_roster(&listing, others, own, leaving.is_some());
             if next == *stored {
                 return Ok(());
             }
-            // A write that hangs would keep the questions of others from being answered.
-            if self.0.proof.is_store_silent() {
-                return Err(silent_store().into());
+            if !stored.is_empty() && !stored.contains(own) {
+                info!(brokers = ?stored, "replacing the roster without waiting for the brokers on it");
             }
             let value = Vec::from_iter(next).join("\n");
             let written = registry.store().put(ROSTER, value.into(), listing.roster.expected).await;
@@ -138,9 +150,8 @@ impl Peers {
 }
 
 /// A node that has crashed stays on the roster while others run, so that it needs none of them when it returns.
-fn next_roster(listing: &Listing, service: &Service, own: &str, is_leaving: bool) -> BTreeSet<String> {
-    let offering = listing.members.iter().filter(|member| member.offer(service).is_some());
-    let mut next = BTreeSet::from_iter(offering.map(|member| member.id.clone()));
+fn next_roster(listing: &Listing, others: BTreeSet<String>, own: &str, is_leaving: bool) -> BTreeSet<String> {
+    let mut next = others;
     if !is_leaving {
         next.insert(own.to_owned());
     }

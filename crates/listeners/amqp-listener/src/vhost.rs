@@ -226,8 +226,12 @@ impl VirtualHost {
             let (mut record, expected) = self.read(name).await?;
             let before = record.as_ref().map(Record::encode);
             let outcome = change(&mut record, expected)?;
-            let written = match record.as_ref().map(Record::encode) {
-                after if after == before => break outcome,
+            let after = record.as_ref().map(Record::encode);
+            if after == before {
+                break outcome;
+            }
+            self.require_roster().await?;
+            let written = match after {
                 Some(after) if after.len() > MAX_RECORD_BYTES => {
                     let what = self.describe(name);
                     let text = format!("the bindings of {what} would take more than {MAX_RECORD_BYTES} bytes");

@@ -651,10 +651,9 @@ fn a_node_that_joins_confirms_no_binding_until_those_without_the_store_have_hear
                 all[2].clone()
             };
             assert!(!can_bind(&joining).await);
-            // The second attempt finds the queue stored.
-            for _ in 0..2 {
+            for queue in ["new", "q"] {
                 let mut channel = FallibleChannel::open(joining.host(), "default").await.unwrap();
-                assert!(channel.declare("new").await.is_err());
+                assert!(channel.declare(queue).await.is_err());
             }
             assert!(is_logged("none of the brokers that ran before this one (127.0.1.1:8080, 127.0.1.2:8080)"));
             all[..2].iter().for_each(Server::resume);
@@ -686,10 +685,27 @@ fn nobody_waits_after_a_clean_stop_or_for_brokers_that_the_operator_gives_up() {
         store.put(broker::ROSTER, "crashed:8080".into(), Expected::Any).await.unwrap();
         join_all(all.iter().map(Server::start)).await;
         assert!(!can_bind(&all[0]).await);
+        let mut channel = FallibleChannel::open(all[0].host(), "default").await.unwrap();
+        assert!(!channel.publish("amq.fanout", "", "m").await.unwrap(), "the refused binding routes");
         all[1].stop().await;
         all[1].set("amqpAwaitFormerBrokers=false");
         all[1].start().await;
         assert!(can_bind(&all[0]).await);
+    });
+}
+
+#[test]
+fn a_broker_that_stops_right_after_an_outage_stays_off_the_roster() {
+    script(async || {
+        announce_fault(warnings::ABSENT_NODE);
+        let all: [Server; 3] = cluster().await;
+        all.iter().for_each(Server::cut_from_store);
+        wait(8 * SECOND).await;
+        all.iter().for_each(Server::resume);
+        wait(3 * SECOND).await;
+        all[2].stop().await;
+        wait(SECOND).await;
+        assert_eq!(all[0].record(broker::ROSTER).await.unwrap().value, "127.0.1.1:8080\n127.0.1.2:8080");
     });
 }
 

@@ -47,8 +47,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause between two looks at a cluster version that has no roster.
 const VERSION_INTERVAL: Duration = Duration::from_secs(1);
 
-const WAY_ONTO_ROSTER: &str = "start one of those brokers or give it the metadata store back, or, if all have ended, start this one with amqpAwaitFormerBrokers=false";
-
 impl VirtualHost {
     /// Returns when every broker of the cluster routes by the record as it is now.
     pub(crate) async fn announce(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
@@ -67,12 +65,19 @@ impl VirtualHost {
 
     /// Clients repeat their declarations when they connect, which must work while the store is away.
     async fn may_repeat_without_store(&self) -> bool {
-        let is_member = !self.has_roster() || self.network.peers().is_some_and(Peers::was_on_roster);
-        is_member && !self.store.is_answering().await
+        self.roster().is_none_or(Peers::was_on_roster) && !self.store.is_answering().await
     }
 
-    fn has_roster(&self) -> bool {
-        self.broker().cluster_version().allows(Feature::BrokerRoster)
+    fn roster(&self) -> Option<&Peers> {
+        self.network.peers().filter(|_| self.broker().cluster_version().allows(Feature::BrokerRoster))
+    }
+
+    /// Call this before each write, so that a change which could not be confirmed has no effect either.
+    pub(super) async fn require_roster(&self) -> Result<(), Exception> {
+        match self.roster().filter(|peers| !peers.was_on_roster()) {
+            Some(peers) => Box::pin(peers.until_on_roster()).await.map_err(|error| refusal(error, String::new)),
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn announce_node(self: &Arc<Self>, name: &Name, path: &str) -> Result<(), Exception> {
@@ -92,20 +97,15 @@ impl VirtualHost {
             // The declaration may have been undone by a change that this broker had missed.
             return if self.mirror.version() == compared { Ok(()) } else { Err(Proof::refusal().into()) };
         }
-        let failed = |error| match error {
-            AnnounceError::Registry(error) => store_failed(error),
-            AnnounceError::Refused(why) => {
-                Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
-            }
-            AnnounceError::NotOnRoster { .. } => {
-                warn!(%error, "cannot confirm an AMQP declaration; {WAY_ONTO_ROSTER}");
-                Code::InternalError.because("this broker has not joined the others yet: its log names the way out")
+        let on_roster = async {
+            match self.roster() {
+                Some(peers) => Box::pin(peers.until_on_roster()).await,
+                None => Ok(()),
             }
         };
-        let on_roster = async { if self.has_roster() { Box::pin(peers.until_on_roster()).await } else { Ok(()) } };
         // An announcement that is dropped counts as missed by all, so it runs to its end.
         let (announced, on_roster) = tokio::join!(peers.announce(&ANNOUNCEMENTS, path.as_bytes()), on_roster);
-        announced.and(on_roster).map_err(failed)
+        announced.and(on_roster).map_err(|error| refusal(error, describe))
     }
 
     /// Returns when the copy has every change that was confirmed before this call. That may take as long as the broker is
@@ -160,6 +160,19 @@ impl VirtualHost {
             let reading =
                 runtime::spawn(TaskKind::Job("reading AMQP declarations"), async move { _ = vhost.catch_up().await });
             let _ = timeout(STORE_PATIENCE, reading).await;
+        }
+    }
+}
+
+fn refusal(error: AnnounceError, describe: impl FnOnce() -> String) -> Exception {
+    match error {
+        AnnounceError::Registry(error) => store_failed(error),
+        AnnounceError::Refused(why) => {
+            Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe()))
+        }
+        AnnounceError::NotOnRoster { .. } => {
+            warn!(%error, "cannot confirm an AMQP declaration");
+            Code::InternalError.because("this broker has not joined the others yet: its log names the way out")
         }
     }
 }

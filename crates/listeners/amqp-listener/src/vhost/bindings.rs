@@ -186,11 +186,13 @@ impl VirtualHost {
             let text = format!("the bindings of {what} may take {MAX_SET_BYTES} bytes, and each {MAX_RECORD_BYTES}");
             return Err(Code::PreconditionFailed.because(text));
         }
+        self.require_roster().await?;
         let is_new = self.after_write(node, self.store.put(&path, value, Expected::Absent).await.map(drop)).await?;
         self.announce_node(destination, &path).await.map(|()| is_new)
     }
 
     async fn remove_node(self: &Arc<Self>, store: &dyn MetadataStore, node: &BindingNode) -> Result<bool, Exception> {
+        self.require_roster().await?;
         self.after_write(node, store.delete(&node.path(&self.path), Expected::Any).await).await
     }
 

@@ -57,6 +57,7 @@ impl VirtualHost {
                 let text = format!("a vhost has at most {MAX_POLICIES} policies, of {MAX_RECORD_BYTES} bytes together");
                 return Err(Code::PreconditionFailed.because(text));
             }
+            self.require_roster().await?;
             let written = self.store.put(&path, value, expected).await;
             self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
             match written {
