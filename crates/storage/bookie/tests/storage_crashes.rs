@@ -134,13 +134,16 @@ impl History {
                 let ahead = self.rng.random_range(0..12);
                 let hit = self.rng.random_range(0..2);
                 self.disks[hit].crash_at(self.disks[hit].op_count() + ahead);
+                let mut has_missed_ids = false;
                 for _ in 0..10 {
                     if self.disks[hit].has_crashed() {
                         break;
                     }
+                    let last_ledger = self.next_ledger;
                     self.work()?;
+                    has_missed_ids = self.disks[0].has_crashed() && self.next_ledger != last_ledger;
                 }
-                self.crash()
+                self.crash(has_missed_ids)
             }
         }
     }
@@ -162,9 +165,12 @@ impl History {
     }
 
     /// Crashes the machine: both disks lose data that was not fsynced.
-    fn crash(&mut self) -> Outcome {
+    ///
+    /// `has_missed_ids` is set if a ledger was begun while the first disk crashed. That directory then names the failure of
+    /// its log as its reason, also if it has missed an announcement.
+    fn crash(&mut self, has_missed_ids: bool) -> Outcome {
         self.crashes += 1;
-        let all_announced = self.all_announced();
+        let all_announced = self.all_announced() && !has_missed_ids;
         for disk in &self.disks {
             disk.crash_now();
         }
@@ -298,7 +304,7 @@ fn run(seed: u64, steps: usize, skipped: Option<SyncPoint>) -> Result<History, S
     for step in 0..steps {
         history.step().map_err(|error| format!("seed {seed}, step {step}: {error}"))?;
     }
-    history.crash().map_err(|error| format!("seed {seed}, at the end: {error}"))?;
+    history.crash(false).map_err(|error| format!("seed {seed}, at the end: {error}"))?;
     Ok(history)
 }
 
